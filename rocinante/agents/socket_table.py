@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 import struct
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
@@ -34,6 +35,7 @@ _JUMP: Final = 1
 _DESTINATION_CONDITION: Final = 8
 _STATES: Final = sum(1 << state for state in (1, 2, 4, 5))
 """ESTABLISHED, SYN_SENT, FIN_WAIT1 and FIN_WAIT2. In the other states, the backend has closed its side."""
+_CLOSE_WAIT: Final = 1 << 8
 
 _HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
@@ -80,6 +82,28 @@ class KernelSocketTable:
             for cookie in connections.keys() & own:
                 del connections[cookie]
         return found
+
+    def count_peers(self) -> Counter[bytes]:
+        """Returns the number of TCP connections with each remote address, in either direction. An IPv4 address has four
+        bytes. Blocks, and raises OSError."""
+        counts = Counter[bytes]()
+        for family in (socket.AF_INET, socket.AF_INET6):
+            by_peer = _AllPeers()
+            _dump(struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, _STATES | _CLOSE_WAIT), by_peer)
+            for address, connections in by_peer.by_address.items():
+                short = address[:4] if family == socket.AF_INET else address.removeprefix(_MAPPED_PREFIX)
+                counts[short] += len(connections)
+        return counts
+
+
+class _AllPeers:
+    """Collects every socket of a dump under its remote address."""
+
+    def __init__(self) -> None:
+        self.by_address: dict[bytes, dict[int, int]] = {}
+
+    def get(self, peer: tuple[bytes, bytes]) -> dict[int, int]:
+        return self.by_address.setdefault(peer[1], {})
 
 
 @contextmanager
@@ -146,7 +170,7 @@ def _build_filter(backends: Collection[Backend]) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _REQUEST_BYTECODE) + program
 
 
-def _dump(request: bytes, by_peer: _ConnectionsByPeer) -> None:
+def _dump(request: bytes, by_peer: _ConnectionsByPeer | _AllPeers) -> None:
     buffer = memoryview(bytearray(_DATAGRAM_BYTES_MAX))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT_S)
@@ -155,7 +179,7 @@ def _dump(request: bytes, by_peer: _ConnectionsByPeer) -> None:
             pass
 
 
-def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer) -> bool:
+def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer | _AllPeers) -> bool:
     """Adds the sockets in a datagram to their backends. Returns whether the dump is complete. Raises OSError.
 
     Nearly all messages have the same length and layout, so each run of them is unpacked with one format."""

@@ -15,6 +15,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
+from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_link_decisions import LINK_DECISIONS
 from tests.mutation.mutants_link_flows import LINK_FLOWS
@@ -48,6 +49,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,
+        *HAPROXY_DRAINS,
         *AFFINITY,
         *BACKEND_AGENTS,
         *BACKEND_SIMULATION,

@@ -14,6 +14,10 @@ restart.
     writer                  writes updates to the cluster and acknowledges them
     resync_conflicts        keeps an unsynchronized HAProxy from overwriting cluster entries
     table_limit_workaround  handles a HAProxy that stops sending because it has too many tables
+    agent_check             serves HAProxy's agent checks, and reports its backends and connections
+    checked_servers         the responses to agent checks, and what they prove about HAProxy
+    unreported_services     makes drains wait for an agent that cannot write its report
+    renewer                 rewrites the entries of open connections before they expire
     cluster                 the agent's interface to the cluster
     metrics                 metrics and deduplicated warnings
 

@@ -15,9 +15,11 @@ from rocinante.agents.haproxy.agent_check import AgentCheckServer
 from rocinante.agents.haproxy.cluster import ClientStickTableCluster, StickTableCluster
 from rocinante.agents.haproxy.metrics import HaproxyMetrics
 from rocinante.agents.haproxy.peer import get_local_location
+from rocinante.agents.haproxy.renewer import EntryRenewer
 from rocinante.agents.haproxy.replicator import StickReplicator
 from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.runner import Agent
+from rocinante.agents.socket_table import KernelSocketTable
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.net.listen import enable_keepalive
 
@@ -62,6 +64,7 @@ class HaproxyAgent(Agent[StickTableCluster]):
         """Previous cluster connection, which has been replaced and still has to be closed."""
         self._server: asyncio.Server | None = None
         self._optional_replicator: StickReplicator | None = None
+        self._renewal: asyncio.Task[None] | None = None
         self._startup_deadline_s = 0.0
 
     @property
@@ -85,6 +88,9 @@ class HaproxyAgent(Agent[StickTableCluster]):
             self._cluster, options.sums, options.name, loop.time, options.host, self._state_store, options.listen
         )
         self._startup_deadline_s = loop.time() + options.wait_s
+        if self._agent_check is not None:
+            renewer = EntryRenewer(self._replicator, self._agent_check.list_local_servers, KernelSocketTable())
+            self._renewal = asyncio.create_task(renewer.run())
         try:
             self._server = await loop.create_server(lambda: HaproxySession(self._replicator), *address)
         except OSError as error:
@@ -92,7 +98,7 @@ class HaproxyAgent(Agent[StickTableCluster]):
         for listener in self._server.sockets:
             enable_keepalive(listener)
         if self._agent_check is not None:
-            await self._agent_check.start()
+            await self._agent_check.start(follows_old_agent=self._replicator.follows_old_agent)
 
     async def run_iteration(self) -> bool:
         if self._previous_cluster is not None:
@@ -100,7 +106,9 @@ class HaproxyAgent(Agent[StickTableCluster]):
             self._previous_cluster = None
         self._replicator.tick()
         if self._agent_check is not None:
-            await self._agent_check.tick()
+            await self._agent_check.tick(is_replicating=self._replicator.is_replicating)
+        if self._renewal is not None and self._renewal.done():
+            self._renewal.result()
         await asyncio.sleep(constants.TICK_S)
         return True
 
@@ -113,6 +121,8 @@ class HaproxyAgent(Agent[StickTableCluster]):
     async def stop(self, should_abort: Callable[[], bool]) -> None:
         """Flushes the pending entries to the cluster and closes all connections."""
         try:
+            if self._renewal is not None:
+                self._renewal.cancel()
             if self._agent_check is not None:
                 await self._agent_check.stop()
             if self._server is not None:

@@ -1,133 +1,147 @@
-"""Responds to HAProxy's `agent-check` with the shared state of a backend.
+"""Responds to HAProxy's `agent-check` with the shared state of a backend, and reports on that HAProxy to the cluster.
 
     request    SERVICE IP:PORT [TABLE/SERVER], from `agent-send`
-    response   ready or drain, and up or down; or maint
+    response   see `checked_servers.py`
 
 HAProxy keeps a server's state if the connection closes without a response, which it does until the states are loaded.
-Responses consist of these fixed words only, because HAProxy would execute others, such as `50%`."""
+Responses consist of fixed words only, because HAProxy would execute others, such as `maxconn:1`."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import time
-from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress
-from typing import Final, NamedTuple
+from functools import lru_cache
+from ipaddress import ip_address
+from typing import Final
 
+import psutil
+
+from rocinante.agents.connection_counter import ConnectionCounter, compute_scan_pause
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
+from rocinante.agents.haproxy.unreported_services import UnreportedServices
 from rocinante.agents.instance import derive_instance
+from rocinante.agents.socket_table import Connections, KernelSocketTable, describe_query_error
+from rocinante.agents.state_file import AgentStateStorage
 from rocinante.client import Client
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
 from rocinante.formats.backend_records import HAPROXY_AGENT, parse_backend_address
 from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.backends import BackendState
 
+log = logging.getLogger(__name__)
 _REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?")
 _REQUEST_BYTES_MAX: Final = 512
-_STICK_SERVERS_MAX: Final = 4
-"""Maximum number of names of one backend in a report. With more, its sessions count as unknown."""
+_parse_backend: Final = lru_cache(maxsize=4096)(parse_backend_address)
 
-
-class _Server(NamedTuple):
-    """A server in one HAProxy."""
-
-    peer: str
-    address: str
-    stick_server: str
-
-
-class _Response(NamedTuple):
-    state: BackendState | None
-    sent_s: float
+_SavedServers = list[tuple[HaproxyServer, bool]]
 
 
 class _ServiceResponder:
     """Follows one service, and confirms its states once each of HAProxy's servers has been told."""
 
-    def __init__(self, client: Client, service: str, instance: int) -> None:
+    def __init__(self, client: Client, service: str, instance: int, saved: _SavedServers) -> None:
         self._service = service
         self._instance = instance
-        self.responses: dict[_Server, _Response] = {}
+        self.servers = CheckedServers(saved, time.monotonic())
+        self.counter = ConnectionCounter()
+        self._counted: dict[str, BackendState] = {}
         self._connect(client)
 
     def _connect(self, client: Client) -> None:
         connection = client._connection
-        self._follower = StatusFollower(connection, self._service, self._instance, lambda: None)
-        self._publisher = StatusPublisher(connection, self._service, HAPROXY_AGENT, self._instance, is_persistent=True)
-        self._follower.start()
+        self.follower = StatusFollower(connection, self._service, self._instance, lambda: None)
+        self.publisher = StatusPublisher(connection, self._service, HAPROXY_AGENT, self._instance, is_persistent=True)
+        self.follower.start()
 
     def replace_client(self, client: Client) -> None:
         self.close(withdraws=False)
         self._connect(client)
 
-    def respond(self, server: _Server) -> bytes:
-        view = self._follower.view
-        state = view.states.get(server.address, BackendState.ENABLED) if view.is_loaded else None
-        self.responses[server] = _Response(state, time.monotonic())
-        if state is None:
-            return b""
-        if state is BackendState.DISABLED:
-            return b"maint\n"
-        verdict = view.get_current_verdict(server.address)
-        is_draining = state is BackendState.DRAINING or verdict.holds_sessions
-        return b"%s %s\n" % (b"drain" if is_draining else b"ready", b"down" if verdict.moves_sessions else b"up")
-
-    def publish(self) -> None:
-        oldest_s = time.monotonic() - constants.AGENT_CHECK_IDLE_S
-        self.responses = {server: last for server, last in self.responses.items() if last.sent_s > oldest_s}
-        if not (view := self._follower.view).is_loaded:
-            return
-        names: dict[str, set[str]] = defaultdict(set)
-        is_confirmed = True
-        for server, last in self.responses.items():
-            names[server.address].add(server.stick_server)
-            is_confirmed &= last.state is view.states.get(server.address, BackendState.ENABLED)
+    def publish(self, now_s: float, *, is_replicating: bool) -> None:
+        """Writes the report, even before the states are loaded, because the previous process's may be outdated."""
+        view = self.follower.view
+        countable = self.servers.select_countable(view, now_s)
+        unchanged = [address for address, state in countable.items() if self._counted.get(address) is state]
+        self.counter.watch(map(_parse_backend, unchanged), now_s)  # a change of state restarts the count
+        self._counted = countable
+        names = self.servers.list_stick_servers()
+        out_of_service = view.find_out_of_service(names)
+        self_drained = view.find_self_drained(names) & countable.keys()
         entries = {
-            address: BackendEntry(stick_servers=tuple(sorted(items)) if len(items) <= _STICK_SERVERS_MAX else ("",))
-            for address, items in names.items()
+            address: BackendEntry(
+                is_guest=address not in names,
+                is_draining=address in self_drained,
+                drains_itself=address in self_drained,
+                awaits_sessions=not is_replicating and address in out_of_service,
+                stick_servers=names.get(address, ()),
+                connections=self.counter.get_count(_parse_backend(address)),
+            )
+            for address in (*names, *sorted(out_of_service))
         }
-        digest = view.intents_digest if is_confirmed else view.intents_digest ^ 1
-        self._publisher.publish(entries, digest, disruptions=view.disruptions)
+        problem = self.servers.find_problem(now_s) if view.is_loaded else "it has not loaded the states"
+        self.publisher.publish(
+            entries,
+            view.intents_digest if self.servers.has_told_all(view) else view.intents_digest ^ 1,
+            disruptions=view.disruptions,
+            counts_connections=True,
+            problem=problem or self.counter.problem,
+        )
 
     def close(self, *, withdraws: bool = True) -> None:
-        self._follower.close()
-        self._publisher.close(constants.WITHDRAW_WAIT_S, withdraws=withdraws)
+        self.follower.close()
+        self.publisher.close(constants.WITHDRAW_WAIT_S, withdraws=withdraws, is_serving=True)
 
 
 class AgentCheckServer:
-    """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it."""
+    """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it. `state_store` tells the
+    next process which servers to expect, and which of them are drained."""
 
-    def __init__(self, client: Client, listen: str) -> None:
+    def __init__(self, client: Client, listen: str, state_store: AgentStateStorage | None = None) -> None:
         self._client = client
         self._listen = listen
+        self._state_store = state_store
         self._instance = derive_instance(client, [listen])
         self._services: dict[str, _ServiceResponder] = {}
+        self._unreported = UnreportedServices(self._instance)
         self._server: asyncio.Server | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._log = DeduplicatingLogger()
         self._publish_due_s = 0.0
+        self._upgrade_end_s = 0.0
 
-    async def start(self) -> None:
-        """Raises AgentError if the address is invalid or unavailable."""
+    async def start(self, *, follows_old_agent: bool = False) -> None:
+        """Raises AgentError if the address is invalid or unavailable. `follows_old_agent` says that the previous
+        process ran 0.7.0 or older."""
         address = parse_address_option(self._listen, "--agent-check")
+        saved = _load_servers(self._state_store)
+        self._upgrade_end_s = time.monotonic() + constants.AGENT_CHECK_REPEAT_S if follows_old_agent else 0.0
         try:
-            self._server = await asyncio.start_server(self._serve, *address, limit=_REQUEST_BYTES_MAX)
+            server = await asyncio.start_server(self._serve, *address, limit=_REQUEST_BYTES_MAX)
         except OSError as error:
             raise AgentError(f"--agent-check {self._listen}: {error.strerror or error}") from None
+        self._services = {name: _ServiceResponder(self._client, name, self._instance, saved[name]) for name in saved}
+        self._server = server
+        self._tasks = [asyncio.create_task(work) for work in (self._count_connections(), self._register_unreported())]
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
             try:
                 async with asyncio.timeout(constants.AGENT_CHECK_TIMEOUT_S):
                     line = await reader.readuntil()
-                peer = (writer.get_extra_info("peername") or [""])[0]
-                writer.write(self._respond(peer, line.decode("latin-1").strip()))
+                if peer := writer.get_extra_info("peername"):
+                    writer.write(self._respond(peer[0], line.decode("latin-1").strip()))
             except (TimeoutError, asyncio.LimitOverrunError):
                 self._log.warn("ignoring an agent check without a complete line: agent-send must end with \\n")
             except InvalidArgument as error:
@@ -138,25 +152,75 @@ class AgentCheckServer:
             raise InvalidArgument("agent-send", "must be SERVICE IP:PORT, optionally followed by TABLE/SERVER")
         name = match[1]
         abbreviate_service(name)
-        server = _Server(peer, str(parse_backend_address(match[2])), match[3] or "")
+        server = HaproxyServer(peer, str(_parse_backend(match[2])), match[3] or "", _is_local_address(peer))
         if self._server is None:
             return b""
         if (service := self._services.get(name)) is None:
             if len(self._services) >= constants.AGENT_CHECK_SERVICES_MAX:
                 raise InvalidArgument("service", f"an agent follows at most {len(self._services)} services")
-            service = self._services[name] = _ServiceResponder(self._client, name, self._instance)
-        if server not in service.responses and len(service.responses) >= constants.AGENT_CHECK_SERVERS_MAX:
-            raise InvalidArgument("backend", f"a service has at most {len(service.responses)} servers")
-        return service.respond(server)
+            service = self._services[name] = _ServiceResponder(self._client, name, self._instance, [])
+        if server not in service.servers and len(service.servers) >= constants.AGENT_CHECK_SERVERS_MAX:
+            raise InvalidArgument("backend", f"a service has at most {len(service.servers)} servers")
+        now_s = time.monotonic()
+        view = service.follower.view
+        response = service.servers.respond(server, view, now_s, ends_old_state=now_s < self._upgrade_end_s)
+        if service.servers.has_unsaved_drain:
+            self._save_servers()
+        return response
 
-    async def tick(self) -> None:
-        if time.monotonic() < self._publish_due_s:
+    def _save_servers(self) -> None:
+        state = {name: service.servers.export() for name, service in self._services.items() if service.servers}
+        if self._state_store is not None:
+            self._state_store.write(state)
+
+    def list_local_servers(self) -> list[HaproxyServer]:
+        return [server for service in self._services.values() for server in service.servers if server.is_local]
+
+    async def tick(self, *, is_replicating: bool) -> None:
+        """Updates the reports. `is_replicating` says that HAProxy's new stick entries reach the cluster."""
+        if (now_s := time.monotonic()) < self._publish_due_s:
             return
-        self._publish_due_s = time.monotonic() + constants.AGENT_CHECK_PUBLISH_S
-        for name, service in list(self._services.items()):
-            service.publish()
-            if not service.responses:
-                await asyncio.to_thread(self._services.pop(name).close)
+        self._publish_due_s = now_s + constants.AGENT_CHECK_PUBLISH_S
+        for task in self._tasks:
+            if task.done():
+                task.result()
+        for service in self._services.values():
+            service.servers.forget_idle(now_s)
+            if service.servers:
+                service.publish(now_s, is_replicating=is_replicating)
+        if any(service.servers.needs_saving for service in self._services.values()):
+            self._save_servers()
+        for name in [name for name, service in self._services.items() if not service.servers]:
+            log.warning("HAProxy no longer checks the service %s, so its drains cannot be confirmed", name)
+            await asyncio.to_thread(self._services.pop(name).close)
+
+    async def _count_connections(self) -> None:
+        while True:
+            counters = [service.counter for service in self._services.values()]
+            backends = {backend for counter in counters for backend in counter.backends}
+            started_s = time.monotonic()
+            try:
+                found, cpu_s = await asyncio.to_thread(_scan, backends) if backends else ({}, 0.0)
+            except OSError as error:
+                cpu_s = 0.0
+                self._log.warn(problem := describe_query_error(error))
+                for counter in counters:
+                    counter.record_failure(problem)
+            else:
+                for counter in counters:
+                    counter.record_scan(found, started_s)
+            await asyncio.sleep(compute_scan_pause(cpu_s))
+
+    async def _register_unreported(self) -> None:
+        while True:
+            await asyncio.sleep(constants.TICK_S)
+            problems = {
+                name: service.publisher.problem
+                for name, service in self._services.items()
+                if service.publisher.problem or service.follower.view.is_loaded
+            }
+            if self._unreported.is_due(problems):
+                await asyncio.to_thread(self._unreported.send, self._client, problems)
 
     def replace_client(self, client: Client) -> None:
         self._client = client
@@ -167,4 +231,35 @@ class AgentCheckServer:
         if self._server is not None:
             self._server.close()
             self._server = None
+        for task in self._tasks:
+            task.cancel()
         await asyncio.gather(*(asyncio.to_thread(service.close) for service in self._services.values()))
+
+
+def _scan(backends: Iterable[Backend]) -> tuple[Mapping[Backend, Connections], float]:
+    """Returns the connections to the backends, and the CPU time that the scan took. Raises OSError."""
+    started_s = time.thread_time()
+    return KernelSocketTable().list_connections(list(backends)), time.thread_time() - started_s
+
+
+@lru_cache(maxsize=1024)
+def _is_local_address(text: str) -> bool:
+    """Returns whether an address belongs to this network namespace."""
+    host = text.removeprefix("::ffff:")
+    own = (item.address for items in psutil.net_if_addrs().values() for item in items)
+    return ip_address(host).is_loopback or host in own
+
+
+def _load_servers(state_store: AgentStateStorage | None) -> dict[str, _SavedServers]:
+    """Returns the saved servers of each service, or none if the file is damaged."""
+    saved: dict[str, _SavedServers] = {}
+    try:
+        for name, items in (state_store.read() if state_store is not None else {}).items():
+            abbreviate_service(name)
+            saved[name] = [
+                (HaproxyServer(str(peer), str(_parse_backend(address)), str(names), bool(is_local)), bool(is_drained))
+                for (peer, address, names, is_local), is_drained in items
+            ]
+    except (InvalidArgument, ValueError, TypeError, AttributeError):
+        return {}
+    return saved

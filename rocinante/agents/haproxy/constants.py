@@ -127,7 +127,24 @@ NAME_BYTES_MAX: Final = 200
 AGENT_CHECK_TIMEOUT_S: Final = 1.0
 AGENT_CHECK_IDLE_S: Final = 60.0
 """Time after which a server that HAProxy no longer checks is forgotten."""
+AGENT_CHECK_STALE_S: Final = 10.0
+"""Minimum time without a check after which HAProxy's state of a server is unknown."""
+AGENT_CHECK_REPEAT_S: Final = 30.0
+"""Time for which the word that ends a drain is repeated."""
 AGENT_CHECK_PUBLISH_S: Final = 0.2
 AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024
 WITHDRAW_WAIT_S: Final = 0.5
+
+# --- renewal of the entries of open connections
+RENEWAL_AGE_SHARE: Final = 1 / 8
+"""Share of a table's `expire` before which an entry is not rewritten."""
+RENEWAL_SCAN_INTERVAL_S_MAX: Final = 10.0
+CLIENT_RENEWAL_SHARE: Final = 1 / 4
+"""Interval at which the entries of connected clients are renewed, as a share of `expire`."""
+BACKLOG_S: Final = 2.0
+"""Time after reconnecting in which a HAProxy may push the entries that it used while it was disconnected."""
+ADOPTED_ENTRIES_MAX: Final = 200_000
+"""Number of a table's newest entries that connections from before the agent's start can hold."""
+RATE_AGE_MS_MAX: Final = 1 << 30
+"""Limit that keeps the age of a renewed rate clear of HAProxy's 32-bit wraparound."""

@@ -124,6 +124,8 @@ class HaproxyPeer:
     """Time at which the current connection was established."""
     disconnected_at_s: float | None = None
     """Time at which the last connection ended, or None if the HAProxy is connected or has never connected."""
+    backlog_until_s: float = -inf
+    """Time until which its pushes may be of entries that it used before the current connection."""
     may_have_restarted: bool = False
     """Whether the HAProxy may have restarted while this agent was not serving it.
     `resync_conflicts.PeerTableComparison` determines whether it did."""

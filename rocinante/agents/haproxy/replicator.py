@@ -16,7 +16,13 @@ from rocinante.agents.haproxy.cluster import StickTableCluster
 from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
 from rocinante.agents.haproxy.packed_entries import pack_entries
-from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, SavedAcks, build_route_id
+from rocinante.agents.haproxy.peer import (
+    HaproxyPeer,
+    HaproxyPeerRegistry,
+    HaproxyStartupKind,
+    SavedAcks,
+    build_route_id,
+)
 from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
 from rocinante.agents.haproxy.resync_conflicts import (
     NEWER_THRESHOLD_MS,
@@ -59,6 +65,13 @@ class StickReplicator:
         self._host = host
         self._listen = listen
         self._saved_acks = _load_saved_acks(state_store, host)
+        saved = state_store.read() if state_store is not None else {}
+        self.follows_old_agent = bool(saved) and "format" not in saved
+        """Whether the previous agent process on this host ran 0.7.0 or older."""
+        self.on_entries_used: Callable[[TableReplica, Mapping[bytes, bytes], bool], None] | None = None
+        """Receives the entries that a HAProxy pushes, and whether they may be from a time without a connection."""
+        self._own_peer = HaproxyPeer("renewal", "0", host)
+        """The author of the agent's own writes, which every HAProxy must receive."""
         self._loop = asyncio.get_running_loop()
         self.tables = TableReplicaRegistry(sums)
         self.sessions: dict[HaproxySession, None] = {}
@@ -123,6 +136,8 @@ class StickReplicator:
                 other.peer.disconnected_at_s = other.get_abandoned_time(self._last_tick_s)
         peer = self.peers.get_or_create(name, process_id, location, self.now_s())
         peer.route_id, peer.expected_push = build_route_id(agent_name, self._host, self._listen), None
+        if peer.disconnected_at_s is not None or peer.startup_kind is HaproxyStartupKind.UNKNOWN:
+            peer.backlog_until_s = self.now_s() + constants.BACKLOG_S
         self.writers.drop_peer_updates(peer)
         self.peers.mark_connected(peer, session, self.now_s())
         self.sessions[session] = None
@@ -199,6 +214,8 @@ class StickReplicator:
             and peer.expected_push[1] in pushed.entries
         ):
             peer.expected_push = None
+        if self.on_entries_used is not None and not is_resync:
+            self.on_entries_used(replica, pushed.entries, self.now_s() < peer.backlog_until_s)
         entries, update_id = _drop_empty_entries(replica, pushed.entries), pushed.update_id
         ttls_ms = pushed.ttls_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
         concurrent_keys = session.sender.find_concurrent_keys(replica, entries)
@@ -230,6 +247,16 @@ class StickReplicator:
             )
             if not is_resync and len(self.sessions) > 1:
                 self.watcher.forward_local_push(replica, batch)
+            self._queue_write(replica, batch)
+
+    def rewrite_entries(self, replica: TableReplica, entries: Mapping[bytes, bytes]) -> None:
+        """Writes entries of a replica again, unless a newer write is pending. They take the queue of HAProxy's updates,
+        so they override neither a later one nor a clear."""
+        pending = self.writers.get_writer(replica).find_pending_keys(entries) | replica.uncommitted_keys.keys()
+        if entries := {key: data for key, data in entries.items() if key not in pending}:
+            batch = PendingUpdateBatch(
+                self._own_peer, entries, seen_stamp=replica.seen_stamp, clear_stamp=replica.last_clear_stamp
+            )
             self._queue_write(replica, batch)
 
     def _queue_write(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
@@ -337,6 +364,11 @@ class StickReplicator:
         """Whether the agent is receiving the cluster's changes. HAProxy can wait for this before it starts."""
         return not self.watcher.problem
 
+    @property
+    def is_replicating(self) -> bool:
+        """Whether a HAProxy is connected, and its updates reach the cluster."""
+        return bool(self.sessions) and self.is_ready and not self.writers.is_cluster_unavailable
+
     def collect_metrics(self) -> HaproxyMetrics:
         """Returns a snapshot of the agent's metrics."""
         replicas, totals = list(self.tables), self.writers.totals
@@ -424,9 +456,12 @@ class StickReplicator:
 
     def _save_state(self) -> None:
         """Saves the acknowledged update IDs of the served peers for the next agent process on this host."""
-        if self._state_store is not None and (acks := self.peers.export_acks()) != self._saved_acks:
+        if self._state_store is None:
+            return
+        if (acks := self.peers.export_acks()) != self._saved_acks or self.follows_old_agent:
             self._saved_acks = acks
-            self._state_store.write({"host": self._host, "served": acks})
+            self.follows_old_agent = False
+            self._state_store.write({"format": 2, "host": self._host, "served": acks})
 
     def close(self) -> None:
         self._save_state()

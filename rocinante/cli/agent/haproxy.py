@@ -94,6 +94,7 @@ def haproxy(
     from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
     from rocinante.agents.haproxy.agent_check import AgentCheckServer
     from rocinante.agents.haproxy.cluster import ClientStickTableCluster
+    from rocinante.agents.state_file import JsonStateFile
     from rocinante.cli.agent.run import AgentRunner
 
     options = HaproxyAgentOptions(
@@ -109,7 +110,8 @@ def haproxy(
             f"{', '.join(cli_settings.resolve_endpoints())}"
         )
         cluster = runner.open_cluster_connection()
-        responder = AgentCheckServer(cluster.client, agent_check) if agent_check else None
+        state_file = JsonStateFile(options.control.with_suffix(".servers")) if options.control else None
+        responder = AgentCheckServer(cluster.client, agent_check, state_file) if agent_check else None
         runner.run(
             HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics
         )

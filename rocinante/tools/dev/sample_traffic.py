@@ -111,7 +111,7 @@ def main(endpoints: list[str]) -> None:
         suppress(KeyboardInterrupt),
         Client(endpoints) as client,
         client.flows.affinity(address=service_address(SERVICE), ttl=f"{TTL_S}s", name=SERVICE) as affinity,
-        client.backends.track(SERVICE, BACKENDS) as tracker,
+        client.backends.track(SERVICE, BACKENDS, counts_connections=True) as tracker,
     ):
         while not (affinity.wait() and tracker.wait()):
             print("waiting for the cluster")

@@ -134,3 +134,10 @@ def test_protocol_without_kernel_support_raises_error(sockets: Sockets) -> None:
         list_cookies(sockets.listen(), socket.IPPROTO_EGP)
     assert "udp_diag" in describe_query_error(raised.value)
     assert "AF_NETLINK" in describe_query_error(OSError(errno.EAFNOSUPPORT, ""))
+
+
+def test_peers_are_counted_by_address(sockets: Sockets) -> None:
+    backend = sockets.listen("127.0.9.77")
+    sockets.connect(backend)
+    sockets.connect(backend, "::ffff:127.0.9.77")
+    assert TABLE.count_peers()[bytes([127, 0, 9, 77])] == 2

@@ -1,0 +1,163 @@
+"""Decides the responses to HAProxy's agent checks of one service, and what the agent may claim about that HAProxy.
+Performs no I/O, and reads no clock.
+
+| The backend is                                       | Response  |
+| ---------------------------------------------------- | --------- |
+| in service                                           | `up`      |
+| in service again, or its earlier weight is not known | `100% up` |
+| draining, or its sessions are on hold                | `0% up`   |
+| disabled, or its sessions move                       | `down`    |
+
+The words `drain` and `ready` would lift `disabled` in haproxy.cfg, so a drain sets the weight instead. `100%` would
+undo a weight from the admin socket, so it only ends a drain. It is repeated, because a response can be lost."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from rocinante.agents.haproxy import constants
+from rocinante.client.backends.view import ServiceView
+from rocinante.formats.backends import BackendState
+
+_STICK_SERVERS_MAX: Final = 4
+"""Maximum number of names of one backend in a report. With more, its sessions count as unknown."""
+_MISSED_CHECKS_MAX: Final = 3
+
+
+class HaproxyServer(NamedTuple):
+    """A `server` line in one HAProxy."""
+
+    peer: str
+    address: str
+    stick_server: str
+    is_local: bool = True
+    """Whether that HAProxy is in the agent's network namespace."""
+
+
+@dataclass(slots=True)
+class _Checks:
+    """The checks of one server."""
+
+    last_s: float
+    may_be_drained: bool = True
+    """Whether HAProxy may have the weight 0 from this agent or its predecessor."""
+    is_seen: bool = False
+    interval_s: float = 0.0
+    """The longest time between two checks."""
+    told: BackendState | None = None
+    restored_s: float = math.inf
+    """The time of the first `100%` after a drain."""
+
+    def is_recent(self, now_s: float) -> bool:
+        return now_s - self.last_s < max(constants.AGENT_CHECK_STALE_S, _MISSED_CHECKS_MAX * self.interval_s)
+
+
+class CheckedServers:
+    """The servers of one service about which HAProxy asks. `saved` is the result of the previous process's `export`."""
+
+    def __init__(self, saved: Iterable[tuple[HaproxyServer, bool]], now_s: float) -> None:
+        self._checks = {server: _Checks(now_s, may_be_drained) for server, may_be_drained in saved}
+        self._has_seen_round = False
+        self.needs_saving = False
+        self.has_unsaved_drain = False
+        """Whether the state must be saved before the response is sent, or the next process would not end the drain."""
+
+    def __iter__(self) -> Iterator[HaproxyServer]:
+        return iter(self._checks)
+
+    def __len__(self) -> int:
+        return len(self._checks)
+
+    def __contains__(self, server: HaproxyServer) -> bool:
+        return server in self._checks
+
+    def export(self) -> list[tuple[HaproxyServer, bool]]:
+        self.needs_saving = False
+        self.has_unsaved_drain = False
+        return [(server, checks.may_be_drained) for server, checks in self._checks.items()]
+
+    def respond(self, server: HaproxyServer, view: ServiceView, now_s: float, *, ends_old_state: bool = False) -> bytes:
+        """Returns the response to a check, which is empty until the states are loaded. `ends_old_state` says that an
+        agent of 0.7.0 may have left the server in `drain` or `maint`."""
+        checks = self._record_check(server, now_s)
+        if not view.is_loaded:
+            return b""
+        states = self._find_states(view) if server.address in view.verdict.self_drained else view.states
+        checks.told = state = states.get(server.address, BackendState.ENABLED)
+        verdict = view.get_current_verdict(server.address)
+        has_had_state = server.address in view.states or server.address in view.enabled
+        words = ["ready"] if ends_old_state and has_had_state else []
+        if state is BackendState.DRAINING or verdict.holds_sessions:
+            self.has_unsaved_drain |= not checks.may_be_drained
+            checks.may_be_drained = True
+            checks.restored_s = math.inf
+            words.append("0%")
+        elif checks.may_be_drained and state is BackendState.ENABLED:
+            checks.restored_s = min(checks.restored_s, now_s)
+            if now_s - checks.restored_s >= constants.AGENT_CHECK_REPEAT_S:
+                checks.may_be_drained = False
+                self.needs_saving = True
+            words.append("100%")
+        words.append("down" if state is BackendState.DISABLED or verdict.moves_sessions else "up")
+        return " ".join(words).encode() + b"\n"
+
+    def _record_check(self, server: HaproxyServer, now_s: float) -> _Checks:
+        if (checks := self._checks.get(server)) is None:
+            checks = self._checks[server] = _Checks(now_s)
+            self.needs_saving = True
+        if checks.is_seen:
+            checks.interval_s = max(checks.interval_s, now_s - checks.last_s)
+            self._has_seen_round = True
+        checks.is_seen = True
+        checks.last_s = now_s
+        return checks
+
+    def _find_states(self, view: ServiceView) -> dict[str, BackendState]:
+        return view.find_out_of_service(server.address for server in self._checks)
+
+    def forget_idle(self, now_s: float) -> None:
+        """Forgets the servers that HAProxy no longer checks."""
+        oldest_s = now_s - constants.AGENT_CHECK_IDLE_S
+        for server in [server for server, checks in self._checks.items() if checks.last_s <= oldest_s]:
+            del self._checks[server]
+            self.needs_saving = True
+
+    def list_stick_servers(self) -> dict[str, tuple[str, ...]]:
+        """Returns HAProxy's names for each backend, as in `BackendEntry`."""
+        names: dict[str, set[str]] = defaultdict(set)
+        for server in self._checks:
+            names[server.address].add(server.stick_server)
+        return {
+            key: tuple(sorted(items)) if len(items) <= _STICK_SERVERS_MAX else ("",) for key, items in names.items()
+        }
+
+    def has_told_all(self, view: ServiceView) -> bool:
+        """Returns whether HAProxy has received the current state of each server."""
+        return view.is_loaded and not self._find_untold(self._find_states(view))
+
+    def _find_untold(self, states: dict[str, BackendState]) -> Container[str]:
+        return {
+            server.address
+            for server, checks in self._checks.items()
+            if checks.told is not states.get(server.address, BackendState.ENABLED)
+        }
+
+    def select_countable(self, view: ServiceView, now_s: float) -> dict[str, BackendState]:
+        """Returns the backends that certainly get no new sessions. A HAProxy that has stopped checking a server may
+        have been reloaded, which ends a drain."""
+        states = self._find_states(view)
+        untold = self._find_untold(states)
+        stale = {server.address for server, checks in self._checks.items() if not checks.is_recent(now_s)}
+        return {address: state for address, state in states.items() if address not in untold and address not in stale}
+
+    def find_problem(self, now_s: float) -> str:
+        """Returns why HAProxy's connections are unknown for all backends, or ""."""
+        if remote := min((server.peer for server in self._checks if not server.is_local), default=""):
+            return f"HAProxy at {remote} is outside the agent's network namespace"
+        if not any(checks.is_recent(now_s) for checks in self._checks.values()):
+            return "HAProxy has stopped sending agent checks"
+        return "" if self._has_seen_round else "it has not yet seen HAProxy check every server"
