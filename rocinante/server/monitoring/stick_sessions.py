@@ -28,7 +28,7 @@ class StickSessions(NamedTuple):
 
 def collect_server_names(services: Iterable[ServiceIndex]) -> dict[str, set[str]]:
     """Returns the names that the reports explain in each table. Services can share a table."""
-    names = defaultdict(set)
+    names: dict[str, set[str]] = defaultdict(set)
     for service in services:
         for address, tally in service.backends.items():
             for statement in tally.statements:
