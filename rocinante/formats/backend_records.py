@@ -49,6 +49,8 @@ OBSERVER_LIFETIME_MS: Final = 900_000
 """The same after a crash."""
 ABSENCE_MS_MAX: Final = 7 * 86_400_000
 """The time for which drains wait for an agent or datacenter that may have users, but does not report."""
+CUT_COUNT_MAX: Final = 2**32 - 1
+"""The largest count that a deadline stores, for which a drain's record leaves room."""
 _ENTRY_OVERHEAD_BYTES: Final = 3
 _PART_SKEW_MS_MAX: Final = 1_000
 """The parts of one write can have different times, because links may raise the time of each record."""

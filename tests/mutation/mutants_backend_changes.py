@@ -7,9 +7,10 @@ from typing import Final
 from tests.mutation.mutant import Mutant, mutant
 
 _COMMAND: Final = "state/flow_preconditions.py"
+_DEADLINES: Final = "server/monitoring/backend_deadlines.py"
 _ENFORCER: Final = "server/node/maintenance/drain_deadlines.py"
 _HANDLER: Final = "server/api/handlers/backends.py"
-_INTENTS: Final = "server/monitoring/backend_intents.py"
+_INTENTS: Final = "server/api/handlers/backend_intents.py"
 
 
 def _rule(name: str, test: str, path: str, old: str, new: str) -> Mutant:
@@ -71,7 +72,7 @@ BACKEND_CHANGES: Final = (
         "no room is left for the counts",
         "test_longest_intent_fits_into_a_record_after_its_deadline",
         _INTENTS,
-        "count = _CUT_COUNT_MAX if intent.deadline_ms else None",
+        "count = CUT_COUNT_MAX if intent.deadline_ms else None",
         "count = None",
     ),
     _rule(
@@ -91,14 +92,14 @@ BACKEND_CHANGES: Final = (
     _rule(
         "a deadline applies early",
         "test_deadline_disables_backend_with_what_was_left",
-        _INTENTS,
+        _DEADLINES,
         "0 < intent.deadline_ms <= now_ms",
         "0 < intent.deadline_ms <= now_ms + 1",
     ),
     _rule(
         "a lost deadline write is not repeated",
         "test_lost_deadline_write_is_repeated_after_a_pause",
-        _INTENTS,
+        _DEADLINES,
         "0 <= now_ms - at_ms < DEADLINE_RETRY_MS",
         "True",
     ),
@@ -112,7 +113,7 @@ BACKEND_CHANGES: Final = (
     _rule(
         "a deadline counts as a new change",
         "test_enabling_during_partition_wins_over_later_deadline",
-        _INTENTS,
+        _DEADLINES,
         "updated_ms=times_ms(flow.value)[1] + 1",
         "updated_ms=now_ms",
     ),

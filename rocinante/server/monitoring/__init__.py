@@ -16,6 +16,7 @@ backend_index    the listings and status records, by service and backend
 backend_status   derives a backend's state and health, and who has not confirmed a drain
 backend_verdicts decides which verdicts the leader writes
 backend_events   turns the changes of the backends' states into events
+backend_deadlines decides which drains the leader turns into `disabled`
 constants        the limits and intervals of this package
 """
 

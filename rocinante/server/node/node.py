@@ -126,7 +126,6 @@ class Node:
         self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
         if is_restored:
             self.monitor.backends.note_restore(startup_state.bootstrap_position[0])
-        self._deadlines = DeadlineEnforcer(self, self.monitor.backends, self.replica.proposer.propose_internal)
         self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
@@ -172,6 +171,7 @@ class Node:
         """Starts the node's threads. Raft, cross-datacenter replication and gRPC share the event loop `loop`."""
         verdicts = VerdictPublisher(self, self.monitor.backends.feed, self.replica, loop, self._monotonic)
         self.replica.on_status = verdicts.observe_status
+        self._deadlines = DeadlineEnforcer(self, self.monitor.backends, self.replica.proposer.propose_internal)
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()

@@ -15,13 +15,14 @@ from rocinante.formats.backends import BackendChange
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.net.resolver import HostResolver
 from rocinante.server.api.handlers import backend_targets
+from rocinante.server.api.handlers.backend_intents import decide_intent
 from rocinante.server.api.handlers.backends import change_states
+from rocinante.server.monitoring.backend_deadlines import DEADLINE_RETRY_MS
 from rocinante.server.monitoring.backend_feed import StatusFeed
-from rocinante.server.monitoring.backend_intents import DEADLINE_RETRY_MS, decide_intent
 from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_preconditions import encode_precondition
-from tests.unit.server.test_backend_states import DISABLED, DRAINING, ENABLED, STEP_MS, A, B, Clock, Site, synchronize
+from tests.unit.server.backend_sites import DISABLED, DRAINING, ENABLED, STEP_MS, A, B, Clock, Site, synchronize
 
 A_OTHER_PORT, A_IPV6 = "10.0.0.1:81", "[2001:db8::1]:80"
 ADDRESSES = A, A_OTHER_PORT, A_IPV6, B

@@ -17,10 +17,10 @@ from rocinante.formats.backend_records import BackendIntent, decode_intent, enco
 from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.server.api.handlers import flows
+from rocinante.server.api.handlers.backend_intents import decide_intent, is_change
 from rocinante.server.api.handlers.backend_targets import Selection, parse_targets, resolve_targets, select_backends
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
-from rocinante.server.monitoring.backend_intents import decide_intent, is_change
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED, encode_precondition
 
