@@ -11,6 +11,7 @@ from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     ConfigTemplate,
@@ -149,7 +150,9 @@ static_resources:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         "@type": %types.upstreams.http.v3.HttpProtocolOptions
         explicit_http_config: {http_protocol_options: {}}
-        common_http_protocol_options: {idle_timeout: 1s}    # before a backend would close the connection
+        common_http_protocol_options:
+          idle_timeout: 1s    # before a backend would close the connection
+          max_connection_duration: %{pooled_s}s    # ends only its reuse, so that the agent can match it to a session
   - name: retry
     circuit_breakers: *limits
     load_assignment:
@@ -193,6 +196,7 @@ def render_config(service: ServiceConfig, options: ProxyOptions, listen: tuple[s
     text = _CONFIG.substitute(
         types="type.googleapis.com/envoy.extensions",
         name=service.name,
+        pooled_s=POOLED_CONNECTION_S,
         listen=_format_address(listen),
         agent=_format_address(options.agent),
         script=indent(script, " " * 18),

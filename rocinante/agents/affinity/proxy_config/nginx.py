@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
@@ -46,6 +47,7 @@ map "" $rocinante_cookie { default ""; }
 
 # nginx reuses connections only to named upstreams. Other backends work too, with one connection per request.
 # Idle connections end before a backend would close them, because a request that fails is not repeated.
+# Only young ones are reused, so that the agent can match a WebSocket to its session.
 map $rocinante_backend $rocinante_upstream {
     volatile;
     default $rocinante_backend;
@@ -228,7 +230,8 @@ def render_http_part(services: Sequence[ServiceConfig], options: ProxyOptions, r
             # An IPv6 address can be too long for a map's hash table.
             key = f'"~^\\[{address.host}\\]:{address.port}$"' if ":" in address.host else address
             entries[name] = f"    {key} {name};\n"
-            upstreams[name] = f"upstream {name} {{ server {address}; keepalive 64; keepalive_timeout 1s; }}\n"
+            pool = f"keepalive 64; keepalive_timeout 1s; keepalive_time {POOLED_CONNECTION_S}s;"
+            upstreams[name] = f"upstream {name} {{ server {address}; {pool} }}\n"
     agent = format_local_address(options.agent, "unix:")
     text = _HTTP.substitute(agent=agent, entries="".join(entries.values()), upstreams="".join(upstreams.values()))
     if options.has_fallback:
