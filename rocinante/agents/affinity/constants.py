@@ -71,6 +71,9 @@ SUBSTITUTE_AFTER_S: Final = 30.0
 UNSTORED_SESSION_S: Final = 5.0
 """Time for which a drain waits for a session that a response in progress, or a delayed write, may still store."""
 WITHDRAW_WAIT_S: Final = 0.05
+IDLE_WITHDRAW_WAIT_S: Final = 1.0
+"""The time for an agent whose proxy has no users. It may never return, and drains would wait for it if it seemed to
+have crashed."""
 STANDBY_INTERVAL_S: Final = 5.0
 
 SERVICES_MAX: Final = 64

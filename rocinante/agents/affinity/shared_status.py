@@ -75,7 +75,8 @@ class SharedStatus:
         self._workers = self._client = None
         if workers is not None:
             workers[0].close()
-            workers[1].close(constants.WITHDRAW_WAIT_S, withdraws=withdraws, is_serving=is_serving)
+            wait_s = constants.WITHDRAW_WAIT_S if is_serving else constants.IDLE_WITHDRAW_WAIT_S
+            workers[1].close(wait_s, withdraws=withdraws, is_serving=is_serving)
 
     async def wait_loaded(self, timeout_s: float) -> None:
         await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
