@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -279,6 +279,11 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (an h
 bench-backends: setup-dev ## Measure drains and shared health checks in fleets of 200 and 1,000 agents
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.backends $(ARGS)
+
+bench-connections: setup-dev ## Measure the cost of counting 50,000 open connections during a drain (4 minutes)
+	@$(BOOTSTRAP) apt-test
+	@$(BOOTSTRAP) apt wrk
+	$(PY) -m tests.benchmarks.connections $(ARGS)
 
 bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent
 	@$(BOOTSTRAP) apt-test
