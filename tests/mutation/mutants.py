@@ -11,6 +11,7 @@ from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
+from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
@@ -53,6 +54,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *AFFINITY,
         *BACKEND_AGENTS,
         *BACKEND_SIMULATION,
+        *CONNECTIONS,
         *AGENT_FILES,
     )
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -395,6 +396,13 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
     )
     assert host.sh(f"setpriv --reuid=nobody python3 -c '{script}'").endswith("127.0.0.1:25001")
     assert "127.0.0.1:25001" in host.sh("rocinante -c 127.0.0.1:25001 flow get session web ann")
+    backend = "rocinante -c 127.0.0.1:25001 backend"
+    host.sh(f"{backend} drain 127.0.0.1:25001 --force")
+    host.wait(  # the backend is the node, to which the agent itself is connected
+        lambda: re.search(r'"connections": ?[1-9]', host.sh(f"{backend} list -o json")) is not None,
+        "the agent has counted the connections",
+    )
+    host.sh(f"{backend} enable 127.0.0.1:25001")
     assert "changed=0" in deploy("web")
     assert "starting with a letter" in deploy("1st")
     assert "changed=1" in deploy("shop")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import math
 
-import pytest
-
 from rocinante.agents import constants
 from rocinante.agents.session_holds import RequestLog, Scan, SessionHolds
 from rocinante.flows import Backend
@@ -68,6 +66,16 @@ def test_session_lives_until_one_ttl_after_its_connection() -> None:
     assert not proxy.holds.needs_scan([A, B])
 
 
+def test_ttl_starts_when_connection_has_ended() -> None:
+    proxy = Proxy()
+    proxy.step(b"user", sends=[1])
+    proxy.wait(1)
+    del proxy.sent_s[1]
+    proxy.step()
+    proxy.step()
+    assert proxy.used_s[b"user"] == proxy.now_s
+
+
 def test_session_is_held_after_its_later_requests() -> None:
     proxy = Proxy()
     proxy.step(b"user", sends=[1])
@@ -76,12 +84,19 @@ def test_session_is_held_after_its_later_requests() -> None:
     assert proxy.is_alive(b"user")
 
 
-@pytest.mark.parametrize("delay_steps", [-1, 1, 3])
-def test_connection_holds_request_of_nearby_scan_on_busy_backend(delay_steps: int) -> None:
-    """A learned session is known only after its connection has opened, and nginx connects after it has the body."""
+def test_connection_holds_session_that_is_learned_after_it_opened() -> None:
     proxy = Proxy()
-    for step in range(-1, 5):
-        proxy.step(b"busy", *[b"user"] * (step == 0), sends=[1] * (step == delay_steps))
+    proxy.step(b"busy", sends=[1])
+    proxy.step(b"user")
+    proxy.wait(3)
+    assert proxy.is_alive(b"user")
+
+
+def test_connection_holds_request_that_proxy_delayed() -> None:
+    proxy = Proxy()
+    proxy.step(b"user")
+    proxy.wait(0.25, b"busy")
+    proxy.step(b"busy", sends=[1])
     proxy.wait(3)
     assert proxy.is_alive(b"user")
 

@@ -150,22 +150,31 @@ def route(agent, keys):
 
 
 @contextmanager
-def run_agent(client, directory, services):
-    """Yields the port of an agent that runs in the test's process."""
+def run_agent(client, directory, services, *, reloads=False):
+    """Yields the port of an agent that runs in the test's process. With `reloads`, it follows its file."""
     port = free_port()
     (directory / "services.yaml").write_text(json.dumps({"services": services}))
     options = AffinityAgentOptions(directory / "services.yaml", (f"127.0.0.1:{port}",), TIMEOUT_S, TIMEOUT_S, directory)
     agent = AffinityAgent(Client(client.endpoints), options, print)
+    stopped = threading.Event()
+
+    async def iterate():
+        while reloads and not stopped.is_set():
+            await agent.run_iteration()
+
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         runner.run(agent.start())
         loop = runner.get_loop()
         thread = threading.Thread(target=loop.run_forever, name="test-agent")
+        iterations = loop.create_task(iterate())
         thread.start()
         try:
             yield port
         finally:
+            stopped.set()
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
+            loop.run_until_complete(iterations)
             runner.run(agent.stop(lambda: False))
 
 

@@ -41,6 +41,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.wfile.write(b"data: 1\n\n")
             if self.app.may_continue.wait(TIMEOUT_S):
                 self.wfile.write(b"data: 2\n\n")
+        elif self.path == "/listen":
+            self._send_head(200, {"X-Accel-Buffering": "no", "Connection": "close"})
+            self.wfile.write(b"data: 1\n\n")
+            self.app.may_continue.wait()
         elif self.path == "/download":
             self._send_head(200, {"Content-Length": DOWNLOAD_MIB << 20})
             self.wfile.writelines([bytes(1 << 20)] * DOWNLOAD_MIB)
@@ -70,6 +74,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path in ("/login", "/slow-login", "/events", "/download", "/socket"):
             self.send_header("Set-Cookie", "theme=dark; Expires=Fri, 01 Jan 2100 00:00:00 GMT")
             self.send_header("Set-Cookie", f"sid={secrets.token_hex()}; HttpOnly")
+        if self.path == "/initialize":
+            self.send_header("Mcp-Session-Id", secrets.token_hex())
         for name, value in self.app.extra_headers:
             self.send_header(name, value)
         self.end_headers()
@@ -89,7 +95,7 @@ class App:
         self.paths: list[str] = []
         self.connections: set[socket.socket] = set()
         self.may_continue = threading.Event()
-        """Completes the responses to /events, /poll and /slow-login."""
+        """Completes the responses to /events, /listen, /poll and /slow-login."""
         self.start()
 
     def start(self) -> None:
