@@ -109,7 +109,7 @@ def test_grpc_writes_are_audited(
     records = read_audit_records(policy_store, tmp_path / "audit")
     expected = [(caller, method, what) for caller, method, _, what in CALLS if what is not None]
     assert [(line["by"], line["did"], line["what"]) for line in records] == expected
-    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1, 1, 2]
+    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1, 1, 1, 2]
     assert {line["from"].partition(":")[0] for line in records} == {"127.0.0.1"}
     assert {line["outcome"] for line in records} == {"OK"}
     assert records[0]["right"] == "keys: write /a/"
