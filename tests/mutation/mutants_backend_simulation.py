@@ -1,4 +1,4 @@
-"""Mutants that move a session without evidence, never move one, or end a drain early. A random seed must find each."""
+"""Mutants that move a session without evidence, never move one, or end a drain early or never."""
 
 from __future__ import annotations
 
@@ -7,11 +7,19 @@ from typing import Final
 from tests.mutation.mutant import Mutant, agent_mutant
 
 _POOL: Final = "agents/affinity/backends.py"
+_JUDGE: Final = "server/monitoring/backend_sessions.py"
+_EVIDENCE: Final = "server/monitoring/backend_evidence.py"
+_DEADLINES: Final = "server/monitoring/backend_deadlines.py"
+_SCANNER: Final = "agents/affinity/connection_scanner.py"
+_HOLDS: Final = "agents/session_holds.py"
+_ABSENCE_TEST: Final = "test_drains.py::test_drain_waits_for_a_crashed_and_a_stopped_agent_until_both_are_excluded"
 _AGREEMENT: Final = "if self._is_alone or record.verdict.moves_sessions:"
 
 
-def _mutant(name: str, file: str, old: str, new: str, *, seed: int) -> Mutant:
-    return agent_mutant("affinity.backends", f"backend simulation: {name}", "found here", (file, old, new), seed=seed)
+def _mutant(name: str, file: str, old: str, new: str, *, seed: int = 0, test: str = "") -> Mutant:
+    script = test and f"tests/sim/affinity/backends/{test}"
+    name = f"backend simulation: {name}"
+    return agent_mutant("affinity.backends", name, "found here", (file, old, new), seed=seed, script=script)
 
 
 BACKEND_SIMULATION: Final = (
@@ -43,28 +51,96 @@ BACKEND_SIMULATION: Final = (
         "return now_s < self.held_until_s",
         seed=12,
     ),
-    _mutant(
-        "a backend with sessions is safe to stop",
-        "server/monitoring/backends.py",
-        " and is_confirmed and is_empty",
-        " and is_confirmed",
-        seed=5,
-    ),
-    _mutant(
-        "a backend is safe to stop before every agent follows its drain",
-        "server/monitoring/backends.py",
-        " and is_confirmed and is_empty",
-        " and is_empty",
-        seed=11,
-    ),
     _mutant("one host's failure moves sessions", _POOL, _AGREEMENT, "if True:", seed=25),
     _mutant("a dead backend keeps its sessions", _POOL, _AGREEMENT, "if False:", seed=4),
-    agent_mutant(
-        "affinity.backends",
-        "backend simulation: a restarted agent serves with the saved states",
-        "found here",
-        ("agents/affinity/backend_monitor.py", "wait_loaded(constants.RESTART_STATES_WAIT_S)", "wait_loaded(0.0)"),
-        script="tests/sim/affinity/backends/test_situations.py::"
-        "test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped",
+    _mutant(
+        "a restarted agent serves with the saved states",
+        "agents/affinity/backend_monitor.py",
+        "wait_loaded(constants.RESTART_STATES_WAIT_S)",
+        "wait_loaded(0.0)",
+        test="test_situations.py::test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped",
     ),
+    # safe to stop
+    _mutant("a backend with sessions is safe to stop", _JUDGE, " or (keeps_sessions and sessions.total)", "", seed=1),
+    _mutant(
+        "a backend with connections is safe to stop", _JUDGE, "waiting_for or connections or", "waiting_for or", seed=1
+    ),
+    _mutant(
+        "a drain needs no confirmation",
+        _JUDGE,
+        "is_confirmed and (is_unused or is_dead)",
+        "is_unused or is_dead",
+        seed=1,
+    ),
+    _mutant(
+        "a failed socket query counts as zero",
+        _SCANNER,
+        "return {}, describe_query_error(error)",
+        'return {backend: {} for backend in backends}, ""',
+        seed=1,
+    ),
+    _mutant(
+        "a backend that drains itself gets new sessions",
+        "agents/affinity/selection.py",
+        "return Rank.SELF_DRAINED\n",
+        "return Rank.BEST\n",
+        seed=1,
+    ),
+    _mutant(
+        "a stopped agent has no users", _SCANNER, "return is_stopping and (", "return False and (", test=_ABSENCE_TEST
+    ),
+    _mutant(
+        "a crashed agent is forgotten",
+        "client/backends/publisher.py",
+        "lifetime_s = ABSENCE_MS_MAX / 1000 if",
+        "lifetime_s = 900.0 if",
+        test=_ABSENCE_TEST,
+    ),
+    # sessions and their connections
+    _mutant(
+        "a session expires during its connection",
+        _HOLDS,
+        "renewals.sessions.append((backend, cohort.sessions))",
+        "pass",
+        seed=1,
+    ),
+    _mutant(
+        "a crash ends the sessions of open connections",
+        _HOLDS,
+        "renewals.unknown.append(backend)",
+        "pass",
+        test="test_drains.py::test_sessions_outlive_their_connections_across_a_crash",
+    ),
+    # the end of a drain
+    _mutant(
+        "a closed connection holds its sessions",
+        _HOLDS,
+        "is_held = position in held",
+        "is_held = position in held or cohort.was_held",
+        seed=1,
+    ),
+    _mutant(
+        "an excluded host blocks a drain",
+        _EVIDENCE,
+        "is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)",
+        "is_excluded = False",
+        seed=1,
+    ),
+    _mutant(
+        "a datacenter without the service blocks a drain",
+        _EVIDENCE,
+        "not service.has_run_in(name)",
+        "False",
+        test="test_drains.py::test_drain_ignores_an_unreachable_datacenter_that_never_had_the_service",
+    ),
+    _mutant("a deadline has no effect", _DEADLINES, "0 < intent.deadline_ms <= now_ms", "False", seed=1),
+    _mutant(
+        "a deadline overrides a later enable",
+        _DEADLINES,
+        "times_ms(flow.value)[1] + 1",
+        "now_ms",
+        test="test_drains.py::test_enable_wins_over_a_deadline_that_passes_in_a_partitioned_datacenter",
+    ),
+    _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=1),
+    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=1),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -19,6 +20,7 @@ from rocinante.server.api.grpc.backends import BackendService
 from rocinante.server.api.grpc.cluster import ClusterService
 from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
+from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter
 from rocinante.server.auth.policy_store import PolicyStore
@@ -40,6 +42,11 @@ class _InlineResources(grpc_call.GrpcSharedResources):
     async def offload(self, work: Callable[..., T], *arguments: Any) -> T:
         await asyncio.sleep(0)
         return work(*arguments)
+
+
+class _AnonymousCall(RecordingCall):
+    certificate_names = ()
+    address = "192.0.2.200:1"
 
 
 class SiteRecord(NamedTuple):
@@ -138,10 +145,27 @@ class ServingSite(Site):
         host = self._hosts[node]
 
         async def dispatch() -> None:
-            router = self._routers[host] = self._routers.get(host) or self._create_router(host.node)
+            router = self._get_router(host)
             await router.dispatch(router.routes[call.path], call, request)
 
         return host.loop.create_task(dispatch())
+
+    def call_handler(self, handler: Callable[[grpc_call.GrpcContext], Awaitable[T]]) -> Future[T]:
+        """Runs a handler that only REST offers on any running node. There is no result if that node fails."""
+        result: Future[T] = Future()
+        result.set_running_or_notify_cancel()
+
+        async def run(host: Host) -> None:
+            context = grpc_call.GrpcContext(self._get_router(host)._shared, _AnonymousCall("", (), None))
+            try:
+                result.set_result(await handler(context))
+            except Exception as error:  # noqa: BLE001  # top of a request: the future raises the error again
+                result.set_exception(error)
+
+        if nodes := [node for node in range(self.node_count) if self.accepts_connections(node)]:
+            host = self._hosts[self._scheduler.random.choice(nodes)]
+            host.loop.create_task(run(host))
+        return result
 
     def call_soon(self, node: int, function: Callable[[], object]) -> None:
         """Runs a function on a node's event loop."""
@@ -163,6 +187,11 @@ class ServingSite(Site):
 
     def free_table(self) -> None:
         self.delete_flows([record.key for record in _FILLERS])
+
+    def _get_router(self, host: Host) -> GrpcRouter:
+        if host not in self._routers:
+            self._routers[host] = self._create_router(host.node)
+        return self._routers[host]
 
     def _create_router(self, node: Node) -> GrpcRouter:
         loop = asyncio.get_running_loop()

@@ -30,6 +30,7 @@ class Connectivity:
         self.down = {site: Periods() for site in world.sites}
         """While a site has no leader, or may still wait for its link after an outage."""
         self.unlinked = Periods()
+        self._partitioned = Periods()
         self._leaderless = {site: Periods() for site in world.sites}
         self._clocks: dict[Source, dict[Source, float]] = defaultdict(dict)
 
@@ -37,6 +38,7 @@ class Connectivity:
         world = self._world
         now_s = world.scheduler.now
         self.unlinked.record(len(world.sites) > 1 and not world.fleet.is_replicating(), now_s)
+        self._partitioned.record(bool(world.fleet.wan.partitioned), now_s)
         for site in world.sites:
             self._leaderless[site].record(not site.is_serving, now_s)
             may_wait = self.unlinked.is_true and now_s - self._leaderless[site].end_s < LINK_WAIT_S + RECONNECT_S
@@ -61,6 +63,15 @@ class Connectivity:
         if source == get_source(host):
             return self._world.scheduler.now
         return self._clocks[get_source(host)].get(source, -math.inf)
+
+    def get_site_known_s(self, site: ServingSite, source: ServingSite) -> float:
+        """Returns the time up to which a site must have the writes of another one."""
+        return self._world.scheduler.now if site is source else self._clocks[site].get(source, -math.inf)
+
+    def get_absent_since_s(self, host: ProxyHost, site: ServingSite) -> float:
+        """Returns the time since which nothing that an agent reports can have been sent to a site, or infinity."""
+        link = () if host.site is site else (self._partitioned, self._leaderless[host.site])
+        return min(host.running.end_s, host.cut.since_s, *(periods.since_s for periods in link))
 
     def get_disconnected_s(self, host: ProxyHost) -> float:
         """Returns the last time at which a host could not use its site."""

@@ -70,8 +70,17 @@ class Evidence:
         connectivity = self._connectivity
         if server.maybe_disabled.end_s >= min(asked_s, connectivity.get_known_s(host, server.operator_site)):
             return "disabled"
-        view_s = min(asked_s, connectivity.get_last_contact_s(host))
+        return self.find_other_cause(host, server, asked_s)
+
+    def find_other_cause(self, host: ProxyHost, server: Server, asked_s: float) -> str:
+        """Like `find_cause`, but ignores the operator's state."""
+        view_s = min(asked_s, self._connectivity.get_last_contact_s(host))
         return self._find_removal(host, server, view_s) or self._find_failure(host, server, view_s)
+
+    def has_witness(self, server: Server) -> bool:
+        """Returns whether any agent has seen a server fail so recently that its vote may still count."""
+        since_s = self._world.scheduler.now - _VOTE_LIFETIME_S - _VOTE_WAIT_S
+        return any(host.failing[server].end_s > since_s for host in self._world.hosts)
 
     def may_substitute(self, host: ProxyHost, server: Server, asked_s: float) -> bool:
         failed_s = host.failing[server].find_start(asked_s)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from random import Random
 from typing import Final, NamedTuple
@@ -16,9 +17,12 @@ from tests.sim.affinity.backends.operators import Operator
 from tests.sim.affinity.backends.plan import Plan
 from tests.sim.affinity.backends.servers import Condition, Server
 from tests.sim.affinity.backends.situation import Situation
+from tests.sim.affinity.site import ServingSite
 
 _OBSERVE_S: Final = MOVE_S_MAX + 8.0
 """Long enough for requests to arrive after the deadline of a move."""
+_HOST_FAULTS: Final = "restart", "socket-query", "cut-off"
+_SITE_FAULTS: Final = "partition", "partition", "leader", "leader", "outage", "cut-off"
 
 
 class Faults:
@@ -49,8 +53,10 @@ class Faults:
         if not self._busy.isdisjoint(things):
             raise ConflictError
         self._busy.update(things)
-        yield
-        self._busy.difference_update(things)
+        try:
+            yield
+        finally:
+            self._busy.difference_update(things)
 
     async def _sleep(self, min_s: float, max_s: float) -> None:
         await asyncio.sleep(self._rng.uniform(min_s, max_s))
@@ -127,19 +133,27 @@ class Faults:
             self._world.dns.is_failing = False
 
     async def remove_backend(self) -> None:
+        """With `removal: drain`, the backend runs the hook of a terminating pod."""
         server = self._server
         peers = self._list_peers()
-        with self._control(*((host, "file") for host in peers)):
+        with self._control((server, "state"), *((host, "file") for host in peers)):
             if len(self._list_servers(self._host)) < 3:
                 raise ConflictError
-            if isinstance(name := self._host.entries[0], str):
-                self._world.note("backend removed from DNS", server)
-                self._world.dns.records[name].remove(server)
-                await asyncio.sleep(DNS_REMOVAL_S + 10.0)
-            else:
-                self._world.note("backend removed from the files", server)
-                await self._roll_out(peers, [entry for entry in self._host.entries if entry is not server])
-            await asyncio.sleep(_OBSERVE_S)
+            server.leaving.record(True, self._world.scheduler.now)
+            steps = [self._unlist(server, peers)]
+            if self._plan.drains_removed:
+                steps.append(self._wait_for_users(server, self._create_operator(server).run_hook))
+            await asyncio.gather(*steps)
+
+    async def _unlist(self, server: Server, hosts: Sequence[ProxyHost]) -> None:
+        if isinstance(name := self._host.entries[0], str):
+            self._world.note("backend removed from DNS", server)
+            self._world.dns.records[name].remove(server)
+            await asyncio.sleep(DNS_REMOVAL_S + 10.0)
+        else:
+            self._world.note("backend removed from the files", server)
+            await self._roll_out(hosts, [entry for entry in self._host.entries if entry is not server])
+        await asyncio.sleep(_OBSERVE_S)
 
     async def add_backend(self) -> None:
         peers = self._list_peers()
@@ -174,39 +188,132 @@ class Faults:
 
     # --- operators
 
-    def _create_operator(self) -> Operator:
-        site = self._rng.choice(self._world.sites)
-        return Operator(self._world, self._situation.oracle.liveness, site, self._server)
+    def _create_operator(self, server: Server, site: ServingSite | None = None) -> Operator:
+        return Operator(self._world, self._situation.oracle, site or self._rng.choice(self._world.sites), server)
 
-    async def drain_backend(self) -> None:
-        """Deploys as the manual says. The backend's users leave within a few seconds."""
-        server = self._server
-        with self._control((server, "state")):
-            operator = self._create_operator()
-            if await operator.close(BackendState.DRAINING):
-                leaving = self._world.spawn(self._dismiss_users(server, self._rng.uniform(0.0, 15.0)))
-                if await operator.wait_until_safe(2 * self._plan.ttl_s + 45.0):
-                    await self._sleep(5.0, 15.0)
-                await leaving
-            await operator.enable()
-
-    async def _dismiss_users(self, server: Server, delay_s: float) -> None:
-        await asyncio.sleep(delay_s)
+    async def _dismiss_users(self, server: Server, delay_s_max: float, linger_s_max: float) -> None:
+        """Ends the requests to a server, and later its connections."""
+        await self._sleep(0.0, delay_s_max)
         for user in self._situation.users:
             if server in user.session.backends:
                 user.leave_s = 0.0
+        for connection in server.connections:
+            connection.ends_s = self._world.scheduler.now + self._rng.uniform(0.0, linger_s_max)
+
+    async def _wait_for_users(self, server: Server, wait: Callable[[float], Awaitable[bool]]) -> None:
+        """Lets the users leave, waits until the server is safe to stop, and then for the length of a deployment."""
+        ttl_s = self._plan.ttl_s
+        leaving = self._world.spawn(self._dismiss_users(server, 10.0, self._rng.choice((0.5, 3.0)) * ttl_s))
+        if await wait(2 * ttl_s + 55.0):
+            await self._sleep(4.0, 10.0)
+        await leaving
+
+    async def _disturb(self, delay_s: float, names: Sequence[str], server: Server) -> None:
+        """Sometimes injects another fault at a critical time, if possible on a host that has a connection."""
+        kinds = [FAULTS[name] for name in names if FAULTS[name].applies(self._plan)]
+        faults = Faults(self._situation, Random(self._rng.random()), self._busy)
+        if self._rng.random() < 0.6:
+            await asyncio.sleep(delay_s)
+            faults._host = server.connections[0].host if server.connections else faults._host
+            with suppress(ConflictError):
+                await self._rng.choice(kinds).perform(faults)
+
+    async def drain_backend(self) -> None:
+        """Deploys as the manual says."""
+        server = self._server
+        with self._control((server, "state")):
+            operator = self._create_operator(server)
+            disturbance = self._world.spawn(self._disturb(self._rng.uniform(0.0, 25.0), _HOST_FAULTS, server))
+            if await operator.close(BackendState.DRAINING):
+                await self._wait_for_users(server, operator.wait_until_safe)
+            await operator.enable()
+        await disturbance
 
     async def disable_backend(self) -> None:
-        with self._control((self._server, "state")):
-            operator = self._create_operator()
+        server = self._server
+        with self._control((server, "state")):
+            operator = self._create_operator(server)
+            disturbance = self._world.spawn(self._disturb(self._rng.uniform(0.0, 8.0), _HOST_FAULTS, server))
             if await operator.close(BackendState.DISABLED):
-                await operator.wait_until_safe(10.0)
+                await operator.wait_until_safe(self._rng.choice((10.0, 40.0)))
                 await self._sleep(3.0, 15.0)
             await operator.enable()
+        await disturbance
+
+    async def drain_by_health_check(self) -> None:
+        server = self._server
+        scheduler = self._world.scheduler
+        with self._control((server, "state")):
+            self._world.note("backend drains itself", server)
+            for periods in (server.drains_itself, server.leaving):
+                periods.record(True, scheduler.now)
+            await self._wait_for_users(server, self._create_operator(server).run_hook)
+            for periods in (server.drains_itself, server.leaving, server.safe_to_stop):
+                periods.record(False, scheduler.now)
+            scheduler.record_trace(f"{server} no longer drains itself")
+
+    async def drain_with_deadline(self) -> None:
+        """Drains the backend of an endless stream, whose other users keep polling. Sometimes enables it in time."""
+        user = self._situation.add_user(self._rng)
+        if await user.send_request(math.inf) is None or (server := user.server) is None:
+            return
+        try:
+            with self._control((server, "state")):
+                await self._enforce_deadline(server, self._rng.randint(8, 25))
+        finally:
+            for connection in server.connections:
+                if connection.user == user.session.name:
+                    connection.ends_s = 0.0
+
+    async def _enforce_deadline(self, server: Server, deadline_s: float) -> None:
+        operator = self._create_operator(server)
+        disturbance = self._world.spawn(self._disturb(deadline_s - self._rng.uniform(0.0, 7.0), _SITE_FAULTS, server))
+        if await operator.close(BackendState.DRAINING, deadline_s):
+            if self._rng.random() < 0.35:
+                await asyncio.sleep(deadline_s - self._rng.uniform(-0.5, 4.0))
+            else:
+                await operator.wait_until_safe(deadline_s + 25.0)
+                await self._sleep(5.0, 8.0)
+        await operator.enable()
+        await disturbance
+
+    async def drain_without_balancer(self) -> None:
+        """Drains while a host or a datacenter is gone, and excludes it after a while."""
+        server = self._server
+        with self._control((server, "state")):
+            async with self._lose_balancer() as (site, name):
+                operator = self._create_operator(server, site)
+                await self._sleep(0.0, 5.0)
+                if await operator.close(BackendState.DRAINING):
+                    await self._dismiss_users(server, 0.0, 5.0)
+                    await operator.wait_until_safe(self._rng.uniform(25.0, 40.0))
+                    if await operator.wait_until_safe(2 * self._plan.ttl_s + 15.0, [name]):
+                        await self._sleep(2.0, 6.0)
+                await operator.enable()
+
+    @asynccontextmanager
+    async def _lose_balancer(self) -> AsyncIterator[tuple[ServingSite, str]]:
+        """Yields a site that remains, and the name of the host or datacenter that is gone."""
+        host = self._host
+        others = [site for site in self._world.sites if site is not host.site]
+        if others and self._rng.random() < 0.5:
+            with self._partitioned():
+                yield others[0], host.site.name
+        elif self._rng.random() < 0.35:
+            with self._cut_off():
+                yield host.site, host.name
+        else:
+            async with self._agent_down():
+                yield host.site, host.name
 
     # --- agents
 
     async def restart_agent(self) -> None:
+        async with self._agent_down():
+            await asyncio.sleep(self._rng.choice((0.3, 0.3, self._rng.uniform(2.0, 40.0))))
+
+    @asynccontextmanager
+    async def _agent_down(self) -> AsyncIterator[None]:
         host = self._host
         is_graceful = self._rng.random() < 0.5
         keeps_state = self._plan.has_state_directory and self._rng.random() < 0.75
@@ -215,10 +322,19 @@ class Faults:
             await self._apply(host.stop if is_graceful else host.kill)
             while host.running.is_true:
                 await asyncio.sleep(0.05)
-            await asyncio.sleep(self._rng.choice((0.3, 0.3, self._rng.uniform(2.0, 40.0))))
+            yield
             self._world.note(f"agent started {'with' if keeps_state else 'without'} saved state", host)
             await self._apply(partial(host.start, keeps_state=keeps_state))
             await asyncio.sleep(0.1)
+
+    async def fail_socket_query(self) -> None:
+        failing = self._host.sockets.failing
+        with self._control(failing):
+            self._world.note("socket query fails", self._host)
+            failing.record(True, self._world.scheduler.now)
+            await self._sleep(1.0, 35.0)
+            failing.record(False, self._world.scheduler.now)
+            self._world.scheduler.record_trace(f"{self._host} reads its socket table")
 
     async def stall_agent(self) -> None:
         host = self._host
@@ -236,25 +352,35 @@ class Faults:
             scheduler.record_trace(f"{host} runs normally")
 
     async def cut_off_agent(self) -> None:
+        with self._cut_off():
+            await self._sleep(2.0, 45.0)
+
+    @contextmanager
+    def _cut_off(self) -> Iterator[None]:
         host = self._host
         with self._control((host, "network")):
             self._world.note("host cut off from the cluster", host)
             host.set_cut(True)
             self._situation.oracle.sample()
-            await self._sleep(2.0, 45.0)
+            yield
             host.set_cut(False)
             self._world.scheduler.record_trace(f"{host} reaches the cluster")
 
     # --- clusters
 
     async def partition(self) -> None:
+        with self._partitioned():
+            await self._sleep(3.0, 45.0)
+
+    @contextmanager
+    def _partitioned(self) -> Iterator[None]:
         world = self._world
         with self._control("link"):
             world.partition_blocks_servers = self._rng.random() < 0.4
             world.note("partition", "also of the backends" if world.partition_blocks_servers else "of the clusters")
             world.fleet.set_partitioned(True)
             self._situation.oracle.sample()
-            await self._sleep(3.0, 45.0)
+            yield
             world.fleet.set_partitioned(False)
             world.scheduler.record_trace("the partition ends")
 
@@ -298,6 +424,10 @@ FAULTS: Final = {
     "half-written": FaultKind(Faults.rewrite_files, 3, lambda plan: not plan.uses_dns),
     "drain": FaultKind(Faults.drain_backend, 4),
     "disable": FaultKind(Faults.disable_backend, 2),
+    "deadline": FaultKind(Faults.drain_with_deadline, 4),
+    "self-drain": FaultKind(Faults.drain_by_health_check, 3, lambda plan: plan.uses_http_check),
+    "exclusion": FaultKind(Faults.drain_without_balancer, 2, lambda plan: sum(plan.agents) > 1),
+    "socket-query": FaultKind(Faults.fail_socket_query, 1),
     "restart": FaultKind(Faults.restart_agent, 5),
     "slow-agent": FaultKind(Faults.stall_agent, 2),
     "cut-off": FaultKind(Faults.cut_off_agent, 3),

@@ -67,8 +67,8 @@ class ProxyHost(Machine):
         self.sockets = SimSocketTable(world.scheduler, world.plan.pool_idle_s)
         self.cut = Periods()
         """While it is cut off from the cluster."""
-        self.stopped_s = -math.inf
-        """The last graceful shutdown, after which the cluster forgets the agent."""
+        self.left_s = -math.inf
+        """The last graceful shutdown without a user's connection, after which the cluster may forget the agent."""
         self.blocked: set[Server] = set()
         """The servers that only this host cannot reach."""
         self.is_listening = False
@@ -169,12 +169,13 @@ class ProxyHost(Machine):
 
     def _on_exit(self, task: asyncio.Task[None]) -> None:
         task.result()
+        if not any(item.host is self for item in self._world.list_connections()):
+            self.left_s = self._scheduler.now
         self._scheduler.schedule(0.0, self, "exit", self.kill)
 
     def stop(self) -> None:
         """Begins a graceful shutdown."""
         self.is_stopping = True
-        self.stopped_s = self._scheduler.now
 
     def kill(self) -> None:
         """Ends the process. What its threads and tasks do while they unwind reaches neither the disk nor a node."""
@@ -240,6 +241,8 @@ class ProxyHost(Machine):
         if condition is Condition.UNHEALTHY and not check.path:
             return _CHECK_RESULTS[Condition.HEALTHY]
         self.failing[server].record(condition is not Condition.HEALTHY, self._scheduler.now)
+        if condition is Condition.HEALTHY and check.path and server.drains_itself.is_true:
+            return CheckResult(CheckOutcome.DRAINING)
         return _CHECK_RESULTS[condition]
 
     async def resolve(self, name: str) -> tuple[str, ...]:

@@ -1,11 +1,11 @@
-"""Checks that the agents do act, so that one that never moves a session or ends a drain cannot pass."""
+"""Checks that the agents do act, so that one that never moves a session or avoids a backend cannot pass."""
 
 from __future__ import annotations
 
 from itertools import pairwise
 from typing import Final
 
-from tests.sim.affinity.backends.connectivity import Connectivity
+from tests.sim.affinity.backends.connectivity import Connectivity, get_source
 from tests.sim.affinity.backends.evidence import COMMON_FAILURE_HOLD_S, ROUND_S, Evidence
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.servers import Condition, Server
@@ -16,8 +16,6 @@ MOVE_S_MAX: Final = 12.0
 """The time within which the sessions of a dead or removed backend must move, after any `moveAfter`."""
 AVOID_S_MAX: Final = 3 * ROUND_S
 """The time within which new sessions must avoid a backend that is dead or no longer listed."""
-DRAIN_S_MAX: Final = 8.0
-"""The time within which a drain must end, after two `ttl` without a request."""
 _FLAP_FAILURES: Final = 3
 _FLAP_WINDOW_S: Final = 120.0
 _FLAP_STABLE_S: Final = 60.0
@@ -33,7 +31,7 @@ class Liveness:
         self._evidence = evidence
 
     def check_new_session(self, name: str, host: ProxyHost, server: Server, asked_s: float) -> None:
-        if not self._has_usable_server(host, asked_s):
+        if not self.has_usable_server(host, asked_s):
             return
         for other in self._world.servers:
             if cause := self._find_cause_to_avoid(host, other, asked_s):
@@ -43,31 +41,31 @@ class Liveness:
 
     def check_outcome(self, name: str, host: ProxyHost, server: Server, asked_s: float) -> None:
         """Checks that a request may end on a server, or fail because of it."""
-        if (cause := self._find_cause_to_move(host, server, asked_s)) and self._has_usable_server(host, asked_s):
+        if (cause := self._find_cause_to_move(host, server, asked_s)) and self.has_usable_server(host, asked_s):
             raise SimulationFailure(f"not moved: {host} left {name} on {server}, which is {cause}")
 
     def count_due_move(self, host: ProxyHost, server: Server, asked_s: float) -> None:
-        if (cause := self._find_cause_to_move(host, server, asked_s)) and self._has_usable_server(host, asked_s):
+        if (cause := self._find_cause_to_move(host, server, asked_s)) and self.has_usable_server(host, asked_s):
             self._world.scheduler.count(f"requests after the deadline of a move: {cause}")
-
-    def check_unfinished_drain(self, server: Server, obstacles: object) -> None:
-        idle_since_s = max(server.last_request_s, server.closed.since_s, self._connectivity.calm_since_s)
-        if self._world.scheduler.now - idle_since_s > 2 * self._world.plan.ttl_s + DRAIN_S_MAX:
-            raise SimulationFailure(f"endless drain: {server} has no users, but is not safe to stop: {obstacles}")
 
     def _get_attentive_since_s(self, host: ProxyHost) -> float:
         """Returns the time since which an agent has been running its checks on a complete file."""
         return max(host.running.since_s, host.stalled.end_s, host.rewriting.end_s)
 
-    def _has_usable_server(self, host: ProxyHost, asked_s: float) -> bool:
+    def has_usable_server(self, host: ProxyHost, asked_s: float) -> bool:
         since_s = asked_s - AVOID_S_MAX
         return self._get_attentive_since_s(host) < since_s and any(
             host.listed[server].since_s < since_s
             and host.missing[server].end_s < since_s
+            and server.drains_itself.end_s <= min(since_s, self._get_heard_s(host))
             and server.maybe_closed.end_s <= self._connectivity.get_known_s(host, server.operator_site)
             and all(self._is_stable(other, server, since_s) for other in self._world.hosts)
             for server in self._world.servers
         )
+
+    def _get_heard_s(self, host: ProxyHost) -> float:
+        """Returns the time up to which a host must have the check results of all others."""
+        return min(self._connectivity.get_known_s(host, get_source(other)) for other in self._world.hosts) - ROUND_S
 
     def _is_stable(self, host: ProxyHost, server: Server, since_s: float) -> bool:
         failing = host.failing[server]
@@ -81,6 +79,8 @@ class Liveness:
             return "drained or disabled"
         if self._is_dead(server, since_s):
             return "dead"
+        if server.drains_itself.since_s < since_s and self._evidence.unwell[host, server].end_s < since_s:
+            return "draining itself"
         if host.removed[server].since_s < since_s:
             return "removed"
         if host.missing[server].since_s < asked_s - 1.0:
@@ -93,6 +93,7 @@ class Liveness:
     def _is_flapping(self, host: ProxyHost, server: Server, asked_s: float) -> bool:
         """Counts only failures and recoveries that lasted for a round of checks, and that the host has seen."""
         begin_s = max(self._get_attentive_since_s(host), host.listed[server].since_s, server.maybe_closed.end_s)
+        begin_s = max(begin_s, server.leaving.end_s)
         spans = self._evidence.unwell[host, server].spans
         failures = [
             (start_s, end_s)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass, field
 from typing import Final
 
-from tests.sim.affinity.backends.connectivity import Connectivity, Source, get_source
+from tests.sim.affinity.backends.connectivity import Connectivity, get_source
+from tests.sim.affinity.backends.drains import DrainOracle
 from tests.sim.affinity.backends.evidence import Evidence
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.liveness import Liveness
 from tests.sim.affinity.backends.plan import SessionKind
 from tests.sim.affinity.backends.servers import Server
+from tests.sim.affinity.backends.sessions import Session
 from tests.sim.affinity.backends.world import World
 from tests.sim.affinity.connectivity import HOP_S, RECONNECT_S
 from tests.sim.scheduler import SimulationFailure
@@ -19,24 +19,11 @@ from tests.sim.scheduler import SimulationFailure
 SESSION_REQUESTS: Final = "requests of sessions"
 UNCHECKED_REQUESTS: Final = "requests of sessions that accept any backend"
 AMBIGUOUS_REQUESTS: Final = "requests of sessions that accept several backends"
+AFTER_CONNECTION: Final = "requests of sessions that only a connection has kept"
+_RENEWAL_LAG_TTLS: Final = 0.3
+"""An agent may look at the connections only this often."""
 _SETTLE_S: Final = RECONNECT_S + 3 * HOP_S
 _EXPIRY_MARGIN_S: Final = 2.0
-
-
-@dataclass(slots=True)
-class Session:
-    name: str
-    backends: list[Server] = field(default_factory=list)
-    """The backends that it may be stored with. After a move, those are both until every host must know of it."""
-    changed_s: float = -math.inf
-    uses: list[tuple[Source, float]] = field(default_factory=list)
-    """Where and when its recent requests were routed."""
-    last_host: ProxyHost | None = None
-    """The last host that had to know it. Its user returns there, so that the oracle can check most requests."""
-    uncounted: set[Server] = field(default_factory=set)
-    """The backends to which an agent has sent it that could not know of a drain, and that a drain does not wait for."""
-    is_lost: bool = False
-    """Whether a documented limit has sent its user to another backend."""
 
 
 class Oracle:
@@ -46,6 +33,7 @@ class Oracle:
         self.connectivity = Connectivity(world)
         self._evidence = Evidence(world, self.connectivity)
         self.liveness = Liveness(world, self.connectivity, self._evidence)
+        self.drains = DrainOracle(world, self.connectivity, self._evidence, self.liveness)
 
     def sample(self) -> None:
         self.connectivity.sample()
@@ -62,6 +50,7 @@ class Oracle:
         """Checks the backend that an agent has named for a session."""
         count = self._scheduler.count
         is_known = self._must_know(session, host, asked_s)
+        previous_s = max(session.requested_s.values())
         count(SESSION_REQUESTS)
         count(UNCHECKED_REQUESTS, not is_known)
         count(AMBIGUOUS_REQUESTS, is_known and len(session.backends) > 1)
@@ -75,17 +64,31 @@ class Oracle:
             session.is_lost = True
         # An agent that does not know a session may name the right backend by chance, without storing it.
         if is_known:
+            count(AFTER_CONNECTION, asked_s - previous_s > 2 * self._world.plan.ttl_s)
             session.last_host = host
-            ttl_s = self._world.plan.ttl_s
-            session.uses = [*(use for use in session.uses if use[1] > asked_s - ttl_s), (get_source(host), asked_s)]
+            self._record_use(session, host, asked_s)
         else:
             session.is_lost |= not any(used_s > asked_s - self._world.plan.ttl_s for _, used_s in session.uses)
+
+    def record_connection(self, session: Session, host: ProxyHost, server: Server) -> None:
+        """Counts an open connection as a use of its session, if the host's agent can see both now."""
+        now_s = self._scheduler.now
+        server.used_s[host] = now_s
+        is_attentive = host.is_listening and not (host.is_stopping or host.stalled.is_true)
+        if is_attentive and session.backends == [server] and self._must_know(session, host, now_s):
+            self._record_use(session, host, now_s - self._world.plan.ttl_s * _RENEWAL_LAG_TTLS)
+
+    def _record_use(self, session: Session, host: ProxyHost, used_s: float) -> None:
+        oldest_s = used_s - self._world.plan.ttl_s
+        session.uses = [*(use for use in session.uses if use[1] > oldest_s), (get_source(host), used_s)]
 
     def _check_move(self, session: Session, host: ProxyHost, server: Server, asked_s: float) -> None:
         causes = [self._evidence.find_cause(host, old, asked_s) for old in session.backends]
         if cause := min(filter(None, causes), key=lambda cause: cause.startswith("limit"), default=""):
             self._scheduler.count(cause if cause.startswith("limit") else f"moves: {cause}")
             self._scheduler.record_trace(f"{session.name} moves from {session.backends} to {server} ({cause})")
+            if len(causes) == 1 and not self._evidence.find_other_cause(host, session.backends[0], asked_s):
+                session.backends[0].evicted.append(session.name)
             self._permit(session, server)
         elif any(self._evidence.may_substitute(host, old, asked_s) for old in session.backends):
             self._scheduler.count("limit: substitute without the cluster")
@@ -117,23 +120,3 @@ class Oracle:
             if used_s > oldest_s and is_visible:
                 return True
         return False
-
-    def check_arrival(self, session: Session, host: ProxyHost, server: Server, asked_s: float) -> None:
-        """Checks that a request may reach a server."""
-        server.last_request_s = self._scheduler.now
-        if self._cannot_know_drain(host, server):
-            session.uncounted.add(server)
-        if not server.safe_to_stop.is_true:
-            return
-        if server not in session.uncounted:
-            raise SimulationFailure(f"not safe to stop: {host} sent {session.name} to {server}")
-        self._scheduler.count("limit: drain unknown after a start without the cluster")
-
-    def _cannot_know_drain(self, host: ProxyHost, server: Server) -> bool:
-        """Returns whether an agent has started without the cluster, and either has no saved state, or had been stopped
-        before it saw the drain. One that has crashed must block the drain instead."""
-        started_s = host.running.spans[-1][0]
-        contact_s = self.connectivity.get_last_contact_s(host)
-        is_isolated = contact_s < started_s <= max(host.cut.end_s, self.connectivity.down[host.site].end_s)
-        was_absent = contact_s < min(host.stopped_s, server.closed.since_s + HOP_S)
-        return is_isolated and (host.memory_since_s > server.closed.since_s or was_absent)

@@ -12,7 +12,7 @@ PORT: Final = 8000
 KEY_NAME: Final = "sid"
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 1.0
-_TOPOLOGIES: Final = {(1,): 3, (2,): 6, (3,): 4, (7,): 1, (1, 1): 7, (2, 1): 2, (2, 2): 1}
+_TOPOLOGIES: Final = {(1,): 3, (2,): 6, (3,): 4, (7,): 1, (1, 1): 7, (2, 1): 2, (2, 2): 1, (2, 0): 1}
 """The weight of each distribution of agents over datacenters. The large ones cost more CPU time."""
 
 
@@ -46,7 +46,7 @@ class Plan:
     @classmethod
     def draw(cls, rng: Random) -> Plan:
         (agents,) = rng.choices(list(_TOPOLOGIES), list(_TOPOLOGIES.values()))
-        has_separate_lists = len(agents) > 1 and rng.random() < 0.6
+        has_separate_lists = len(agents) > 1 and all(agents) and rng.random() < 0.6
         return cls(
             agents=agents,
             first_site_nodes=3 if agents == (2,) and rng.random() < 0.3 else 1,
@@ -60,12 +60,14 @@ class Plan:
             uses_dns=rng.random() < 0.35,
             uses_http_check=rng.random() < 0.5,
             move_after_s=rng.choice((0, 0, 0, 0, 20)),
-            drains_removed=rng.random() < 0.2,
+            drains_removed=rng.random() < 0.3,
+            pool_idle_s=rng.choice((0.0, 2.0, 6.0)),
         )
 
     def format_settings(self) -> str:
         """Returns services.yaml up to the first backend."""
         check = f"interval: {CHECK_INTERVAL_S:g}s, timeout: {CHECK_TIMEOUT_S:g}s"
+        check += ", path: /health, drainStatus: 404" if self.uses_http_check else ""
         settings = {
             "header" if self.kind is SessionKind.KNOWN else "cookie": KEY_NAME,
             "issued": self.kind is SessionKind.ISSUED,
@@ -73,9 +75,9 @@ class Plan:
             "ttl": f"{self.ttl_s}s",
             "mirror": self.has_mirror,
             "failover": self.has_failover,
-            "check": f"{{{check}, path: /health}}" if self.uses_http_check else f"{{{check}}}",
+            "check": f"{{{check}}}",
             **({"moveAfter": f"{self.move_after_s}s"} if self.move_after_s else {}),
             **({"removal": "drain"} if self.drains_removed else {}),
         }
-        lines = "".join(f"    {name}: {str(value).lower()}\n" for name, value in settings.items())
+        lines = "".join(f"    {name}: {value}\n" for name, value in settings.items())
         return f"services:\n  {SERVICE}:\n{lines}    backends:\n"

@@ -17,8 +17,8 @@ from tests.sim.runner import RunResult
 SHARES_MAX: Final = {UNCHECKED_REQUESTS: 0.08, AMBIGUOUS_REQUESTS: 0.06}
 _SEEDS_MIN: Final = 100
 """With fewer seeds, the shares depend too much on their selection."""
-_STAYS_S: Final = (*[(60.0, 300.0)] * 8, *[(0.0, 12.0)] * 2)
-"""The range of the length of a visit, for each user who is present at a time."""
+_USERS: Final = (*[((60.0, 300.0), 0.0)] * 6, *[((60.0, 300.0), 0.4)] * 4, ((0.0, 12.0), 0.0), ((0.0, 12.0), 0.1))
+"""For each user who is present at a time: the range of the length of a visit, and the share of long connections."""
 _FAULT_STARTS_S: Final = 3.0, 20.0
 _COOL_DOWN_S: Final = 10.0
 
@@ -38,8 +38,8 @@ class BackendScenario(Situation):
         plan = self.plan
         for feature in (plan.kind, f"{'with' if plan.has_mirror else 'without'} mirror", f"{sum(plan.agents)} agents"):
             self.scheduler.count(f"runs: {feature}")
-        for stays_s in _STAYS_S:
-            self.world.spawn(self.keep_users(Random(self.rng.random()), stays_s))
+        for stays_s, connection_share in _USERS:
+            self.world.spawn(self.keep_users(Random(self.rng.random()), stays_s, connection_share))
         self.world.spawn(self.send_crawlers(Random(self.rng.random())))
         await asyncio.gather(*(self._inject(name, Random(self.rng.random())) for name in self._faults))
         await asyncio.sleep(_COOL_DOWN_S)

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import socket
 from collections import defaultdict
+from dataclasses import dataclass
 from enum import StrEnum
 from random import Random
+from typing import TYPE_CHECKING
 
 from tests.sim.affinity.backends.periods import Periods
 from tests.sim.affinity.backends.plan import PORT
 from tests.sim.affinity.site import ServingSite
+
+if TYPE_CHECKING:
+    from tests.sim.affinity.backends.host import ProxyHost
 
 
 class Condition(StrEnum):
@@ -20,6 +25,16 @@ class Condition(StrEnum):
     UNREACHABLE = "unreachable"
     UNHEALTHY = "unhealthy"
     """It accepts connections, and fails an HTTP check."""
+
+
+@dataclass(slots=True, eq=False)
+class Connection:
+    """A WebSocket, an event stream or a download that a user holds."""
+
+    user: str
+    host: ProxyHost
+    opened_s: float
+    ends_s: float
 
 
 class Server:
@@ -38,8 +53,17 @@ class Server:
         self.disabled = Periods()
         self.operator_site = site
         """Where the last command was given."""
+        self.leaving = Periods()
+        """From its removal from DNS or the first file, or while it drains itself."""
+        self.drains_itself = Periods()
+        self.last_resort_s = 0.0
+        """The last time at which it drained itself, but a host may have had no other backend."""
         self.safe_to_stop = Periods()
-        self.last_request_s = 0.0
+        self.connections: list[Connection] = []
+        self.used_s: dict[ProxyHost, float] = {}
+        """The last request or open connection through each host."""
+        self.evicted: list[str] = []
+        """The sessions that have moved only because it was disabled."""
 
     def __repr__(self) -> str:
         return self.address

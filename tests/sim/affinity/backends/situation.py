@@ -18,7 +18,8 @@ from tests.sim.affinity.backends.world import World
 from tests.sim.runner import Simulation
 
 _WARM_UP_S: Final = 5.0
-_RUN_S_MAX: Final = 900.0
+_RUN_S_MAX: Final = 1200.0
+_DOWNLOAD_SHARE: Final = 0.03
 
 
 class Situation(Simulation):
@@ -66,11 +67,12 @@ class Situation(Simulation):
         self.users.append(user)
         return user
 
-    async def keep_users(self, rng: Random, stays_s: tuple[float, float]) -> None:
+    async def keep_users(self, rng: Random, stays_s: tuple[float, float], connection_share: float) -> None:
         """Replaces each user who leaves with a new one. A few come back after their session has expired."""
         while True:
             await asyncio.sleep(rng.uniform(0.0, 2.0))
             user = self.add_user(rng, rng.uniform(*stays_s))
+            user.connection_share = connection_share
             await user.browse()
             if not user.session.is_lost and rng.random() < 0.1:
                 self.world.spawn(self._return_later(user, rng.uniform(0.5, 3.0) * self.plan.ttl_s))
@@ -80,6 +82,7 @@ class Situation(Simulation):
         for number in count(1):
             await asyncio.sleep(rng.uniform(0.0, 1.0))
             crawler = User(self.world, self.oracle, f"crawler{number}", rng)
+            crawler.connection_share = _DOWNLOAD_SHARE
             if crawler.host.running.end_s > self.scheduler.now - 1.0:
                 self.world.spawn(crawler.crawl())
 

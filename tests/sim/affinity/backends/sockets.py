@@ -18,6 +18,8 @@ from tests.sim.scheduler import Scheduler
 
 RESPONSE_S: Final = 0.05
 """The duration of an ordinary request."""
+_REUSE_S_MAX: Final = 9.0
+"""An older connection is not reused for a busy WebSocket, which could then not be matched to its session."""
 _CHECK_INTERVAL_S: Final = 1.9
 _CHECK_DURATION_S: Final = 0.3
 _FIRST_CHECK_COOKIE: Final = 1 << 32
@@ -27,6 +29,7 @@ _FIRST_CHECK_COOKIE: Final = 1 << 32
 class Socket:
     cookie: int
     server: Server
+    opened_s: float
     requested_s: float = 0.0
     """When its last request was sent."""
     is_sending: bool = False
@@ -43,19 +46,24 @@ class SimSocketTable:
     def __init__(self, scheduler: Scheduler, pool_idle_s: float) -> None:
         self.failing = Periods()
         """While a query fails."""
+        self.has_checks = True
+        """Whether the proxy runs health checks."""
         self._scheduler = scheduler
         self._pool_idle_s = pool_idle_s
         self._cookies = count(1)
         self._sockets: list[Socket] = []
 
-    def send_request(self, server: Server) -> Socket:
+    def send_request(self, server: Server, *, is_sending: bool = False) -> Socket:
         """Sends a request on the connection that became idle last, or on a new one. It is in use until `release`."""
         now_s = self._scheduler.now
         self._sockets = [item for item in self._sockets if item.closed_s > now_s]
         idle = (item for item in self._sockets if item.server is server and item.idle_s <= now_s)
+        if is_sending:
+            idle = (item for item in idle if item.opened_s > now_s - _REUSE_S_MAX)
         if (used := max(idle, key=lambda item: item.idle_s, default=None)) is None:
-            self._sockets.append(used := Socket(next(self._cookies), server))
+            self._sockets.append(used := Socket(next(self._cookies), server, now_s))
         used.requested_s = now_s
+        used.is_sending = is_sending
         used.idle_s = used.closed_s = math.inf
         return used
 
@@ -83,7 +91,7 @@ class SimSocketTable:
             for item in self._sockets
             if item.closed_s > now_s and item.server.address in addresses
         ]
-        for address in addresses:
+        for address in addresses if self.has_checks else ():
             number = int(address.partition(":")[0].rpartition(".")[2])
             checks, age_s = divmod(now_s + number * _CHECK_DURATION_S, _CHECK_INTERVAL_S)
             if age_s < _CHECK_DURATION_S:

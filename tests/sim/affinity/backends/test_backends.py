@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.affinity.backends.oracle import UNCHECKED_REQUESTS
+from tests.sim.affinity.backends.oracle import AFTER_CONNECTION, UNCHECKED_REQUESTS
 from tests.sim.affinity.backends.plan import SessionKind
 from tests.sim.affinity.backends.scenario import SHARES_MAX, get_share, run
 from tests.sim.runner import run_seeds
@@ -30,6 +30,7 @@ EVENTS = (
     "backend unhealthy",
     "backend unreachable",
     "common failure",
+    "deadline passed",
     "DNS failure",
     "file half written",
     "host cut off from backends",
@@ -38,7 +39,12 @@ EVENTS = (
     "outage longer than the TTL",
     "partial DNS responses",
     "partition",
-    "safe to stop",
+    "safe to stop after a removal",
+    "safe to stop after a self-drain",
+    "safe to stop while disabled",
+    "safe to stop while draining",
+    "safe to stop while draining with an exclusion",
+    "socket query fails",
 )
 LABELS = (
     *(f"event: {event}" for event in EVENTS),
@@ -46,12 +52,25 @@ LABELS = (
     *(f"moves: {cause}" for cause in ("disabled", "failed", "removed")),
     *(
         f"new sessions that must avoid a backend: {cause}"
-        for cause in ("dead", "drained or disabled", "flapping", "missing from DNS", "removed")
+        for cause in ("dead", "drained or disabled", "draining itself", "flapping", "missing from DNS", "removed")
     ),
+    *(
+        f"polls of a drain with {obstacle}"
+        for obstacle in (
+            "a connection older than its agent",
+            "a connection older than two TTLs",
+            "a failing socket query",
+            "a silent agent",
+        )
+    ),
+    "polls after an enable and the deadline",
+    "polls that report cut connections",
+    "polls that report cut sessions",
+    AFTER_CONNECTION,
 )
 
 
-def test_sessions_move_only_on_evidence() -> None:
+def test_sessions_move_only_on_evidence_and_drains_are_safe() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1], failures_max=1)
     assert not total.failures, "\n".join(total.failures.values())
     assert [label for label in LABELS if not total.counts[label]] == []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
 
@@ -12,47 +11,10 @@ import pytest
 from rocinante.formats.backends import BackendState
 from tests.sim.affinity.backends.operators import Operator
 from tests.sim.affinity.backends.plan import Plan, SessionKind
-from tests.sim.affinity.backends.servers import Condition, Server
-from tests.sim.affinity.backends.situation import Situation
-from tests.sim.affinity.backends.users import User
+from tests.sim.affinity.backends.script import USERS, Script
+from tests.sim.affinity.backends.servers import Condition
 
 pytestmark = pytest.mark.slow
-
-USERS = 12
-
-
-class Script(Situation):
-    """Logs users in at the first host, and runs a script while they send requests there."""
-
-    def __init__(self, plan: Plan, script: Callable[[Script], Awaitable[None]]) -> None:
-        super().__init__(1, plan)
-        self._script = script
-        self.homes: dict[User, Server] = {}
-
-    async def play(self) -> None:
-        for _ in range(USERS):
-            user = self.add_user(self.rng)
-            user.host = self.world.hosts[0]
-            user.roams = False
-            await user.send_request()
-            assert user.server is not None
-            self.homes[user] = user.server
-            self.world.spawn(user.browse())
-        assert len(set(self.homes.values())) > 2
-        await asyncio.sleep(5.0)
-        await self._script(self)
-
-    def list_moved(self) -> list[User]:
-        assert not any(user.session.is_lost for user in self.users)
-        return [user for user, home in self.homes.items() if user.server is not home]
-
-    def list_users_of(self, server: Server) -> list[User]:
-        return [user for user, home in self.homes.items() if home is server]
-
-    def set_condition(self, condition: Condition, *servers: Server) -> None:
-        for server in servers:
-            server.condition = condition
-        self.oracle.sample()
 
 
 @pytest.mark.parametrize("has_mirror", [True, False])
@@ -124,7 +86,7 @@ def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
     async def script(run: Script) -> None:
         world = run.world
         drained = run.homes[run.users[0]]
-        operator = Operator(world, run.oracle.liveness, world.sites[0], drained)
+        operator = Operator(world, run.oracle, world.sites[0], drained)
         world.hosts[1].set_cut(True)
         assert await operator.close(BackendState.DRAINING)
         for user in run.list_users_of(drained):
@@ -141,10 +103,11 @@ def test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped(
     async def script(run: Script) -> None:
         world = run.world
         host = world.hosts[1]
+        host.sockets.has_checks = False
         drained = run.homes[run.users[0]]
         await world.apply(host.stop)
         await asyncio.sleep(2.0)
-        operator = Operator(world, run.oracle.liveness, world.sites[0], drained)
+        operator = Operator(world, run.oracle, world.sites[0], drained)
         assert await operator.close(BackendState.DRAINING)
         for user in run.list_users_of(drained):
             user.leave_s = 0.0

@@ -1,4 +1,4 @@
-"""Users who log in and keep sending requests, and the part of a proxy that asks the agent and retries."""
+"""Users who log in, send requests and hold connections, and the part of a proxy that asks the agent and retries."""
 
 from __future__ import annotations
 
@@ -10,15 +10,25 @@ from typing import Final
 
 from rocinante.agents.affinity.constants import PROXY_WAIT_S
 from tests.sim.affinity.backends.host import ProxyHost
-from tests.sim.affinity.backends.oracle import Oracle, Session
+from tests.sim.affinity.backends.oracle import Oracle
 from tests.sim.affinity.backends.plan import KEY_NAME, SessionKind
-from tests.sim.affinity.backends.servers import Condition, Server
+from tests.sim.affinity.backends.servers import Condition, Connection, Server
+from tests.sim.affinity.backends.sessions import Session
 from tests.sim.affinity.backends.world import World
 
 _CONNECT_TIMEOUT_S: Final = 1.0
 _RESTART_S_MAX: Final = 1.0
 """Users wait for an agent that has been down for less than this, and otherwise go to another proxy."""
 _HOST_CHANGE_SHARE: Final = 0.15
+_HOLD_TTLS: Final = 0.2, 3.5
+_HOLD_STEP_S: Final = 1.0
+_CONNECT_S_MAX: Final = 0.1
+_CONNECTION_HEADERS: Final[tuple[Mapping[bytes, bytes], ...]] = (
+    {b"upgrade": b"websocket"},
+    {b"accept": b"text/event-stream"},
+    {},
+)
+"""A WebSocket, an event stream, and a download, whose request looks like any other."""
 
 
 class User:
@@ -29,6 +39,8 @@ class User:
         """The server that got the last request."""
         self.leave_s = math.inf
         self.roams = True
+        self.connection_share = 0.0
+        """The share of its requests that open a long connection."""
         self._world = world
         self._oracle = oracle
         self._rng = rng
@@ -47,35 +59,45 @@ class User:
                 self.host = self.session.last_host
             if hosts and (self.host not in hosts or (self.roams and rng.random() < _HOST_CHANGE_SHARE)):
                 self.host = rng.choice(hosts)
-            await self.send_request()
-            await asyncio.sleep(rng.uniform(0.2, 4.0))
+            holding = await self.send_request(self._draw_hold_s())
+            if holding is not None and rng.random() < 0.75:
+                await holding
+            else:
+                await asyncio.sleep(rng.uniform(0.2, 4.0))
+
+    def _draw_hold_s(self) -> float:
+        is_long = self._rng.random() < self.connection_share
+        return self._rng.uniform(*_HOLD_TTLS) * self._world.plan.ttl_s if is_long else 0.0
 
     async def crawl(self) -> None:
         """Sends one request without a key, which starts no session."""
         self._headers.clear()
         self._logs_in = False
-        await self.send_request()
+        await self.send_request(self._draw_hold_s())
 
-    async def send_request(self) -> None:
-        """Sends one request through `host`, and once more if the backend accepts no connection."""
+    async def send_request(self, hold_s: float = 0.0) -> asyncio.Task[None] | None:
+        """Sends one request through `host`, and once more if the backend accepts no connection. With `hold_s`, its
+        connection stays open for that long, in the task that is returned."""
         world = self._world
         host = self.host
         asked_s = world.scheduler.now
         is_new = not self.session.backends
         if self.server is not None:
             self._oracle.liveness.count_due_move(host, self.server, asked_s)
-        named = None
+        named = holding = None
+        request = {**self._headers, **(self._rng.choice(_CONNECTION_HEADERS) if hold_s else {})}
         for operation in ("route", "retry"):
-            headers = await self._ask(host, operation, self._headers)
+            headers = await self._ask(host, operation, request)
             if headers is None:
                 self._record_no_response(host, asked_s, is_new)
-                return
+                return None
             if "X-Affinity-Backend" not in headers:
                 break
             named = world.find_server(headers["X-Affinity-Backend"])
             self._check_decision(host, named, asked_s, is_new)
             condition = world.get_condition(host, named)
             if condition in (Condition.HEALTHY, Condition.UNHEALTHY):
+                holding = self._connect(host, named, hold_s, is_websocket=b"upgrade" in request)
                 await self._receive_response(host, named, headers.get("X-Affinity-Cookie", ""))
                 break
             if condition is Condition.UNREACHABLE:
@@ -83,6 +105,32 @@ class User:
         if named is not None and not (is_new or self.session.is_lost):
             self._oracle.liveness.check_outcome(self.session.name, host, named, asked_s)
         self.session.is_lost |= self.server is None
+        return holding
+
+    def _connect(
+        self, host: ProxyHost, server: Server, hold_s: float, *, is_websocket: bool
+    ) -> asyncio.Task[None] | None:
+        if not hold_s:
+            host.sockets.release(host.sockets.send_request(server), is_reusable=True)
+            return None
+        now_s = self._world.scheduler.now
+        connection = Connection(self.session.name, host, now_s, now_s + hold_s)
+        server.connections.append(connection)
+        self._world.note("connection opened", f"{self.session.name} at {host} to {server}")
+        return self._world.spawn(self._hold(connection, server, is_websocket=is_websocket))
+
+    async def _hold(self, connection: Connection, server: Server, *, is_websocket: bool) -> None:
+        """Keeps a connection until its user ends it, or the server's process does."""
+        scheduler = self._world.scheduler
+        host = connection.host
+        await asyncio.sleep(self._rng.uniform(0.0, _CONNECT_S_MAX))
+        used = host.sockets.send_request(server, is_sending=is_websocket and self._rng.random() < 0.5)
+        while scheduler.now < connection.ends_s and server.condition is not Condition.REFUSING:
+            await asyncio.sleep(min(_HOLD_STEP_S, connection.ends_s - scheduler.now))
+            self._oracle.record_connection(self.session, host, server)
+        host.sockets.release(used, is_reusable=not is_websocket)
+        server.connections.remove(connection)
+        scheduler.record_trace(f"connection closed: {self.session.name} at {host} to {server}")
 
     def _check_decision(self, host: ProxyHost, server: Server, asked_s: float, is_new: bool) -> None:
         session = self.session
@@ -94,7 +142,7 @@ class User:
             self._oracle.check_first_request(session, host, server, asked_s)
         elif not session.is_lost:
             self._oracle.check_request(session, host, server, asked_s)
-        self._oracle.check_arrival(session, host, server, asked_s)
+        self._oracle.drains.check_arrival(session, host, server, asked_s)
 
     def _record_no_response(self, host: ProxyHost, asked_s: float, is_new: bool) -> None:
         self._world.scheduler.count("requests without a response from the agent")

@@ -13,7 +13,7 @@ from typing import Any, Final
 from tests.sim.affinity.backends.host import Machine, ProxyHost
 from tests.sim.affinity.backends.plan import Plan
 from tests.sim.affinity.backends.runtime import AgentLoop, SimClient, simulated_agents
-from tests.sim.affinity.backends.servers import Condition, Dns, Server
+from tests.sim.affinity.backends.servers import Condition, Connection, Dns, Server
 from tests.sim.affinity.fleet import START_S_MAX, Fleet
 from tests.sim.affinity.process import Process
 from tests.sim.affinity.site import ServingSite
@@ -83,6 +83,9 @@ class World:
 
     def find_server(self, address: str) -> Server:
         return self._servers_by_address[address]
+
+    def list_connections(self) -> list[Connection]:
+        return [connection for server in self.servers for connection in server.connections]
 
     def get_condition(self, host: ProxyHost, server: Server) -> Condition:
         is_partitioned = self.partition_blocks_servers and self.fleet.wan.partitioned and host.site is not server.site

@@ -1,0 +1,99 @@
+"""Scripts the drains that are too long or too rare for the random scenario."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+import pytest
+
+from rocinante.formats.backends import BackendState
+from tests.sim.affinity.backends.operators import Operator
+from tests.sim.affinity.backends.plan import Plan, SessionKind
+from tests.sim.affinity.backends.script import Script
+
+pytestmark = pytest.mark.slow
+
+
+def test_drain_waits_for_a_crashed_and_a_stopped_agent_until_both_are_excluded() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        crashed, stopped = world.hosts
+        user = run.add_user(run.rng)
+        user.host = stopped
+        await user.send_request(math.inf)
+        assert user.server is not None
+        operator = Operator(world, run.oracle, world.sites[0], user.server)
+        assert await operator.close(BackendState.DRAINING)
+        await asyncio.sleep(2.0)
+        await world.apply(crashed.kill)
+        await world.apply(stopped.stop)
+        await asyncio.sleep(16 * 60.0)
+        for host in world.hosts:
+            assert not await operator.wait_until_safe(2.0, [host.name])
+        assert await operator.wait_until_safe(1.0, [crashed.name, stopped.name])
+
+    Script(Plan(), script, users=0).run()
+
+
+def test_drain_ignores_an_unreachable_datacenter_that_never_had_the_service() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        world.fleet.set_partitioned(True)
+        await asyncio.sleep(10.0)
+        operator = Operator(world, run.oracle, world.sites[0], world.servers[0])
+        assert await operator.close(BackendState.DRAINING)
+        assert await operator.wait_until_safe(5.0)
+
+    Script(Plan(agents=(1, 0)), script, users=0).run()
+
+
+def test_enable_wins_over_a_deadline_that_passes_in_a_partitioned_datacenter() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        operator = Operator(world, run.oracle, world.sites[0], world.servers[0])
+        assert await operator.close(BackendState.DRAINING, 6.0)
+        await asyncio.sleep(3.0)
+        world.fleet.set_partitioned(True)
+        enabling = world.spawn(operator.enable())
+        await asyncio.sleep(8.0)
+        world.fleet.set_partitioned(False)
+        await enabling
+
+    counts = Script(Plan(agents=(1, 1)), script, users=0).run().counts
+    assert counts["limit: deadline in a datacenter that has not heard of the enable"] == 1
+
+
+def test_sessions_outlive_their_connections_across_a_crash() -> None:
+    async def script(run: Script) -> None:
+        (host,) = run.world.hosts
+        ttl_s = run.plan.ttl_s
+        for user in run.users:
+            user.leave_s = 0.0
+        connections = [await user.send_request(5 * ttl_s) for user in run.users]
+        await asyncio.sleep(2 * ttl_s)
+        await run.world.apply(host.kill)
+        await run.world.apply(host.start)
+        await asyncio.gather(*filter(None, connections))
+        for user in run.users:
+            await user.send_request()
+        assert run.list_moved() == []
+
+    Script(Plan(agents=(1,), kind=SessionKind.LEARNED), script).run()
+
+
+def test_deadline_does_not_understate_the_users_of_a_partitioned_datacenter() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        world.fleet.set_partitioned(True)
+        drained = run.homes[run.users[0]]
+        operator = Operator(world, run.oracle, world.sites[1], drained)
+        assert await operator.close(BackendState.DRAINING, 2.5 * run.plan.ttl_s)
+        await asyncio.sleep(3 * run.plan.ttl_s)
+        world.fleet.set_partitioned(False)
+        assert await operator.wait_until_safe(20.0)
+        await asyncio.sleep(6.0)
+        assert run.list_moved() == run.list_users_of(drained)
+        await operator.enable()
+
+    Script(Plan(agents=(1, 1)), script).run()
