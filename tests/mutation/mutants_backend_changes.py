@@ -97,6 +97,13 @@ BACKEND_CHANGES: Final = (
         "0 < intent.deadline_ms <= now_ms + 1",
     ),
     _rule(
+        "a deadline counts only the sessions that its datacenter knows",
+        "test_deadline_reports_unknown_cut_while_a_balancer_has_not_confirmed",
+        _ENFORCER,
+        " if not item.unconfirmed",
+        "",
+    ),
+    _rule(
         "a lost deadline write is not repeated",
         "test_lost_deadline_write_is_repeated_after_a_pause",
         _DEADLINES,

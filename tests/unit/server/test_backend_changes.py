@@ -37,6 +37,7 @@ class OwnedSite(Site):
         super().__init__(datacenter, clock)
         self.is_catching_up = False
         self.counts: tuple[int | None, int | None] = 3, 2
+        self.unconfirmed: tuple[str, ...] = ()
         self.proposed: list[tuple[CommandKind, bytes]] = []
         self._enforcer = DeadlineEnforcer(self.node, self, lambda *command: self.proposed.append(command))
 
@@ -69,7 +70,7 @@ class OwnedSite(Site):
             )
             for name in ADDRESSES
         ]
-        return [SimpleNamespace(name="web", backends=backends)]
+        return [SimpleNamespace(name="web", backends=backends, unconfirmed=self.unconfirmed)]
 
     def explain_stranding(self, service: str, *addresses: str) -> str:
         return "" if any(self.get_state(name) is ENABLED for name in ADDRESSES if name not in addresses) else service
@@ -227,6 +228,14 @@ def test_deadline_disables_backend_with_what_was_left(site, counts) -> None:
     site.plan_deadlines(MINUTE_MS)
     assert not site.proposed
     assert site.change(ENABLED, owner="ann").backends == (BackendChange("web", A, ENABLED, DISABLED, True),)
+
+
+def test_deadline_reports_unknown_cut_while_a_balancer_has_not_confirmed(site) -> None:
+    site.unconfirmed = ("datacenter dc2: its link is down",)
+    site.change(DRAINING, deadline_after_ms=MINUTE_MS)
+    drain = site.get_intent()
+    site.apply_deadlines(MINUTE_MS)
+    assert site.get_intent() == drain._replace(state=DISABLED, cut_sessions=None, cut_connections=None)
 
 
 def test_lost_deadline_write_is_repeated_after_a_pause(site) -> None:

@@ -50,7 +50,8 @@ class DeadlineEnforcer:
         node = self._node
         is_affordable = node.state.count_flow_rows() <= SESSION_HISTORY_ROWS_MAX
         services = self._directory.list_services(service, counts_sessions=is_affordable)
-        statuses = [backend for item in services for backend in item.backends]
+        # A balancer that has not confirmed the drain may have users whom this datacenter cannot count.
+        statuses = [backend for item in services if not item.unconfirmed for backend in item.backends]
         for flow in node.state.get_flows(keys, INCLUDE_EXPIRED):
             if write := self._planner.plan(flow, statuses, node.now_ms()):
                 self._propose(CommandKind.FLOW_PUT_IF, _encode_write(write, node.status().datacenter))
