@@ -130,7 +130,7 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
 )
 def drain_backend(
     ctx: typer.Context,
-    backends: BackendsArgument,
+    address: BackendsArgument,
     service: ServiceOption = "",
     reason: ReasonOption = "",
     owner: OwnerOption = None,
@@ -166,7 +166,7 @@ def drain_backend(
     adds `{safe_to_stop, deadline_passed, cut_sessions, cut_connections, excluded, unmatched_exclusions, warnings}`."""
     if exclude and wait_s is None:
         raise typer.BadParameter("--exclude requires --wait")
-    request = _Request(backends, BackendState.DRAINING, service, reason, owner or "", deadline_s, force)
+    request = _Request(address, BackendState.DRAINING, service, reason, owner or "", deadline_s, force)
     with get_settings(ctx).connect() as client:
         if wait_s is None:
             _print_change(ctx, request, _change(client, request).result)
@@ -187,7 +187,7 @@ def drain_backend(
 @subcommand(app, "disable", "rocinante backend disable 10.0.0.5:8000 --reason 'disk failure'")
 def disable_backend(
     ctx: typer.Context,
-    backends: BackendsArgument,
+    address: BackendsArgument,
     service: ServiceOption = "",
     reason: ReasonOption = "",
     owner: OwnerOption = None,
@@ -196,7 +196,7 @@ def disable_backend(
     """Send no more requests to backends. Each of their sessions moves at its next request, and does not move back.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
-    request = _Request(backends, BackendState.DISABLED, service, reason, owner or "", force=force)
+    request = _Request(address, BackendState.DISABLED, service, reason, owner or "", force=force)
     with get_settings(ctx).connect() as client:
         _print_change(ctx, request, _change(client, request).result)
 
@@ -209,7 +209,7 @@ def disable_backend(
 )
 def enable_backend(
     ctx: typer.Context,
-    backends: BackendsArgument,
+    address: BackendsArgument,
     service: ServiceOption = "",
     owner: OwnerOption = None,
     wait_s: Annotated[
@@ -225,7 +225,7 @@ def enable_backend(
     if the wait ends first, or somebody else drains or disables the backend.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
-    request = _Request(backends, BackendState.ENABLED, service, owner=owner or "")
+    request = _Request(address, BackendState.ENABLED, service, owner=owner or "")
     with get_settings(ctx).connect() as client:
         result = _change(client, request, "" if wait_s is None else "enable --wait").result
         if wait_s is not None:
