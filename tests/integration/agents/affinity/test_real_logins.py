@@ -1,7 +1,8 @@
 """Tests that users of PHP, MCP and Socket.IO keep their sessions through faults in two datacenters.
 
 nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents have different weights, so that they
-cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy."""
+cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy, and
+users hold WebSockets and event streams (deployment.py)."""
 
 from __future__ import annotations
 
@@ -140,11 +141,11 @@ def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path):
     scenario = Scenario(site, tmp_path)
     scenario.log_in_everywhere()
     scenario.restart_and_kill_agents()
-    scenario.kill_proxy()
     scenario.add_backend()
     scenario.stop_cluster()
     for disk in ("unchanged", "empty", "backup"):
         scenario.lose_and_restore_datacenter(disk)
-    scenario.kill_backend()
-    scenario.deployment.replace_backends(scenario.sites, scenario.agents)
+    with scenario.deployment.running(scenario.sites, scenario.agents):
+        scenario.kill_proxy()
+        scenario.kill_backend()
     scenario.users.assert_logged_in()
