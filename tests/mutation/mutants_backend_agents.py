@@ -287,7 +287,7 @@ _WORKERS: Final = _define(
     ),
     (
         "a restarting agent is no observer",
-        *("client/backends/publisher.py", "_describe_stopped(report), ", "report._replace(check_timeout_ms=0), "),
+        *("client/backends/publisher.py", "_describe_stopped(report).", "report._replace(check_timeout_ms=0)."),
         "agent_that_stops_keeps_its_objections_and_leaves_its_check_group",
     ),
     (

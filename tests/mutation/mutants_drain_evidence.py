@@ -20,6 +20,13 @@ def _rule(name: str, test: str, path: str, old: str, new: str) -> Mutant:
 
 DRAIN_EVIDENCE: Final = (
     _rule(
+        "an expiry counts although a balancer may be cut off",
+        "test_expiry_counts_only_once_every_balancer_has_reported_after_it",
+        _SESSIONS,
+        "use.reported_ms < expired_ms",
+        "False",
+    ),
+    _rule(
         "a drain ignores connections",
         "test_open_connection_blocks_a_drain",
         _SESSIONS,

@@ -5,6 +5,7 @@ current states, and count no connection. Only the operator can waive that, by ex
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
@@ -42,6 +43,8 @@ class BackendUse(NamedTuple):
     """Whether every balancer has counted."""
     awaiting: Balancer | None
     """A balancer that has sent it clients whose sessions may not be stored yet."""
+    reported_ms: float
+    """Every live balancer has reported since this time."""
 
 
 class ServiceEvidence:
@@ -213,7 +216,8 @@ class ServiceEvidence:
                 source = report.instance if report.kind == PYTHON_BALANCER else (balancer.datacenter, report.host)
                 if source not in connections or connections[source].connections < entry.connections:
                     connections[source] = BackendUsage(str(balancer), connections=entry.connections)
-        return BackendUse(list(connections.values()), unknown, is_complete and not unknown, awaiting)
+        reported_ms = min((item.updated_ms for item in self._balancers if item.is_live), default=math.inf)
+        return BackendUse(list(connections.values()), unknown, is_complete and not unknown, awaiting, reported_ms)
 
 
 def _identify(agent: AgentView) -> tuple[int | None, bool]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -13,6 +14,7 @@ from rocinante.flows import Backend, FlowFilter, service_address
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.key import unmap_address
 from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE
+from rocinante.formats.backend_records import OBSERVER_LIFETIME_MS
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, BackendUsage
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_evidence import BackendUse
@@ -48,7 +50,7 @@ class SessionCounter:
 
     def __init__(self, state: StateMachine, now_ms: int, server_names: Mapping[str, Collection[str]]) -> None:
         self._state = state
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self._server_names = server_names
         self._read_table = cache(lambda name: state.count_stick_entries_by_server(name, now_ms))
         self._counts: dict[FlowFilter, dict[str, Counter[str]]] = {}
@@ -66,14 +68,14 @@ class SessionCounter:
         """Returns when the last of a backend's sessions expires unless it is renewed, or 0. Scans the flows again."""
         match = BackendMatch.parse(address)
         selections = (replace(selection, backend=match) for selection in _select_flows(service, sources))
-        deadlines_ms = (self._state.find_latest_flow_deadline(selection, self._now_ms) for selection in selections)
+        deadlines_ms = (self._state.find_latest_flow_deadline(selection, self.now_ms) for selection in selections)
         return max(self._count_sticks(address, sources).last_expiry_ms, *deadlines_ms)
 
     def _count_flows(self, selection: FlowFilter) -> dict[str, Counter[str]]:
         """Returns the number of flows by backend and datacenter."""
         if selection not in self._counts:
             counts = self._counts[selection] = defaultdict(Counter)
-            for origin, groups in self._state.count_flow_groups_by_origin(selection, self._now_ms).items():
+            for origin, groups in self._state.count_flow_groups_by_origin(selection, self.now_ms).items():
                 for group, count in groups.items():
                     if group.address:
                         counts[str(Backend(unmap_address(group.address), group.port))][origin] += count
@@ -88,10 +90,37 @@ def _select_flows(service: str, sources: SessionSources) -> list[FlowFilter]:
     return [sessions, _OTHER_FLOWS] if sources.has_other_flows else [sessions]
 
 
+class ExpiryTracker:
+    """Remembers when the last session of each draining backend expires. Thread-safe.
+
+    A balancer that is cut off counts as live for a while, and its renewals do not arrive. An expiry is therefore
+    evidence only once every balancer has reported after it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._expiries_ms: dict[tuple[str, str], int] = {}
+
+    def record(self, service: str, address: str, expiry_ms: int) -> None:
+        with self._lock:
+            self._expiries_ms[service, address] = expiry_ms
+
+    def get_past_expiry_ms(self, service: str, address: str, now_ms: int) -> int:
+        """Returns when the last session of an empty backend expired, or 0 if it was released, or long ago."""
+        with self._lock:
+            if self._expiries_ms.get((service, address), 0) > now_ms:
+                del self._expiries_ms[service, address]
+            return self._expiries_ms.get((service, address), 0)
+
+    def prune(self, now_ms: int) -> None:
+        with self._lock:
+            oldest_ms = now_ms - OBSERVER_LIFETIME_MS
+            self._expiries_ms = {key: time_ms for key, time_ms in self._expiries_ms.items() if time_ms > oldest_ms}
+
+
 def judge_drain(
-    backend: BackendStatus, sessions: SessionCount, use: BackendUse, *, is_confirmed: bool
+    backend: BackendStatus, sessions: SessionCount, use: BackendUse, *, is_confirmed: bool, expired_ms: int
 ) -> BackendStatus:
-    """Adds what remains to the status of a backend that is out of service.
+    """Adds what remains to the status of a backend that is out of service. `expired_ms` is from `ExpiryTracker`.
 
     The sessions of a disabled backend move, so only its connections count. One that is agreed down serves nobody."""
     keeps_sessions = backend.state is not BackendState.DISABLED
@@ -106,6 +135,8 @@ def judge_drain(
         waiting_for += sessions.unknown
         if use.awaiting:
             waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
+        if use.reported_ms < expired_ms:
+            waiting_for.append("not all balancers have reported since the last session expired")
     is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
     is_dead = backend.health is BackendHealth.DOWN and not (backend.holds_sessions and keeps_sessions)
     remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]

@@ -22,7 +22,13 @@ from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTra
 from rocinante.server.monitoring.backend_evidence import BackendUse, NodeKnowledge, ServiceEvidence
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
-from rocinante.server.monitoring.backend_sessions import SessionCounter, SessionSources, abridge, judge_drain
+from rocinante.server.monitoring.backend_sessions import (
+    ExpiryTracker,
+    SessionCounter,
+    SessionSources,
+    abridge,
+    judge_drain,
+)
 from rocinante.server.monitoring.backend_status import describe_backends, explain_stranding
 from rocinante.server.monitoring.backend_upkeep import list_forgettable
 from rocinante.server.monitoring.stick_sessions import collect_server_names
@@ -57,6 +63,7 @@ class BackendDirectory:
         self._counted_s = -math.inf
         self._refresh_due_s = -math.inf
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
+        self._expiries = ExpiryTracker()
         self.feed = StatusFeed(node.state, node.now_ms)
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
@@ -105,6 +112,7 @@ class BackendDirectory:
             self._refresh_due_s = now_s + min(pause_s, constants.BACKEND_REFRESH_PAUSE_S_MAX)
 
     def _refresh(self, now_s: float) -> None:
+        self._expiries.prune(self._node.now_ms())
         is_due = now_s - self._counted_s >= constants.SESSION_HISTORY_INTERVAL_S
         is_affordable = self._node.state.count_flow_rows() <= constants.SESSION_HISTORY_ROWS_MAX
         services = self._describe_services(_Query(counts_sessions=is_due and is_affordable))
@@ -186,7 +194,7 @@ class BackendDirectory:
             return [status for status, _ in described]
         # The records are read before the sessions, so a confirmed drain has all its sessions counted.
         counter = SessionCounter(self._node.state, self._node.now_ms(), server_names)
-        return [_add_sessions(status, findings, counter) for status, findings in described]
+        return [_add_sessions(status, findings, counter, self._expiries) for status, findings in described]
 
     def _gather_knowledge(self) -> NodeKnowledge:
         node = self._node
@@ -259,15 +267,20 @@ def _find_session_sources(
     return sources
 
 
-def _add_sessions(status: ServiceStatus, findings: Iterable[_Findings], counter: SessionCounter) -> ServiceStatus:
+def _add_sessions(
+    status: ServiceStatus, findings: Iterable[_Findings], counter: SessionCounter, expiries: ExpiryTracker
+) -> ServiceStatus:
     backends = []
     for backend, (sources, use) in zip(status.backends, findings, strict=True):
         sessions = counter.count(status.name, backend.address, sources)
         result = replace(backend, sessions=sessions.total)
         if use is not None:
-            result = judge_drain(result, sessions, use, is_confirmed=not status.unconfirmed)
+            key = status.name, backend.address
+            expired_ms = 0 if sessions.by_place else expiries.get_past_expiry_ms(*key, counter.now_ms)
+            result = judge_drain(result, sessions, use, is_confirmed=not status.unconfirmed, expired_ms=expired_ms)
             if sessions.by_place and not result.safe_to_stop and result.state is not BackendState.DISABLED:
-                end_ms = counter.find_last_expiry_ms(status.name, backend.address, sources)
+                end_ms = counter.find_last_expiry_ms(*key, sources)
+                expiries.record(*key, end_ms)
                 result = replace(result, earliest_end_ms=end_ms)
         backends.append(result)
     return replace(status, backends=tuple(backends))

@@ -145,6 +145,27 @@ def test_dead_backend_is_waited_for_only_while_it_holds_its_sessions(fleet, hold
     assert fleet.is_safe() is not holds_sessions
 
 
+def test_expiry_counts_only_once_every_balancer_has_reported_after_it(fleet):
+    fleet.add_session("ann", 5)
+    assert not fleet.is_safe()
+    fleet.now_s += 6
+    fleet.confirm(1)
+    assert fleet.get_backend().waiting_for == ("not all balancers have reported since the last session expired",)
+    assert not fleet.is_safe()
+    fleet.confirm(2)
+    assert fleet.is_safe()
+
+
+def test_released_session_needs_no_further_report(fleet):
+    fleet.add_session("ann", 5)
+    assert not fleet.is_safe()
+    fleet.now_s += 1
+    fleet.delete(session_flow("web", "ann").key())
+    assert fleet.is_safe()
+    fleet.now_s += 5
+    assert fleet.is_safe()
+
+
 def test_suspect_backend_is_waited_for(fleet):
     fleet.add_session("ann")
     fleet.confirm(1, DEAD._replace(connections=0))
