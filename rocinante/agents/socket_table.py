@@ -41,7 +41,7 @@ _HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _OPERATION: Final = struct.Struct("=BBH")
 _MESSAGE_FORMAT: Final = "=I18x2s16x16s4xQ16xI"
-"""The length, destination port, destination address, cookie and inode in an `inet_diag_msg` with its header."""
+"""The length, destination port, destination address, cookie and inode in a struct inet_diag_msg with its header."""
 _MESSAGE_BYTES: Final = struct.calcsize(_MESSAGE_FORMAT)
 _LAST_DATA_SENT_OFFSET: Final = 44
 _MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
@@ -207,7 +207,7 @@ def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer | _AllPeers) -
 
 
 def _find_idle_time(message: memoryview) -> int:
-    """Returns the offset of `tcpi_last_data_sent` in a message, or 0 if it has none."""
+    """Returns the offset of tcpi_last_data_sent in a message, or 0 if it has none."""
     offset = _MESSAGE_BYTES
     while offset < len(message):
         length, kind = _ATTRIBUTE.unpack_from(message, offset)
