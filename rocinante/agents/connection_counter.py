@@ -50,6 +50,11 @@ class ConnectionCounter:
         """Returns the number to report, or None if it is unknown."""
         return count.reported if (count := self._counts.get(backend)) else None
 
+    def awaits_first_scan(self, now_s: float) -> bool:
+        """Returns whether a scan would now give a backend its first count."""
+        uncounted = (count for count in self._counts.values() if count.reported is None)
+        return not self.problem and any(now_s >= item.watched_s + constants.CONNECTION_SETTLE_S for item in uncounted)
+
     def record_scan(
         self, found: Mapping[Backend, Collection[int]], started_s: float, used: Container[Backend] = ()
     ) -> None:

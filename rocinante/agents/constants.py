@@ -31,8 +31,9 @@ PROBE_TIMEOUT_S: Final = 4.0
 """Time without a response from the cluster after which a standby agent reports that it is not ready."""
 CONNECTION_SCAN_INTERVAL_S: Final = 0.5
 """Minimum interval between the scans of the socket table while a backend's connections are counted."""
-CONNECTION_SCAN_CPU_SHARE: Final = 0.025
-"""Share of one core that the scans may take. They become rarer if there are many sockets."""
+CONNECTION_SCAN_CPU_SHARE: Final = 0.01
+"""Share of one core that the scans may take, so that few requests coincide with one. They become rarer if there are
+many sockets."""
 CONNECTION_SETTLE_S: Final = 0.5
 """Time that a proxy gets to connect to a backend that was chosen just before it stopped getting new sessions."""
 CONNECTION_REPORT_INTERVAL_S: Final = 5.0

@@ -19,7 +19,8 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -94,8 +95,10 @@ def start_agent_without_scans(site: Site, endpoints: Sequence[str], services: Ma
     return agent
 
 
-def set_drain(client: Client, drained: str, connections: Mapping[str, int]) -> None:
-    """Drains only this backend, and waits until its connections have been counted."""
+@contextmanager
+def drain(client: Client, drained: str, connections: Mapping[str, int]) -> Iterator[None]:
+    """Drains only this backend, if any. The context includes the first scan, so that no measurement falls between
+    two."""
     for address in connections:
         client.backends.change([address], "draining" if address == drained else "enabled", force=True)
 
@@ -103,6 +106,7 @@ def set_drain(client: Client, drained: str, connections: Mapping[str, int]) -> N
         (service,) = client.backends.list("web", drained)
         return sum(usage.connections for usage in service.backends[0].remaining) >= connections[drained]
 
+    yield
     if drained:
         wait_until(is_counted, "the connections are counted", poll_s=0.2)
 
@@ -119,8 +123,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--connections", type=int, default=50_000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=8, help="duration of each run of wrk")
-    parser.add_argument("--cpu-seconds", type=int, default=20, help="duration of each measurement of the CPU time")
+    parser.add_argument("--seconds", type=int, default=10, help="duration of each run of wrk")
+    parser.add_argument("--cpu-seconds", type=int, default=15, help="duration of each measurement of the CPU time")
     return parser.parse_args()
 
 
@@ -153,15 +157,15 @@ def main() -> None:
         p99s_ms = defaultdict(list)
         for number in range(1, arguments.rounds + 1):
             for name, case in cases.items():
-                set_drain(client, case.drained, connections)
-                sample = measure(case.proxy, case.agent, script, arguments.seconds)
+                with drain(client, case.drained, connections):
+                    sample = measure(case.proxy, case.agent, script, arguments.seconds)
                 p99s_ms[name].append(sample.p99_ms)
                 print(
                     f"round {number}  {name:10} {sample.rate:7,.0f} requests/s, p99 {sample.p99_ms:.2f} ms", flush=True
                 )
         for name, case in cases.items():
-            set_drain(client, case.drained, connections)
-            percent = measure_cpu_percent(case.agent, sessions, arguments.cpu_seconds)
+            with drain(client, case.drained, connections):
+                percent = measure_cpu_percent(case.agent, sessions, arguments.cpu_seconds)
             print(
                 f"{name:10} median p99 {statistics.median(p99s_ms[name]):.2f} ms, agent CPU {percent:.1f} % of a core"
             )

@@ -35,6 +35,9 @@ class ConnectionReport:
     def counted(self) -> Collection[Backend]:
         return self._counter.backends
 
+    def awaits_first_scan(self, now_s: float) -> bool:
+        return self._counter.awaits_first_scan(now_s)
+
     def list_backends(self) -> set[Backend]:
         """Returns all backends to which the proxy may have a connection for this service."""
         return {*self._pool.records, *self._pool.states, *self._connected}

@@ -79,7 +79,8 @@ class ServiceConnections:
     # --- one scan
 
     def plan_scan(self, now_s: float, *, is_affordable: bool) -> ScanOrder | None:
-        """Returns the scan that is due, if any. Unless it `is_affordable`, only one that sessions depend on is."""
+        """Returns the scan that is due, if any. Unless it `is_affordable`, only a first count is, or one that
+        sessions depend on."""
         service = self._service
         if self._renewer is not None and self._renewer.done():
             self._renewer.result()
@@ -95,7 +96,9 @@ class ServiceConnections:
             self._holds_scanned_s = now_s
             self._renewed_affinity = service.store.affinity
             self._holds.skip_scan(now_s)
-        return ScanOrder(self._report.counted, self._has_udp) if is_affordable and self._report.counted else None
+        if self._report.counted and (is_affordable or self._report.awaits_first_scan(now_s)):
+            return ScanOrder(self._report.counted, self._has_udp)
+        return None
 
     def plan_full_scan(self, now_s: float) -> ScanOrder:
         service = self._service

@@ -37,6 +37,17 @@ def test_count_is_unknown_after_scan_that_omitted_backend() -> None:
     assert counter.get_count(BACKEND) is None
 
 
+def test_first_scan_is_awaited_only_when_it_would_give_count() -> None:
+    counter = ConnectionCounter()
+    counter.watch([BACKEND], 0.0)
+    assert not counter.awaits_first_scan(0.0)
+    assert counter.awaits_first_scan(1.0)
+    scan(counter, 1.0)
+    assert not counter.awaits_first_scan(2.0)
+    counter.record_failure("no permission")
+    assert not counter.awaits_first_scan(3.0)
+
+
 def test_first_count_includes_connections_seen_once() -> None:
     assert create_counter(1, 2).get_count(BACKEND) == 2
 
