@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.backend_record import Membership
 from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.saved_state import ServiceState
 from rocinante.agents.affinity.service import SessionService
@@ -168,7 +169,9 @@ class ServiceConnections:
     async def _keep_alive(self, backend: Backend, flow_ids: Collection[bytes]) -> None:
         """Renews sessions, and the listing of their backend."""
         service = self._service
-        if flow_ids:
+        record = service.pool.records.get(backend)
+        # A listed backend needs no use, which would also make other programs' health checks count like a request's.
+        if flow_ids and (record is None or record.membership is not Membership.LISTED):
             with suppress(RocinanteError):
                 await service.monitor.is_member(backend)  # a restart forgets the guests
             service.pool.record_use(backend)
