@@ -106,7 +106,8 @@ class HaproxyAgent(Agent[StickTableCluster]):
             self._previous_cluster = None
         self._replicator.tick()
         if self._agent_check is not None:
-            await self._agent_check.tick(is_replicating=self._replicator.is_replicating)
+            empty_tables = self._replicator.find_empty_tables(self._agent_check.list_tables())
+            await self._agent_check.tick(empty_tables, is_replicating=self._replicator.is_replicating)
         if self._renewal is not None and self._renewal.done():
             self._renewal.result()
         await asyncio.sleep(constants.TICK_S)

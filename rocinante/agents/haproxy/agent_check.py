@@ -12,7 +12,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from functools import lru_cache
 from ipaddress import ip_address
@@ -69,14 +69,14 @@ class _ServiceResponder:
         self.close(withdraws=False)
         self._connect(client)
 
-    def publish(self, now_s: float, *, is_replicating: bool) -> None:
+    def publish(self, now_s: float, empty_tables: Container[str], *, is_replicating: bool) -> None:
         """Writes the report, even before the states are loaded, because the previous process's may be outdated."""
         view = self.follower.view
         countable = self.servers.select_countable(view, now_s)
         unchanged = [address for address, state in countable.items() if self._counted.get(address) is state]
         self.counter.watch(map(_parse_backend, unchanged), now_s)  # a change of state restarts the count
         self._counted = countable
-        names = self.servers.list_stick_servers()
+        names = self.servers.list_stick_servers(empty_tables)
         out_of_service = view.find_out_of_service(names)
         self_drained = view.find_self_drained(names) & countable.keys()
         entries = {
@@ -176,7 +176,10 @@ class AgentCheckServer:
     def list_local_servers(self) -> list[HaproxyServer]:
         return [server for service in self._services.values() for server in service.servers if server.is_local]
 
-    async def tick(self, *, is_replicating: bool) -> None:
+    def list_tables(self) -> set[str]:
+        return {server.table for service in self._services.values() for server in service.servers} - {""}
+
+    async def tick(self, empty_tables: Container[str], *, is_replicating: bool) -> None:
         """Updates the reports. `is_replicating` says that HAProxy's new stick entries reach the cluster."""
         if (now_s := time.monotonic()) < self._publish_due_s:
             return
@@ -187,7 +190,7 @@ class AgentCheckServer:
         for service in self._services.values():
             service.servers.forget_idle(now_s)
             if service.servers:
-                service.publish(now_s, is_replicating=is_replicating)
+                service.publish(now_s, empty_tables, is_replicating=is_replicating)
         if any(service.servers.needs_saving for service in self._services.values()):
             self._save_servers()
         for name in [name for name, service in self._services.items() if not service.servers]:

@@ -37,6 +37,10 @@ class HaproxyServer(NamedTuple):
     is_local: bool = True
     """Whether that HAProxy is in the agent's network namespace."""
 
+    @property
+    def table(self) -> str:
+        return self.stick_server.rpartition("/")[0]
+
 
 @dataclass(slots=True)
 class _Checks:
@@ -82,7 +86,7 @@ class CheckedServers:
 
     def respond(self, server: HaproxyServer, view: ServiceView, now_s: float, *, ends_old_state: bool = False) -> bytes:
         """Returns the response to a check, which is empty until the states are loaded. `ends_old_state` says that an
-        agent of 0.7.0 may have left the server in `drain` or `maint`."""
+        agent of 0.7.0 may have left the server drained or in maintenance."""
         checks = self._record_check(server, now_s)
         if not view.is_loaded:
             return b""
@@ -126,11 +130,12 @@ class CheckedServers:
             del self._checks[server]
             self.needs_saving = True
 
-    def list_stick_servers(self) -> dict[str, tuple[str, ...]]:
-        """Returns HAProxy's names for each backend, as in `BackendEntry`."""
+    def list_stick_servers(self, empty_tables: Container[str] = ()) -> dict[str, tuple[str, ...]]:
+        """Returns HAProxy's names for each backend, as in `BackendEntry`. Omits those in tables that are known to be
+        empty, because the nodes would take a table that they lack for one that is not shared."""
         names: dict[str, set[str]] = defaultdict(set)
         for server in self._checks:
-            names[server.address].add(server.stick_server)
+            names[server.address] |= set() if server.table in empty_tables else {server.stick_server}
         return {
             key: tuple(sorted(items)) if len(items) <= _STICK_SERVERS_MAX else ("",) for key, items in names.items()
         }

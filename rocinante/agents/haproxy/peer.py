@@ -126,6 +126,8 @@ class HaproxyPeer:
     """Time at which the last connection ended, or None if the HAProxy is connected or has never connected."""
     backlog_until_s: float = -inf
     """Time until which its pushes may be of entries that it used before the current connection."""
+    tables_requested_s: float = -inf
+    """Time at which the agent last wanted a full resync only to learn which tables it has."""
     may_have_restarted: bool = False
     """Whether the HAProxy may have restarted while this agent was not serving it.
     `resync_conflicts.PeerTableComparison` determines whether it did."""

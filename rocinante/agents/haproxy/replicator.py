@@ -369,6 +369,19 @@ class StickReplicator:
         """Whether a HAProxy is connected, and its updates reach the cluster."""
         return bool(self.sessions) and self.is_ready and not self.writers.is_cluster_unavailable
 
+    def find_empty_tables(self, names: set[str]) -> set[str]:
+        """Returns those of the tables that a HAProxy shares, but that the cluster lacks because they have no entries.
+        HAProxy announces an empty table only in a full resync, so this requests one, once for each connection."""
+        missing = names - {replica.table.name for replica in self.tables} - {*self.tables.sums.values()}
+        if not (missing and self.is_replicating):
+            return set()
+        empty = missing & {name for session in self.sessions for name in session.list_tables_with_servers()}
+        for session in self.sessions if empty != missing else ():
+            if (peer := session.peer) and peer.tables_requested_s < session.connected_at_s:
+                peer.tables_requested_s = self.now_s()
+                peer.is_resync_needed |= not session.is_receiving_resync
+        return empty
+
     def collect_metrics(self) -> HaproxyMetrics:
         """Returns a snapshot of the agent's metrics."""
         replicas, totals = list(self.tables), self.writers.totals

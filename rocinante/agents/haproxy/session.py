@@ -12,6 +12,7 @@ from math import inf
 from typing import Final, Protocol, cast
 
 from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.entry_codec import get_entry_layout
 from rocinante.agents.haproxy.entry_store import ReplicaEntry
 from rocinante.agents.haproxy.metrics import escape_unprintable
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind
@@ -372,6 +373,12 @@ class HaproxySession(asyncio.Protocol):
     def _get_table_names(self) -> set[str]:
         """Returns the names of the tables that the HAProxy has announced."""
         return {announced.table.name for announced in self._decoder.tables.values()}
+
+    def list_tables_with_servers(self) -> set[str]:
+        """Returns the names of the announced tables whose entries name a server."""
+        return {
+            item.table.name for item in self._decoder.tables.values() if get_entry_layout(item.table).has_server_name
+        }
 
     def _get_replicas(self) -> list[TableReplica]:
         """Returns the table replicas that are sent to this HAProxy."""

@@ -268,7 +268,7 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
             return connection.recv(100)
 
     wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [3])
-    wait_backend(client, old, sessions=None)
+    wait_backend(client, old, sessions=0)  # the table is empty
     users = log_in(12)
     wait_backend(client, old, sessions=2 * len(users))  # the ID changes at login
     set_state("draining")

@@ -106,6 +106,11 @@ def test_server_that_haproxy_has_stopped_checking_is_unknown(servers, interval_s
     assert list(servers) == [S2]
 
 
+def test_only_names_in_an_empty_table_are_omitted(servers):
+    servers.respond(S1._replace(stick_server="typo/s1"), ENABLED, 0)
+    assert servers.list_stick_servers({"app"}) == {A: ("typo/s1",), B: ()}
+
+
 def test_remote_haproxy_is_a_problem(servers):
     for now_s in (0, 1):
         servers.respond(S1._replace(peer="192.0.2.9", is_local=False), ENABLED, now_s)
