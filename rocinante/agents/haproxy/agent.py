@@ -98,7 +98,7 @@ class HaproxyAgent(Agent[StickTableCluster]):
         for listener in self._server.sockets:
             enable_keepalive(listener)
         if self._agent_check is not None:
-            await self._agent_check.start(follows_old_agent=self._replicator.follows_old_agent)
+            await self._agent_check.start()
 
     async def run_iteration(self) -> bool:
         if self._previous_cluster is not None:

@@ -1,6 +1,6 @@
 """Responds to HAProxy's `agent-check` with the shared state of a backend, and reports on that HAProxy to the cluster.
 
-    request    SERVICE IP:PORT [TABLE/SERVER], from `agent-send`
+    request    SERVICE IP:PORT [TABLE/SERVER] [weight], from `agent-send`
     response   see `checked_servers.py`
 
 HAProxy keeps a server's state if the connection closes without a response, which it does until the states are loaded.
@@ -41,7 +41,7 @@ from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.backends import BackendState
 
 log = logging.getLogger(__name__)
-_REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?")
+_REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?( +weight)?")
 _REQUEST_BYTES_MAX: Final = 512
 _parse_backend: Final = lru_cache(maxsize=4096)(parse_backend_address)
 
@@ -119,14 +119,11 @@ class AgentCheckServer:
         self._tasks: list[asyncio.Task[None]] = []
         self._log = DeduplicatingLogger()
         self._publish_due_s = 0.0
-        self._upgrade_end_s = 0.0
 
-    async def start(self, *, follows_old_agent: bool = False) -> None:
-        """Raises AgentError if the address is invalid or unavailable. `follows_old_agent` says that the previous
-        process ran 0.7.0 or older."""
+    async def start(self) -> None:
+        """Raises AgentError if the address is invalid or unavailable."""
         address = parse_address_option(self._listen, "--agent-check")
         saved = _load_servers(self._state_store)
-        self._upgrade_end_s = time.monotonic() + constants.AGENT_CHECK_REPEAT_S if follows_old_agent else 0.0
         try:
             server = await asyncio.start_server(self._serve, *address, limit=_REQUEST_BYTES_MAX)
         except OSError as error:
@@ -149,10 +146,14 @@ class AgentCheckServer:
 
     def _respond(self, peer: str, line: str) -> bytes:
         if not (match := _REQUEST.fullmatch(line)):
-            raise InvalidArgument("agent-send", "must be SERVICE IP:PORT, optionally followed by TABLE/SERVER")
+            raise InvalidArgument(
+                "agent-send", "must be SERVICE IP:PORT, optionally followed by TABLE/SERVER and weight"
+            )
         name = match[1]
         abbreviate_service(name)
-        server = HaproxyServer(peer, str(_parse_backend(match[2])), match[3] or "", _is_local_address(peer))
+        server = HaproxyServer(
+            peer, str(_parse_backend(match[2])), match[3] or "", _is_local_address(peer), bool(match[4])
+        )
         if self._server is None:
             return b""
         if (service := self._services.get(name)) is None:
@@ -161,9 +162,7 @@ class AgentCheckServer:
             service = self._services[name] = _ServiceResponder(self._client, name, self._instance, [])
         if server not in service.servers and len(service.servers) >= constants.AGENT_CHECK_SERVERS_MAX:
             raise InvalidArgument("backend", f"a service has at most {len(service.servers)} servers")
-        now_s = time.monotonic()
-        view = service.follower.view
-        response = service.servers.respond(server, view, now_s, ends_old_state=now_s < self._upgrade_end_s)
+        response = service.servers.respond(server, service.follower.view, time.monotonic(), int(1000 * time.time()))
         if service.servers.has_unsaved_drain:
             self._save_servers()
         return response
@@ -260,8 +259,8 @@ def _load_servers(state_store: AgentStateStorage | None) -> dict[str, _SavedServ
         for name, items in (state_store.read() if state_store is not None else {}).items():
             abbreviate_service(name)
             saved[name] = [
-                (HaproxyServer(str(peer), str(_parse_backend(address)), str(names), bool(is_local)), bool(is_drained))
-                for (peer, address, names, is_local), is_drained in items
+                (HaproxyServer(str(peer), str(_parse_backend(address)), str(names), *map(bool, flags)), bool(has_state))
+                for (peer, address, names, *flags), has_state in items
             ]
     except (InvalidArgument, ValueError, TypeError, AttributeError):
         return {}

@@ -1,15 +1,16 @@
 """Decides the responses to HAProxy's agent checks of one service, and what the agent may claim about that HAProxy.
 Performs no I/O, and reads no clock.
 
-| The backend is                                       | Response  |
-| ---------------------------------------------------- | --------- |
-| in service                                           | `up`      |
-| in service again, or its earlier weight is not known | `100% up` |
-| draining, or its sessions are on hold                | `0% up`   |
-| disabled, or its sessions move                       | `down`    |
+| The backend is                        | Response   | With `weight` in `agent-send` |
+| ------------------------------------- | ---------- | ----------------------------- |
+| in service                            | `up`       | `up`                          |
+| in service again                      | `ready up` | `100% up`                     |
+| draining, or its sessions are on hold | `drain up` | `0% up`                       |
+| disabled                              | maint      | `down`                        |
 
-The words `drain` and `ready` would lift `disabled` in haproxy.cfg, so a drain sets the weight instead. `100%` would
-undo a weight from the admin socket, so it only ends a drain. It is repeated, because a response can be lost."""
+`down` replaces `up` while the backend's sessions move. `ready` lifts `disabled` in haproxy.cfg, and `100%` undoes a
+weight from the admin socket, so they only end a state that an agent has set. They are repeated, because a response can
+be lost. `drain` lifts `disabled` too, which only the weights avoid."""
 
 from __future__ import annotations
 
@@ -36,6 +37,7 @@ class HaproxyServer(NamedTuple):
     stick_server: str
     is_local: bool = True
     """Whether that HAProxy is in the agent's network namespace."""
+    uses_weight: bool = False
 
     @property
     def table(self) -> str:
@@ -47,14 +49,14 @@ class _Checks:
     """The checks of one server."""
 
     last_s: float
-    may_be_drained: bool = True
-    """Whether HAProxy may have the weight 0 from this agent or its predecessor."""
+    may_have_state: bool | None = None
+    """Whether HAProxy may have a state from this agent or its predecessor. None until a new server's first response."""
     is_seen: bool = False
     interval_s: float = 0.0
     """The longest time between two checks."""
     told: BackendState | None = None
     restored_s: float = math.inf
-    """The time of the first `100%` after a drain."""
+    """The time of the first response that ended a state."""
 
     def is_recent(self, now_s: float) -> bool:
         return now_s - self.last_s < max(constants.AGENT_CHECK_STALE_S, _MISSED_CHECKS_MAX * self.interval_s)
@@ -64,7 +66,7 @@ class CheckedServers:
     """The servers of one service about which HAProxy asks. `saved` is the result of the previous process's `export`."""
 
     def __init__(self, saved: Iterable[tuple[HaproxyServer, bool]], now_s: float) -> None:
-        self._checks = {server: _Checks(now_s, may_be_drained) for server, may_be_drained in saved}
+        self._checks = {server: _Checks(now_s, may_have_state) for server, may_have_state in saved}
         self._has_seen_round = False
         self.needs_saving = False
         self.has_unsaved_drain = False
@@ -82,37 +84,45 @@ class CheckedServers:
     def export(self) -> list[tuple[HaproxyServer, bool]]:
         self.needs_saving = False
         self.has_unsaved_drain = False
-        return [(server, checks.may_be_drained) for server, checks in self._checks.items()]
+        return [(key, item.may_have_state) for key, item in self._checks.items() if item.may_have_state is not None]
 
-    def respond(self, server: HaproxyServer, view: ServiceView, now_s: float, *, ends_old_state: bool = False) -> bytes:
-        """Returns the response to a check, which is empty until the states are loaded. `ends_old_state` says that an
-        agent of 0.7.0 may have left the server drained or in maintenance."""
+    def respond(self, server: HaproxyServer, view: ServiceView, now_s: float, wall_ms: int = 0) -> bytes:
+        """Returns the response to a check, which is empty until the states are loaded. `wall_ms` is the Unix time."""
         checks = self._record_check(server, now_s)
         if not view.is_loaded:
             return b""
+        if checks.may_have_state is None:  # a needless `100%` does little harm, but `ready` needs evidence
+            is_recent = wall_ms - view.enabled_ms.get(server.address, -math.inf) < constants.AGENT_CHECK_MARKER_MS
+            checks.may_have_state = server.uses_weight or is_recent
+            self.needs_saving = True
         states = self._find_states(view) if server.address in view.verdict.self_drained else view.states
         checks.told = state = states.get(server.address, BackendState.ENABLED)
+        if state is BackendState.DISABLED:
+            if server.uses_weight:
+                return b"down\n"
+            self._record_state(checks)
+            return b"maint\n"
         verdict = view.get_current_verdict(server.address)
-        has_had_state = server.address in view.states or server.address in view.enabled
-        words = ["ready"] if ends_old_state and has_had_state else []
+        health = b"down\n" if verdict.moves_sessions else b"up\n"
         if state is BackendState.DRAINING or verdict.holds_sessions:
-            self.has_unsaved_drain |= not checks.may_be_drained
-            checks.may_be_drained = True
-            checks.restored_s = math.inf
-            words.append("0%")
-        elif checks.may_be_drained and state is BackendState.ENABLED:
-            checks.restored_s = min(checks.restored_s, now_s)
-            if now_s - checks.restored_s >= constants.AGENT_CHECK_REPEAT_S:
-                checks.may_be_drained = False
-                self.needs_saving = True
-            words.append("100%")
-        words.append("down" if state is BackendState.DISABLED or verdict.moves_sessions else "up")
-        return " ".join(words).encode() + b"\n"
+            self._record_state(checks)
+            return (b"0% " if server.uses_weight else b"drain ") + health
+        if not checks.may_have_state:
+            return health
+        checks.restored_s = min(checks.restored_s, now_s)
+        if now_s - checks.restored_s >= constants.AGENT_CHECK_REPEAT_S:
+            checks.may_have_state = False
+            self.needs_saving = True
+        return (b"100% " if server.uses_weight else b"ready ") + health
+
+    def _record_state(self, checks: _Checks) -> None:
+        self.has_unsaved_drain |= not checks.may_have_state
+        checks.may_have_state = True
+        checks.restored_s = math.inf
 
     def _record_check(self, server: HaproxyServer, now_s: float) -> _Checks:
         if (checks := self._checks.get(server)) is None:
             checks = self._checks[server] = _Checks(now_s)
-            self.needs_saving = True
         if checks.is_seen:
             checks.interval_s = max(checks.interval_s, now_s - checks.last_s)
             self._has_seen_round = True

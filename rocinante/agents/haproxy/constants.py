@@ -131,6 +131,8 @@ AGENT_CHECK_STALE_S: Final = 10.0
 """Minimum time without a check after which HAProxy's state of a server is unknown."""
 AGENT_CHECK_REPEAT_S: Final = 30.0
 """Time for which the word that ends a drain is repeated."""
+AGENT_CHECK_MARKER_MS: Final = 86_400_000
+"""Time after an `enable` in which `ready` is sent to a server that the agent does not remember."""
 AGENT_CHECK_PUBLISH_S: Final = 0.2
 AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024

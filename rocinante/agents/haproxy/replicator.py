@@ -65,9 +65,6 @@ class StickReplicator:
         self._host = host
         self._listen = listen
         self._saved_acks = _load_saved_acks(state_store, host)
-        saved = state_store.read() if state_store is not None else {}
-        self.follows_old_agent = bool(saved) and "format" not in saved
-        """Whether the previous agent process on this host ran 0.7.0 or older."""
         self.on_entries_used: Callable[[TableReplica, Mapping[bytes, bytes], bool], None] | None = None
         """Receives the entries that a HAProxy pushes, and whether they may be from a time without a connection."""
         self._own_peer = HaproxyPeer("renewal", "0", host)
@@ -469,12 +466,9 @@ class StickReplicator:
 
     def _save_state(self) -> None:
         """Saves the acknowledged update IDs of the served peers for the next agent process on this host."""
-        if self._state_store is None:
-            return
-        if (acks := self.peers.export_acks()) != self._saved_acks or self.follows_old_agent:
+        if self._state_store is not None and (acks := self.peers.export_acks()) != self._saved_acks:
             self._saved_acks = acks
-            self.follows_old_agent = False
-            self._state_store.write({"format": 2, "host": self._host, "served": acks})
+            self._state_store.write({"host": self._host, "served": acks})
 
     def close(self) -> None:
         self._save_state()

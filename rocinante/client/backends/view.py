@@ -49,8 +49,8 @@ class ServiceView(NamedTuple):
     verdict: ServiceVerdict = ServiceVerdict()
     disruptions: int = 0
     """Grows whenever the cluster may have lost this balancer's records."""
-    enabled: frozenset[str] = frozenset()
-    """The backends that have an enable marker, because an earlier state was ended."""
+    enabled_ms: Mapping[str, int] = MappingProxyType({})
+    """The time at which each backend that has an enable marker was enabled."""
 
     def get_current_verdict(self, address: str) -> BackendVerdict:
         """Returns the verdict on a backend. Without the cluster, none counts as down, because it may have recovered."""
@@ -138,7 +138,7 @@ class ViewBuilder:
             states={intent.address: intent.state for intent in intents},
             intents_digest=digest_intents(intents),
             verdict=verdict,
-            enabled=frozenset(marker.address for marker in markers if marker),
+            enabled_ms={marker.address: marker.changed_ms for marker in markers if marker},
         )
 
     def _find_verdict(self, records: StatusRecords, now_s: float) -> ServiceVerdict:

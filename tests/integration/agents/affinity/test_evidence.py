@@ -149,7 +149,7 @@ def test_manuals_settings_keep_sessions_through_a_restart_and_a_removal(site, cl
     assert response.status == 503
     assert "keeps its sessions" in response.text
     wait_until(lambda: not tracker.gets_new_sessions(restarted.address))
-    wait_until(lambda: ask_for_haproxy() == b"0% up\n", poll_s=0.1)
+    wait_until(lambda: ask_for_haproxy() == b"drain up\n", poll_s=0.1)
     assert tracker.keeps_sessions(restarted.address)
     assert [route(agent, sessions) for agent in agents] == [sessions] * 2
     restarted.start()

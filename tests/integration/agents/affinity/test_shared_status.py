@@ -272,7 +272,7 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     users = log_in(12)
     wait_backend(client, old, sessions=2 * len(users))  # the ID changes at login
     set_state("draining")
-    assert ask(f"web {old.address} app/s1\n".encode()) == b"0% up\n"
+    assert ask(f"web {old.address} app/s1 weight\n".encode()) == b"0% up\n"
     assert (len(users), log_in(12)) == (4, [])
     assert all(user.is_logged_in(haproxy.port) for user in users)
     agent.kill()
@@ -285,7 +285,7 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
 
     assert [ask(line) for line in (b"\n", b"web app:80\n", b"\xff 10.0.0.5:80\n", b"web 10.0.0.5:80 s1\n")] == [b""] * 4
     wait_until(lambda: "must be SERVICE IP:PORT" in agent.process.log.read_text())
-    assert ask(f"web {old.address}\n".encode()) == b"100% up\n"
+    assert ask(f"web {old.address}\n".encode()) == b"ready up\n"
     wait_backend(client, old, sessions=None)
 
 

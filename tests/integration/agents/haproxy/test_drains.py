@@ -57,11 +57,11 @@ class Deployment(Site):
             self.callback(server.shutdown)
             self.addresses.append(f"{ADDRESS}:{server.server_address[1]}")
 
-    def start_balancer(self, agent, peer_port, rules, last_server_options=""):
+    def start_balancer(self, agent, peer_port, rules, last_server_options="", suffix=" weight"):
         text = f"listen app\n  bind {{address}}:{{port}}\n  balance roundrobin\n  {rules}\n"
         text += f"  default-server check agent-check agent-addr {ADDRESS} agent-port {agent.port} agent-inter 200ms\n"
         for number, address in enumerate(self.addresses, 1):
-            text += f'\n  server s{number} {address} agent-send "web {address} app/s{number}\\n"'
+            text += f'\n  server s{number} {address} agent-send "web {address} app/s{number}{suffix}\\n"'
         balancer = LoadBalancer(self.allocate()[0], f"lb{peer_port}", peer_port, f"{text} {last_server_options}\n", {})
         self.callback(balancer.stop)
         balancer.start()
@@ -102,11 +102,8 @@ def get_status(client, address):
 def read_servers(balancer):
     """Returns the state and the weight of each server. Some versions show a weight of 0 as a state."""
     rows = csv.DictReader(balancer.run_command("show stat").splitlines())
-    return [
-        (row["status"].replace("DRAIN (agent)", "UP").split()[0], int(row["uweight"]))
-        for row in rows
-        if row["svname"].startswith("s")
-    ]
+    servers = [(row["status"].split()[0], int(row["uweight"])) for row in rows if row["svname"].startswith("s")]
+    return [("UP", 0) if server == ("DRAIN", 0) else server for server in servers]
 
 
 def test_agent_ends_only_its_own_states(site, client):
@@ -134,11 +131,24 @@ def test_agent_ends_only_its_own_states(site, client):
     wait_servers(("UP", 1), ("UP", 1), ("MAINT", 5))
     assert {site.request(balancer)[1] for _ in range(6)} == {first, second}
 
-    balancer.run_command("set server app/s1 state drain")
+
+def test_agent_send_without_weight_sets_and_ends_administrative_states(site, client):
+    def wait_states(*expected):
+        servers = [(state, 1) for state in expected]
+        wait_until(lambda: read_servers(balancer) == servers, lambda: str(read_servers(balancer)))
+
+    first, second, _ = site.addresses
+    agent, peer_port = site.start_haproxy_agent(client.endpoints)
+    balancer = site.start_balancer(agent, peer_port, BY_COOKIE, "disabled", suffix="")
+    client.backends.set_state(first, "draining", force=True, service="web")
+    client.backends.set_state(second, "disabled", force=True, service="web")
+    wait_states("DRAIN", "MAINT", "MAINT")
     agent.kill()
-    (agent.directory / "control.state").write_text('{"host": "lb1", "served": {}}')  # as 0.7.0 leaves it
+    (agent.directory / "control.servers").unlink()
+    for address in (first, second):
+        client.backends.set_state(address, "enabled")
     agent.start()
-    wait_until(lambda: read_servers(balancer)[0] == ("UP", 1))
+    wait_states("UP", "UP", "MAINT")
 
 
 @pytest.mark.parametrize("rules", [BY_SOURCE, BY_COOKIE], ids=["source", "cookie"])

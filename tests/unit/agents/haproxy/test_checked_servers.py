@@ -12,8 +12,9 @@ from rocinante.formats.backend_votes import BackendVerdict
 from rocinante.formats.backends import BackendState
 
 A, B, UNLISTED = "10.0.0.5:80", "10.0.0.6:80", "10.0.0.7:80"
-S1 = HaproxyServer("127.0.0.1", A, "app/s1")
-S2 = HaproxyServer("127.0.0.1", B, "app/s2")
+S1 = HaproxyServer("127.0.0.1", A, "app/s1", uses_weight=True)
+PLAIN = S1._replace(uses_weight=False)
+S2 = HaproxyServer("127.0.0.1", B, "app/s2", uses_weight=True)
 ENABLED = ServiceView(is_loaded=True, is_current=True)
 DRAINING = ENABLED._replace(states={A: BackendState.DRAINING})
 DISABLED = ENABLED._replace(states={A: BackendState.DISABLED})
@@ -33,7 +34,7 @@ def with_verdict(**fields):
     [
         (ServiceView(), b""),
         (ENABLED, b"up\n"),
-        (ENABLED._replace(enabled=frozenset([A])), b"up\n"),
+        (ENABLED._replace(enabled_ms={A: 0}), b"up\n"),
         (DRAINING, b"0% up\n"),
         (DISABLED, b"down\n"),
         (with_verdict(), b"down\n"),
@@ -62,10 +63,22 @@ def test_next_process_ends_the_drain_of_its_predecessor(servers):
     assert CheckedServers([], 0).respond(S1, ENABLED, 0) == b"100% up\n"
 
 
-def test_ready_ends_only_what_an_old_agent_may_have_set(servers):
-    views = (DRAINING, ENABLED._replace(enabled=frozenset([A])), ENABLED)
-    responses = [servers.respond(S1, view, 0, ends_old_state=True) for view in views]
-    assert responses == [b"ready 0% up\n", b"ready 100% up\n", b"100% up\n"]
+@pytest.mark.parametrize(
+    ("view", "response"),
+    [(DRAINING, b"drain up\n"), (DISABLED, b"maint\n"), (with_verdict(holds_sessions=True), b"drain up\n")],
+)
+def test_ready_ends_only_a_state_that_an_agent_has_set(view, response):
+    servers = CheckedServers([], 0)
+    assert servers.respond(PLAIN, ENABLED, 0) == b"up\n"
+    assert servers.respond(PLAIN, view, 1) == response
+    assert CheckedServers(servers.export(), 2).respond(PLAIN, ENABLED, 2) == b"ready up\n"
+
+
+def test_recent_enable_marker_ends_the_state_of_an_unknown_server():
+    view = ENABLED._replace(enabled_ms={A: 0})
+    assert CheckedServers([], 0).respond(PLAIN, view, 0, 1_000) == b"ready up\n"
+    assert CheckedServers([], 0).respond(PLAIN, view, 0, constants.AGENT_CHECK_MARKER_MS) == b"up\n"
+    assert CheckedServers([(PLAIN, False)], 0).respond(PLAIN, view, 0, 1_000) == b"up\n"
 
 
 def test_restarted_agent_confirms_only_after_it_has_told_every_saved_server(servers):
