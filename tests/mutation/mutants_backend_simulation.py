@@ -28,7 +28,7 @@ BACKEND_SIMULATION: Final = (
         "agents/affinity/listings.py",
         "self._store.find if self._pool.is_in_use(guest, time.monotonic()) else ",
         "",
-        seed=19,
+        seed=38,
     ),
     _mutant(
         "a partial DNS response removes a backend",
@@ -42,17 +42,17 @@ BACKEND_SIMULATION: Final = (
         "agents/config_watcher.py",
         "if obstacle := self._find_obstacle(now_s):",
         'if obstacle := "":',
-        seed=32,
+        seed=12,
     ),
     _mutant(
         "the first backend to recover takes all sessions",
         "agents/affinity/backend_record.py",
         "return self.may_recover(now_s) or now_s < self.held_until_s",
         "return now_s < self.held_until_s",
-        seed=12,
+        seed=54,
     ),
-    _mutant("one host's failure moves sessions", _POOL, _AGREEMENT, "if True:", seed=25),
-    _mutant("a dead backend keeps its sessions", _POOL, _AGREEMENT, "if False:", seed=4),
+    _mutant("one host's failure moves sessions", _POOL, _AGREEMENT, "if True:", seed=10),
+    _mutant("a dead backend keeps its sessions", _POOL, _AGREEMENT, "if False:", seed=22),
     _mutant(
         "a restarted agent serves with the saved states",
         "agents/affinity/backend_monitor.py",
@@ -61,30 +61,30 @@ BACKEND_SIMULATION: Final = (
         test="test_situations.py::test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped",
     ),
     # safe to stop
-    _mutant("a backend with sessions is safe to stop", _JUDGE, " or (keeps_sessions and sessions.total)", "", seed=1),
+    _mutant("a backend with sessions is safe to stop", _JUDGE, " or (keeps_sessions and sessions.total)", "", seed=11),
     _mutant(
-        "a backend with connections is safe to stop", _JUDGE, "waiting_for or connections or", "waiting_for or", seed=1
+        "a backend with connections is safe to stop", _JUDGE, "waiting_for or connections or", "waiting_for or", seed=6
     ),
     _mutant(
         "a drain needs no confirmation",
         _JUDGE,
         "is_confirmed and (is_unused or is_dead)",
         "is_unused or is_dead",
-        seed=1,
+        seed=45,
     ),
     _mutant(
         "a failed socket query counts as zero",
         _SCANNER,
         "return {}, describe_query_error(error)",
         'return {backend: {} for backend in backends}, ""',
-        seed=1,
+        test="test_drains.py::test_disable_waits_while_the_socket_query_fails",
     ),
     _mutant(
         "a backend that drains itself gets new sessions",
         "agents/affinity/selection.py",
         "return Rank.SELF_DRAINED\n",
         "return Rank.BEST\n",
-        seed=1,
+        seed=11,
     ),
     _mutant(
         "a stopped agent has no users", _SCANNER, "return is_stopping and (", "return False and (", test=_ABSENCE_TEST
@@ -96,13 +96,20 @@ BACKEND_SIMULATION: Final = (
         "lifetime_s = 900.0 if",
         test=_ABSENCE_TEST,
     ),
+    _mutant(
+        "an expiry counts while an agent is cut off",
+        _JUDGE,
+        "use.reported_ms < expired_ms",
+        "False",
+        test="test_drains.py::test_drain_waits_for_an_agent_that_is_cut_off_after_it_has_confirmed",
+    ),
     # sessions and their connections
     _mutant(
         "a session expires during its connection",
         _HOLDS,
         "renewals.sessions.append((backend, cohort.sessions))",
         "pass",
-        seed=1,
+        seed=28,
     ),
     _mutant(
         "a crash ends the sessions of open connections",
@@ -117,14 +124,14 @@ BACKEND_SIMULATION: Final = (
         _HOLDS,
         "is_held = position in held",
         "is_held = position in held or cohort.was_held",
-        seed=1,
+        seed=45,
     ),
     _mutant(
         "an excluded host blocks a drain",
         _EVIDENCE,
         "is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)",
         "is_excluded = False",
-        seed=1,
+        seed=45,
     ),
     _mutant(
         "a datacenter without the service blocks a drain",
@@ -133,7 +140,7 @@ BACKEND_SIMULATION: Final = (
         "False",
         test="test_drains.py::test_drain_ignores_an_unreachable_datacenter_that_never_had_the_service",
     ),
-    _mutant("a deadline has no effect", _DEADLINES, "0 < intent.deadline_ms <= now_ms", "False", seed=1),
+    _mutant("a deadline has no effect", _DEADLINES, "0 < intent.deadline_ms <= now_ms", "False", seed=6),
     _mutant(
         "a deadline overrides a later enable",
         _DEADLINES,
@@ -141,6 +148,6 @@ BACKEND_SIMULATION: Final = (
         "now_ms",
         test="test_drains.py::test_enable_wins_over_a_deadline_that_passes_in_a_partitioned_datacenter",
     ),
-    _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=1),
-    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=1),
+    _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=6),
+    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=6),
 )

@@ -17,8 +17,9 @@ from tests.sim.affinity.connectivity import HOP_S
 from tests.sim.affinity.site import ServingSite
 from tests.sim.scheduler import SimulationFailure
 
-DRAIN_S_MAX: Final = 8.0
-"""The time within which a drain must end, after two `ttl` without a request or a connection."""
+DRAIN_S_MAX: Final = 17.0
+"""The time within which a drain must end, after two `ttl` without a request or a connection. It includes the 9 s until
+every agent has reported after the last expiry."""
 DISABLE_S_MAX: Final = 15.0
 """The time within which a disabled backend without connections must be safe to stop. A new node confirms after 11 s."""
 _SILENCE_S_MAX: Final = 32.0

@@ -97,15 +97,13 @@ class Operator:
 
     # --- waiting
 
-    async def wait_until_safe(
-        self, timeout_s: float, exclude: Sequence[str] = (), interval_s: float = _POLL_INTERVAL_S
-    ) -> bool:
+    async def wait_until_safe(self, timeout_s: float, exclude: Sequence[str] = ()) -> bool:
         """Waits as `drain --wait` does, but accepts the first clear result. Returns False after the timeout."""
-        return await self._wait(partial(self._read_status, exclude), timeout_s, exclude, interval_s)
+        return await self._wait(partial(self._read_status, exclude), timeout_s, exclude)
 
     async def run_hook(self, timeout_s: float) -> bool:
         """Repeats `GET /v1/backends/safe-to-stop` until it succeeds. Returns False after the timeout."""
-        return await self._wait(self._ask_safe_to_stop, timeout_s, (), _POLL_INTERVAL_S)
+        return await self._wait(self._ask_safe_to_stop, timeout_s, ())
 
     async def _read_status(self, exclude: Sequence[str]) -> BackendStatus | str:
         (service,) = await run_in_greenlet(partial(self._api.list, exclude=exclude), SERVICE, self._server.address)
@@ -123,11 +121,7 @@ class Operator:
             return error.message
 
     async def _wait(
-        self,
-        ask: Callable[[], Awaitable[BackendStatus | str]],
-        timeout_s: float,
-        exclude: Sequence[str],
-        interval_s: float,
+        self, ask: Callable[[], Awaitable[BackendStatus | str]], timeout_s: float, exclude: Sequence[str]
     ) -> bool:
         """`ask` returns the status of a server that may be stopped, or else the obstacles."""
         scheduler = self._world.scheduler
@@ -141,7 +135,7 @@ class Operator:
                     self._world.note(f"{self._describe_end(result)}{' with an exclusion' if exclude else ''}", server)
                     self._oracle.drains.check_claim(server, self._site, exclude, result)
                     return True
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return False
 
     def _describe_end(self, status: BackendStatus) -> str:

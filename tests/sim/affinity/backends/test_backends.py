@@ -11,8 +11,8 @@ from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (22, 3, 4, 5, 11, 12, 15, 19, 25, 26, 27, 28, 32, 36)
-"""These include the seeds of tests/mutation/mutants_backend_simulation.py."""
+SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67)
+"""A cheap selection that has all of `LABELS`."""
 EVENTS = (
     "agent crashed",
     "agent slow",

@@ -97,3 +97,35 @@ def test_deadline_does_not_understate_the_users_of_a_partitioned_datacenter() ->
         await operator.enable()
 
     Script(Plan(agents=(1, 1)), script).run()
+
+
+def test_disable_waits_while_the_socket_query_fails() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        (host,) = world.hosts
+        user = run.add_user(run.rng)
+        await user.send_request(6.0)
+        assert user.server is not None
+        host.sockets.failing.record(True, run.scheduler.now)
+        operator = Operator(world, run.oracle, world.sites[0], user.server)
+        assert await operator.close(BackendState.DISABLED)
+        assert not await operator.wait_until_safe(12.0)
+        host.sockets.failing.record(False, run.scheduler.now)
+        assert await operator.wait_until_safe(5.0)
+
+    Script(Plan(agents=(1,)), script, users=0).run()
+
+
+def test_drain_waits_for_an_agent_that_is_cut_off_after_it_has_confirmed() -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        drained = run.homes[run.users[0]]
+        operator = Operator(world, run.oracle, world.sites[0], drained)
+        assert await operator.close(BackendState.DRAINING)
+        await asyncio.sleep(run.plan.ttl_s + 2.0)
+        world.hosts[1].set_cut(True)
+        for user in run.list_users_of(drained):
+            user.host = world.hosts[1]
+        assert not await operator.wait_until_safe(35.0)
+
+    Script(Plan(kind=SessionKind.KNOWN), script).run()
