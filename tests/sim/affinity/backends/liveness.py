@@ -88,7 +88,13 @@ class Liveness:
         return "flapping" if self._is_flapping(host, server, asked_s) else ""
 
     def _is_dead(self, server: Server, since_s: float) -> bool:
-        return all(self._evidence.unwell[host, server].since_s < since_s for host in self._world.hosts)
+        """The periods are sampled, so they may not show a recovery yet that an agent has already seen."""
+        world = self._world
+        return all(
+            self._evidence.unwell[host, server].since_s < since_s
+            and world.get_condition(host, server) is not Condition.HEALTHY
+            for host in world.hosts
+        )
 
     def _is_flapping(self, host: ProxyHost, server: Server, asked_s: float) -> bool:
         """Counts only failures and recoveries that lasted for a round of checks, and that the host has seen."""
