@@ -174,7 +174,7 @@ class Replica:
         self.driver.on_peer_time = self._clock.observe_peer
         self.wal_writer.on_written = self.driver.on_wal_written
         self.balancers = BalancerRegistry(self.env.monotonic)
-        if not startup_state.loaded.is_new:
+        if not startup_state.recovering:  # a node without data learns of a gap from its peers
             self.balancers.record_gap()
         self.transport.on_balancer_relay = self.balancers.record_relay
         self.transport.on_change, self.transport.on_disconnect = self.broadcast_node_info, self.driver.on_peer_exit
