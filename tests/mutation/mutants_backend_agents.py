@@ -226,6 +226,11 @@ _MONITOR_RULES: Final = _define(
         "move_off_a_disabled_backend_is_stored_even_if_no_backend_is_up",
     ),
     (
+        "a move off a removed backend is not stored",
+        *("agents/affinity/service.py", " or backend not in self.pool:", ":"),
+        "move_off_a_removed_backend_is_stored_even_if_no_backend_is_up",
+    ),
+    (
         "the agent does not pass on a loss of its votes",
         *(_STATUS, "disruptions=self._view.disruptions", "disruptions=0"),
         "disruption_reaches_the_publisher",

@@ -130,13 +130,12 @@ class SessionService:
             if (decision := await self._decide(backend)) in _STAYS:
                 return self._record_request(flow, backend)
             choice = choose_replacement(self.pool, flow.source, (backend,))
-            if self.pool.states.get(backend) is BackendState.DISABLED:
+            if self.pool.states.get(backend) is BackendState.DISABLED or backend not in self.pool:
                 # Even if none is up. A substitute that is not stored would lose the user again at the first recovery.
                 choice = choice or self.choose(flow.source)
             if choice is None:
-                if backend in self.pool:
-                    return self._record_request(flow, backend)
-            elif decision is Decision.MOVE:
+                return self._record_request(flow, backend)
+            if decision is Decision.MOVE:
                 backend = await self.store.replace(flow, backend, choice)
                 if await self._decide(backend) in _STAYS:
                     return self._record_request(flow, backend)

@@ -206,6 +206,18 @@ async def test_move_off_a_disabled_backend_is_stored_even_if_no_backend_is_up(wo
 
 
 @on_event_loop
+async def test_move_off_a_removed_backend_is_stored_even_if_no_backend_is_up(world):
+    world.dead = {A}
+    world.store.find.return_value = None
+    world.store.claim.return_value = B
+    world.store.replace.return_value = A
+    flow = session_flow("web", "ann")
+    async with world.run(A) as monitor:
+        assert await SessionService(monitor.pool.config, world.store, monitor).assign(flow, B) == A
+    world.store.replace.assert_called_once_with(flow, B, A)
+
+
+@on_event_loop
 async def test_disruption_reaches_the_publisher(world):
     async with world.run(A):
         world.show(disruptions=3)
