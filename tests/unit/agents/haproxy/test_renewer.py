@@ -139,6 +139,7 @@ def test_only_connected_clients_are_renewed_if_keys_are_addresses():
 def test_client_that_uses_another_service_of_the_host_does_not_block_a_drain():
     host = Host(KeyType.IPV4)
     host.request(ALICE)
+    host.connect(B)
     host.peers = {ALICE: 1}
     assert host.run(EXPIRE_S + 1) == set()
 
