@@ -20,6 +20,7 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
 from rocinante.agents.affinity.constants import CHECK_INTERVAL_S, DEAD_AFTER_HTTP_CHECKS
+from rocinante.agents.constants import CONNECTION_SETTLE_S
 from rocinante.client import constants
 from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.flow_messages import FLOW_UPDATE, FLOW_WATCH
@@ -122,8 +123,9 @@ class _Agent:
         )
         self._votes: dict[str, BackendEntry] = {}
         self._digest = fleet.digest
-        self._bodies: dict[tuple[bool, int], bytes] = {}
-        """The encoded write of the current report, with and without the votes, by its skipped repetitions."""
+        self._counted = fleet.closed
+        self._bodies: dict[tuple[StatusKind, int], bytes] = {}
+        """The encoded writes of the current report and votes, by the skipped repetitions."""
         self._sequence = 0
         self._timer = object()
         self._is_busy = self._has_change = False
@@ -205,30 +207,30 @@ class _Agent:
         if self._is_busy:
             return
         self._is_busy = True
-        self._sequence += 1
-        has_votes = self._has_new_votes
+        pause = partial(self._fleet.call_later, constants.BACKEND_REPORT_PAUSE_S, self._end_write)
+        self._put(StatusKind.REPORT, partial(self._put, StatusKind.VOTES, pause) if self._has_new_votes else pause)
         self._has_new_votes = False
-        variant = has_votes, self._report.skipped_repetitions
-        body = self._bodies.get(variant) or self._bodies.setdefault(variant, self._encode_write(has_votes))
+
+    def _put(self, kind: StatusKind, on_response: Callable[[], object]) -> None:
+        self._sequence += 1
+        variant = kind, self._report.skipped_repetitions
+        body = self._bodies.get(variant) or self._bodies.setdefault(variant, self._encode_write(kind))
         body = body.replace(
             _DIGEST_FIELD.pack(_DIGEST_TAG, _DIGEST_PLACEHOLDER), _DIGEST_FIELD.pack(_DIGEST_TAG, self._digest)
         )
         self.sent_bytes += len(body)
         sequence = str(self._sequence)
         request_id = (METADATA_SESSION, self._session), (METADATA_SEQ, sequence), (METADATA_ACK, sequence)
-        pause = partial(self._fleet.call_later, constants.BACKEND_REPORT_PAUSE_S, self._end_write)
-        self._call(FLOW_UPDATE.path, body, *request_id, on_response=pause)
+        self._call(FLOW_UPDATE.path, body, *request_id, on_response=on_response)
 
     def _end_write(self) -> None:
         self._is_busy = False
         if self._has_change:
             self._write()
 
-    def _encode_write(self, has_votes: bool) -> bytes:
+    def _encode_write(self, kind: StatusKind) -> bytes:
         report = self._report._replace(entries={**self._report.entries, **self._votes})
-        records = encode_report(report.service, StatusKind.REPORT, report, 0)
-        if has_votes:
-            records += encode_report(report.service, StatusKind.VOTES, extract_votes(report), 0)
+        records = encode_report(report.service, kind, extract_votes(report) if kind is StatusKind.VOTES else report, 0)
         request = build_update_request(origin="", ttl=ABSENCE_MS_MAX / 1000)
         (request.batch,) = encode_batch(records)
         return frame_message(request)
@@ -249,11 +251,19 @@ class _Agent:
                 fleet.call_later((DEAD_AFTER_HTTP_CHECKS - 1) * CHECK_INTERVAL_S, declare_dead)
             else:
                 self._vote(address, BackendEntry(Vote.PASSING, is_occasional=True))
+        if fleet.closed <= self._counted:
+            self._confirm()
+        else:
+            fleet.call_later(CONNECTION_SETTLE_S, self._confirm)
+
+    def _confirm(self) -> None:
+        fleet = self._fleet
+        self._counted = fleet.closed
         group = fleet.verdict.groups.get(self._report.check_group)
         skipped = 0 if group is None or fleet.has_drain else group.skipped_repetitions
         if is_rescheduled := skipped != self._report.skipped_repetitions:
             self._report = self._report._replace(skipped_repetitions=skipped)
-            self._has_new_votes = True
+            self._has_new_votes |= bool(self._votes)
             self._schedule_repetition()
         if is_rescheduled or self._digest != fleet.digest:
             self._digest = fleet.digest
@@ -282,6 +292,8 @@ class _Fleet:
         self.verdict = ServiceVerdict()
         self.digest = 0
         self.has_drain = False
+        self.closed = frozenset[str]()
+        """The backends that have a state."""
         self.dead: set[str] = set()
         """The reported backends that fail a check, which one agent runs for all."""
         self._records: dict[bytes, bytes] = {}
@@ -326,6 +338,7 @@ class _Fleet:
         decoded = (decode_intent(data) for key, data in self._records.items() if key[-1] == StatusKind.INTENT)
         intents = list(filter(None, decoded))
         self.digest = digest_intents(intents)
+        self.closed = frozenset(intent.address for intent in intents)
         self.has_drain = any(intent.state is BackendState.DRAINING for intent in intents)
         service = self.options.template.service
         self.verdict = decode_verdict(service, self.options.datacenter, self._records.get) or self.verdict

@@ -231,6 +231,11 @@ _MONITOR_RULES: Final = _define(
         "move_off_a_removed_backend_is_stored_even_if_no_backend_is_up",
     ),
     (
+        "a large group writes twice for a drain",
+        *(_STATUS, "self._connections.lacks_a_count", "False"),
+        "member_of_a_large_group_confirms_a_drain_with_its_first_count",
+    ),
+    (
         "the agent does not pass on a loss of its votes",
         *(_STATUS, "disruptions=self._view.disruptions", "disruptions=0"),
         "disruption_reaches_the_publisher",

@@ -38,6 +38,11 @@ class ConnectionReport:
     def awaits_first_scan(self, now_s: float) -> bool:
         return self._counter.awaits_first_scan(now_s)
 
+    @property
+    def lacks_a_count(self) -> bool:
+        """Whether the next scans will give a drained or disabled backend its first count."""
+        return not self._counter.problem and any(self._counter.get_count(item) is None for item in self._pool.states)
+
     def list_backends(self) -> set[Backend]:
         """Returns all backends to which the proxy may have a connection for this service."""
         return {*self._pool.records, *self._pool.states, *self._connected}

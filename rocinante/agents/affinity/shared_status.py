@@ -48,6 +48,7 @@ class SharedStatus:
         self._client: Client | None = None
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
         self._view = ServiceView()
+        self._confirmed_digest: int | None = None
         self.cookie_scopes = CookieScopes(pool.config.cookie)
         self._changed = asyncio.Event()
 
@@ -119,6 +120,13 @@ class SharedStatus:
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
         self._connections.add_counts(entries, now_s)
+        if (
+            group is not None
+            and self._view.intents_digest != self._confirmed_digest
+            and self._connections.lacks_a_count
+        ):
+            return  # a large group confirms and counts in one write, after the state has reached all members
+        self._confirmed_digest = self._view.intents_digest
         has_drain = BackendState.DRAINING in self._view.states.values()
         has_drain |= any(entry.is_draining for entry in entries.values())
         self._workers[1].publish(

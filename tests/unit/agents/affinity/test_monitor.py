@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections import Counter
 from contextlib import asynccontextmanager, closing
 from types import SimpleNamespace
@@ -178,6 +179,20 @@ async def test_member_of_a_large_group_skips_repetitions_unless_a_backend_is_dra
         assert await find_skipped(1, BackendState.DISABLED) == 7
         assert await find_skipped(1, BackendState.DRAINING) == 0
         assert await find_skipped(INSTANCE, BackendState.DISABLED) == 0
+
+
+@on_event_loop
+async def test_member_of_a_large_group_confirms_a_drain_with_its_first_count(world):
+    async with world.run(A, B) as monitor:
+        group = world.publisher.publish.call_args.kwargs["check_group"]
+        verdict = ServiceVerdict(groups={group: CheckGroup({1}, 2)})
+        world.show(states={str(A): BackendState.DRAINING}, intents_digest=5, verdict=verdict)
+        await asyncio.sleep(0)
+        assert world.publisher.publish.call_args.args[1] != 5
+        monitor.connections.record_scan({A: [], B: []}, time.monotonic() + 1)
+        monitor.status.publish()
+        assert world.publisher.publish.call_args.args[1] == 5
+        assert world.get_entry(A).connections == 0
 
 
 @on_event_loop
