@@ -88,7 +88,7 @@ OPTIONAL: Final = {
     "image": Suite("make image ARGS='--base debootstrap'", "the container image; the next three suites need it"),
     "installed": Suite("make installed", "the contents of the wheel or the image"),
     "containers": Suite("make containers", "`rocinante pod`"),
-    "kubernetes": Suite("make kubernetes", "the manifests or the etcd API"),
+    "kubernetes": Suite("make kubernetes", "the manifests, drains or the etcd API"),
 }
 SUITES: Final = GATE | OPTIONAL
 

@@ -4,11 +4,13 @@ It runs in the hub namespace, whose bridge connects the hosts and their pods. Re
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import os
 import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -89,10 +91,24 @@ class KubernetesCluster(ChildProcessContext):
         kill_processes(self._children[name])
         wait_until(lambda: name not in self._ready_hosts(), f"{name} is not ready", timeout_s=START_TIMEOUT_S)
 
+    def kill_container(self, name: str, pod: str, argument: str) -> None:
+        """Sends SIGKILL to the process of a pod that has `argument` in its command line."""
+        for process in psutil.Process(self._children[name].pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                if argument in process.cmdline() and process.environ().get("HOSTNAME") == pod:
+                    process.kill()
+                    return
+        raise LookupError(f"{pod} on {name} has no process with the argument {argument}")
+
     def restart_host(self, name: str) -> None:
         run_command("ip", "link", "set", name, "up")
         self.start_host(name)
         self._wait_ready()
+
+    def set_next_pod_address(self, name: str, address: str) -> None:
+        """Gives the next pod of a host a free address. The CNI plugin would reuse one only after all others."""
+        last_reserved = self.directory / name / "lib" / "cni" / "networks" / "pods" / "last_reserved_ip.0"
+        last_reserved.write_text(str(ipaddress.ip_address(address) - 1))
 
     def load_images(self, *images: str) -> None:
         """Copies podman images to every host."""

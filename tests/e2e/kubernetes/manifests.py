@@ -23,15 +23,17 @@ from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.hosts import HOSTS, KubernetesCluster
 
 IMAGE: Final = "registry.example.net/rocinante"
+PAUSE_IMAGE: Final = "localhost/pause:1"
 READY_TIMEOUT_S: Final = 300.0
 
 
-def run_in_hub(programs: Path, directory: Path) -> int:
-    """Runs this module in a new hub namespace and returns its exit status."""
+def run_in_hub(module: str, programs: Path, directory: Path) -> int:
+    """Runs a module of this package in a new hub namespace and returns its exit status."""
+    directory.mkdir()
     hub = create_hub()
     try:
         command = ["unshare", "--mount", "--propagation", "slave", "nsenter", f"--net=/run/netns/{hub}"]
-        command += [sys.executable, "-m", "tests.e2e.kubernetes.manifests", hub, str(directory), str(programs)]
+        command += [sys.executable, "-m", f"tests.e2e.kubernetes.{module}", hub, str(directory), str(programs)]
         with subprocess.Popen(command) as process:
             try:
                 return process.wait()
@@ -51,7 +53,7 @@ def build_images() -> None:
         run_command("podman", "tag", "rocinante:latest", f"{IMAGE}:{version}")
     with tempfile.TemporaryDirectory() as context:
         (Path(context) / "Containerfile").write_text(f'FROM {IMAGE}:1\nENTRYPOINT ["sleep", "infinity"]\n')
-        run_command("podman", "build", "--quiet", "--tag", "localhost/pause:1", context)
+        run_command("podman", "build", "--quiet", "--tag", PAUSE_IMAGE, context)
 
 
 class LifecycleScenario:
@@ -144,7 +146,7 @@ def main() -> int:
     with KubernetesCluster(programs, directory, hub) as kubernetes:
         run_command("mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf")
         with timed_step(f"load the images on {len(HOSTS)} hosts"):
-            kubernetes.load_images(f"{IMAGE}:1", f"{IMAGE}:2", "localhost/pause:1")
+            kubernetes.load_images(f"{IMAGE}:1", f"{IMAGE}:2", PAUSE_IMAGE)
         LifecycleScenario(kubernetes).run_steps()
     return 0
 

@@ -12,6 +12,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from rocinante.agents.affinity.config import Removal, load_services
 from rocinante.config import load_config
 from rocinante.kubernetes import constants
 from tests.e2e.kubernetes import kustomize
@@ -21,7 +22,7 @@ KUBERNETES_VERSIONS: Final = ("1.29", "1.35")
 """Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
 KINDS_WITHOUT_SCHEMA: Final = {"PodMonitor"}
 """Kinds defined by the Prometheus operator, which have no Kubernetes schema."""
-OVERLAYS: Final = (".", "secured", "haproxy", "restore")
+OVERLAYS: Final = (".", "secured", "haproxy", "nginx", "restore")
 
 
 def load_manifests() -> list[tuple[str, dict[str, Any]]]:
@@ -167,7 +168,9 @@ def test_topology_spread_ignores_tainted_hosts() -> None:
     assert (strict["topologyKey"], strict["nodeTaintsPolicy"]) == ("kubernetes.io/hostname", "Honor")
 
 
-@pytest.mark.parametrize(("kind", "name"), [("StatefulSet", "rocinante"), ("Deployment", "haproxy")])
+@pytest.mark.parametrize(
+    ("kind", "name"), [("StatefulSet", "rocinante"), *(("Deployment", name) for name in ("haproxy", "nginx", "web"))]
+)
 def test_disruption_budget_allows_one_unavailable_pod(kind: str, name: str) -> None:
     budget = find_manifest("PodDisruptionBudget", name)["spec"]
     assert budget["maxUnavailable"] == 1
@@ -187,3 +190,36 @@ def test_prometheus_uses_dedicated_token_secret() -> None:
     secret = change["value"]["authorization"]["credentials"]
     command = f"create secret generic {secret['name']} --from-literal {secret['key']}="
     assert command in (MANIFESTS_DIR.parents[1] / "docs" / "kubernetes.md").read_text()
+
+
+def test_pre_stop_hook_asks_about_the_backend_that_the_agents_list() -> None:
+    """The cluster calls an unknown backend safe to stop, so a mismatch would end each pod at once."""
+    ((name, config),) = load_services(MANIFESTS_DIR / "nginx" / "services.yaml").items()
+    service, deployment = find_manifest("Service", "web")["spec"], find_manifest("Deployment", "web")
+    (container,) = _pod_spec(deployment)["containers"]
+    port = container["ports"][0]["containerPort"]
+    assert container["lifecycle"]["preStop"]["exec"]["command"][2:4] == [name, str(port)]
+    assert [tuple(backend.address) for backend in config.backends] == [("web.rocinante.svc", port)]
+    assert service["clusterIP"] == "None"
+    assert not service.get("publishNotReadyAddresses")
+    assert service["selector"] == deployment["spec"]["selector"]["matchLabels"]
+    assert config.removal is Removal.DRAIN
+    assert _pod_spec(deployment)["terminationGracePeriodSeconds"] > 2 * config.ttl_s
+
+
+def test_pre_stop_hook_has_no_access_to_the_nodes_secrets() -> None:
+    pod = _pod_spec(find_manifest("Deployment", "web"))
+    sources = [source for volume in pod["volumes"] for source in volume.get("projected", {}).get("sources", ())]
+    secrets = [source["secret"] for source in sources if "secret" in source]
+    mounted = {(secret["name"], item["key"]) for secret in secrets for item in secret["items"]}
+    assert mounted == {("rocinante-tls", "ca.crt"), ("rocinante-pre-stop", "token")}
+    assert pod["automountServiceAccountToken"] is False
+
+
+def test_affinity_agent_outlasts_the_connections_of_its_nginx() -> None:
+    pod = _pod_spec(find_manifest("Deployment", "nginx"))
+    (agent,) = (container for container in pod["initContainers"] if container["name"] == "agent")
+    assert agent["restartPolicy"] == "Always"
+    _, delay_s = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    (minutes,) = re.findall(r"^worker_shutdown_timeout (\d+)m;", (MANIFESTS_DIR / "nginx/nginx.conf").read_text(), re.M)
+    assert pod["terminationGracePeriodSeconds"] > int(delay_s) + 60 * int(minutes)
