@@ -225,6 +225,8 @@ class AffinityAgent(Agent[Client]):
     async def _close_service(self, service: SessionService) -> None:
         is_serving = await self._scanner.remove(service.config.name)
         await service.monitor.stop(is_serving=is_serving)
+        if service.pool.is_connected and not is_serving:
+            await asyncio.to_thread(service.store.affinity.report_exit, constants.IDLE_WITHDRAW_WAIT_S)
         await service.store.close()
 
     async def _start_service(self, service: SessionService) -> None:

@@ -145,6 +145,10 @@ class AgentAffinity(FlowAffinity):
             mirror.wait_until_saved(max(0.0, deadline_s - self._now_s()))
             self._is_flushed = True
 
+    def report_exit(self, timeout_s: float) -> None:
+        """Tells the cluster that this balancer is about to close. `close` alone hardly waits for that."""
+        self._finish_reports(timeout_s)
+
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:
         saved = None if self.is_mirroring else self.recall(flow)
         return saved or super()._assign_backend(flow, choose)

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import socket
+import time
 from contextlib import closing
 
 import pytest
 
+from rocinante.agents.affinity import constants
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
+from rocinante.client.affinity.reporter import AffinityReporter
+from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.errors import NotFound
 from rocinante.flows.session import StatusKind, status_flow
-from tests.integration.agents.affinity.harness import send, web_service
+from tests.integration.agents.affinity.harness import run_agent, send, web_service
 from tests.integration.links.sites import TIMERS, linked_sites
 from tests.support.cluster import Cluster
-from tests.support.polling import wait_until
+from tests.support.polling import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
 BACKENDS = ["10.0.0.5:80", "10.0.0.6:80"]
@@ -82,6 +86,32 @@ def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(si
     assert capsys.readouterr().out.startswith("forgot web: affinity agent on ")
     assert query_hook().status == 200
     assert send(port, f"/v1/backends/safe-to-stop?service=api&address={old.address}").status == 404
+
+
+def test_agent_without_users_waits_for_its_slow_last_reports(cluster, tmp_path, monkeypatch):
+    """Such an agent may never return, as in a pod, and either lost report would block all drains."""
+    completed = []
+
+    def delay(owner, name):
+        method = getattr(owner, name)
+
+        def call_late(*arguments, **options):
+            time.sleep(0.3)
+            result = method(*arguments, **options)
+            completed.append(name)
+            return result
+
+        monkeypatch.setattr(owner, name, call_late)
+
+    monkeypatch.setattr(constants, "IDLE_WITHDRAW_WAIT_S", TIMEOUT_S)
+    with Client(cluster.endpoints()) as client:
+        with run_agent(client, tmp_path, web_service([], backends=["127.0.0.1:1"], check=False)):
+            wait_until(lambda: client.cluster.agents() and client.backends.list(), poll_s=0.1)
+            wait_until(lambda: describe(client, "web").balancers, poll_s=0.1)
+            delay(StatusPublisher, "_withdraw")
+            delay(AffinityReporter, "_send_report")
+        assert {"_withdraw", "_send_report"} == set(completed)
+        assert not client.cluster.agents()
 
 
 def test_restarted_node_waits_for_a_balancer_that_does_not_follow_drains(cluster):
