@@ -329,6 +329,9 @@ class DatacenterLinksInterface(Protocol):
 class BalancerRegistryInterface(Protocol):
     """The registry of the load balancers that have reported to any node (`monitoring/balancers.py`)."""
 
+    def forget(self, host: str | None, *, is_absent: bool) -> list[AgentView]:
+        """Treats the silent balancers of a host, or of all hosts, as closed, and returns them."""
+
     def record_report(self, request: TellAgentRequest, has_exited: Callable[[], bool] | None = ...) -> None: ...
 
     @property

@@ -24,6 +24,7 @@ from tests.mutation.mutants_link_keys import LINK_KEYS
 from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
+from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_node import NODE
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
@@ -50,6 +51,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *TAKE_OVERS,
         *ENDS,
         *BALANCERS,
+        *LOST_PROXIES,
         *HAPROXY_DRAINS,
         *AFFINITY,
         *BACKEND_AGENTS,

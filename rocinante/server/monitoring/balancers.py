@@ -9,6 +9,7 @@ A balancer that stops reporting is listed as silent, unless that is no evidence 
 - It has no signal handler that could report a SIGTERM (`ends_with_connection`), and its host closed the connection of
   its last report. If the process still runs, its next report lists it again.
 - A new process with its name started on its host after its last report. Each new process replaces only one.
+- The operator has said that it is gone (`backend forget`).
 - This node missed a batch since its last report, which may have said that it closed."""
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from rocinante.formats.agents import (
     validate_agent_report,
 )
 from rocinante.formats.balancers import COUNTER_NAMES
+from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.monitoring import constants
 
@@ -118,9 +120,29 @@ class BalancerRegistry:
             if (report := entry.direct_report) is None:
                 continue
             if report.has_exited() if report.has_exited else now_s - entry.heard_s > _PRESUMED_EXIT_S:
-                entry.has_closed = True
-                entry.direct_report = None
-                self._queue_for_peers(pb.TellAgentRequest(balancer=report.request.balancer, ends=True), now_s)
+                self._close(entry, report.request.balancer, now_s)
+
+    def _close(self, entry: _Entry, balancer: pb.Agent, now_s: float) -> None:
+        entry.has_closed = True
+        entry.direct_report = None
+        self._queue_for_peers(pb.TellAgentRequest(balancer=balancer, ends=True), now_s)
+
+    def forget(self, host: str | None, *, is_absent: bool) -> list[AgentView]:
+        """Treats the silent balancers of a host, or of all hosts, as closed, and returns them. One that still runs is
+        listed again with its next report.
+
+        `is_absent` says that their status reports are already silent, so that one missed report is enough."""
+        now_s = self._clock()
+        silent_s = constants.BALANCER_ROUND_S if is_absent else _SILENT_S
+        entries = [
+            entry
+            for entry in self._list_entries(now_s)
+            if now_s - entry.heard_s > silent_s and (host is None or host.lower() == entry.view.host.lower())
+        ]
+        with self._lock:
+            for entry in entries:
+                self._close(entry, dataclass_to_message(pb.Agent, entry.view), now_s)
+        return [entry.view for entry in entries]
 
     def _store(self, request: pb.TellAgentRequest, heard_s: float, direct_report: _DirectReport | None = None) -> None:
         view = agent_from_message(request.balancer)

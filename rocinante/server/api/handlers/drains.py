@@ -9,6 +9,7 @@ from rocinante.errors import InvalidArgument, NotFound, Reason, Unavailable
 from rocinante.flows.session import SESSION_ZONE, abbreviate_service
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.backends import BackendStatus, ServiceStatus
+from rocinante.formats.balancers import describe_balancer
 from rocinante.server.api.handlers import flows
 from rocinante.server.api.handlers.context import RequestContext
 
@@ -45,9 +46,12 @@ async def forget_balancers(ctx: RequestContext, place: str) -> list[str]:
         raise InvalidArgument("place", "must be the name of a host or datacenter")
     await ctx.read(linearizable=True)
     found = await ctx.offload(lambda: ctx.node.monitor.backends.find_forgettable(place))
-    if not found:
+    # Without its status report, a registered balancer would still block drains, as one that does not follow them.
+    is_datacenter = place.lower() == ctx.datacenter.lower()
+    registered = ctx.node.balancers.forget(None if is_datacenter else place, is_absent=bool(found))
+    if not (found or registered):
         raise NotFound("no silent or stopped balancer has this host or datacenter: check `rocinante backend list`")
     keys = [key for record_keys in found.values() for key in record_keys]
     for start in range(0, len(keys), limits.FLOW_GET_KEYS_MAX):
         await flows.delete(ctx, keys[start : start + limits.FLOW_GET_KEYS_MAX], origin="")
-    return list(found)
+    return list(found) or [describe_balancer(view) for view in registered]

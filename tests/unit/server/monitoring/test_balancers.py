@@ -170,3 +170,25 @@ def test_crash_raises_alert_if_balancer_reports_its_exits(nodes: Nodes, has_exit
     nodes.advance(40)
     assert [view.state for view in nodes.peer.list_reports()] == ["silent"]
     assert nodes.alerts()
+
+
+def test_only_silent_balancers_are_forgotten_on_every_node(nodes: Nodes) -> None:
+    nodes.report(1, 2, 3)
+    nodes.advance(30)
+    nodes.report(3)
+    assert nodes.first.forget(None, is_absent=False) == []
+    assert [view.host for view in nodes.first.forget("LB1", is_absent=True)] == ["lb1"]
+    nodes.advance(6)
+    assert [view.host for view in nodes.first.forget(None, is_absent=False)] == ["lb2"]
+    assert nodes.first.forget("lb3", is_absent=True) == []
+    nodes.advance(1)
+    assert [view.host for view in nodes.peer.list_reports()] == ["lb3"]
+
+
+def test_forgotten_balancer_is_listed_again_with_its_next_report(nodes: Nodes) -> None:
+    nodes.report(1, up_ms=1_000)
+    nodes.advance(30)
+    assert nodes.first.forget("lb1", is_absent=True)
+    nodes.report(1, up_ms=31_000)
+    nodes.advance(1)
+    assert [view.host for view in nodes.peer.list_reports()] == ["lb1"]
