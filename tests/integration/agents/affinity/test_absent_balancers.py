@@ -68,7 +68,7 @@ def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(si
         return send(port, f"/v1/backends/safe-to-stop?service=web&address={old.address}{query}")
 
     wait_until(lambda: rest.backends.list("web") and describe(rest, "web").balancers)
-    assert "may still give it new sessions" in query_hook().text
+    wait_until(lambda: "may still give it new sessions" in query_hook().text, lambda: query_hook().text, poll_s=0.1)
     with pytest.raises(NotFound, match="no silent or stopped balancer"):
         rest.backends.forget(socket.gethostname())
 
@@ -78,7 +78,7 @@ def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(si
         agent.stop()
     response = query_hook()
     assert response.status == 503
-    assert "BACKEND_IN_USE" in response.text
+    assert response.headers["Rocinante-Reason"] == "BACKEND_IN_USE"
     assert "its proxy may still have users" in response.text
     assert query_hook(f"&exclude={socket.gethostname()}").status == 200
 
