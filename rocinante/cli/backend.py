@@ -237,7 +237,7 @@ def enable_backend(
 def forget_balancers(
     ctx: typer.Context, place: Annotated[str, argument("PLACE", "The name of a proxy host, or of a datacenter.")]
 ) -> None:
-    """Stop waiting for the balancers of a host or datacenter that is gone for good.
+    """Stop waiting for the balancers of a host or datacenter that has been retired.
 
     Drains wait for a silent or stopped agent for up to a week, because its proxy may still have users. An agent that
     returns is waited for again. To skip a host in one drain only, use `drain --exclude`.

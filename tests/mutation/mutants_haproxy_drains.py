@@ -69,9 +69,9 @@ HAPROXY_DRAINS: Final = (
         ),
         (
             "connections are counted before HAProxy knows the state",
-            "address not in untold and ",
+            "address not in unsent and ",
             "",
-            "restarted_agent_confirms_only_after_it_has_told_every_saved_server",
+            "restarted_agent_confirms_only_after_it_has_updated_every_saved_server",
         ),
         (
             "a server is counted after its checks have stopped",

@@ -49,7 +49,7 @@ _SavedServers = list[tuple[HaproxyServer, bool]]
 
 
 class _ServiceResponder:
-    """Follows one service, and confirms its states once each of HAProxy's servers has been told."""
+    """Follows one service, and confirms its states once each of HAProxy's servers has received them."""
 
     def __init__(self, client: Client, service: str, instance: int, saved: _SavedServers) -> None:
         self._service = service
@@ -93,7 +93,7 @@ class _ServiceResponder:
         problem = self.servers.find_problem(now_s) if view.is_loaded else "it has not loaded the states"
         self.publisher.publish(
             entries,
-            view.intents_digest if self.servers.has_told_all(view) else view.intents_digest ^ 1,
+            view.intents_digest if self.servers.has_sent_all(view) else view.intents_digest ^ 1,
             disruptions=view.disruptions,
             counts_connections=True,
             problem=problem or self.counter.problem,

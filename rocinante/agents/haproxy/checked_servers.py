@@ -54,7 +54,7 @@ class _Checks:
     is_seen: bool = False
     interval_s: float = 0.0
     """The longest time between two checks."""
-    told: BackendState | None = None
+    sent_state: BackendState | None = None
     restored_s: float = math.inf
     """The time of the first response that ended a state."""
 
@@ -96,7 +96,7 @@ class CheckedServers:
             checks.may_have_state = server.uses_weight or is_recent
             self.needs_saving = True
         states = self._find_states(view) if server.address in view.verdict.self_drained else view.states
-        checks.told = state = states.get(server.address, BackendState.ENABLED)
+        checks.sent_state = state = states.get(server.address, BackendState.ENABLED)
         if state is BackendState.DISABLED:
             if server.uses_weight:
                 return b"down\n"
@@ -150,24 +150,24 @@ class CheckedServers:
             key: tuple(sorted(items)) if len(items) <= _STICK_SERVERS_MAX else ("",) for key, items in names.items()
         }
 
-    def has_told_all(self, view: ServiceView) -> bool:
+    def has_sent_all(self, view: ServiceView) -> bool:
         """Returns whether HAProxy has received the current state of each server."""
-        return view.is_loaded and not self._find_untold(self._find_states(view))
+        return view.is_loaded and not self._find_unsent(self._find_states(view))
 
-    def _find_untold(self, states: dict[str, BackendState]) -> Container[str]:
+    def _find_unsent(self, states: dict[str, BackendState]) -> Container[str]:
         return {
             server.address
             for server, checks in self._checks.items()
-            if checks.told is not states.get(server.address, BackendState.ENABLED)
+            if checks.sent_state is not states.get(server.address, BackendState.ENABLED)
         }
 
     def select_countable(self, view: ServiceView, now_s: float) -> dict[str, BackendState]:
         """Returns the backends that certainly get no new sessions. A HAProxy that has stopped checking a server may
         have been reloaded, which ends a drain."""
         states = self._find_states(view)
-        untold = self._find_untold(states)
+        unsent = self._find_unsent(states)
         stale = {server.address for server, checks in self._checks.items() if not checks.is_recent(now_s)}
-        return {address: state for address, state in states.items() if address not in untold and address not in stale}
+        return {address: state for address, state in states.items() if address not in unsent and address not in stale}
 
     def find_problem(self, now_s: float) -> str:
         """Returns why HAProxy's connections are unknown for all backends, or ""."""

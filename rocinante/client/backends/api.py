@@ -55,7 +55,7 @@ class CommonBackends:
         return tuple(message_to_dataclass(ServiceStatus, item) for item in response.services)
 
     def forget(self, place: str, *, timeout_s: float | None = None) -> tuple[str, ...]:
-        """Ends the wait for the silent and stopped balancers of a host or datacenter that is gone for good, and
+        """Ends the wait for the silent and stopped balancers of a host or datacenter that has been retired, and
         describes them. Raises NotFound if there are none."""
         return tuple(self._connection.write(_FORGET, pb.ForgetBalancersRequest(place=place), timeout_s).forgotten)
 

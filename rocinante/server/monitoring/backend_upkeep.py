@@ -50,7 +50,7 @@ def _succeeds(new: Balancer, old: Balancer) -> bool:
 
 
 def list_forgettable(service: ServiceIndex, place: str, down_datacenters: Iterable[str]) -> dict[str, list[bytes]]:
-    """Returns the keys to delete when a host or datacenter is gone for good, under a description of each thing that
+    """Returns the keys to delete when a host or datacenter has been retired, under a description of each thing that
     they record. What is still live stays."""
     place = place.lower()
     found = {

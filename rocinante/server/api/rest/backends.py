@@ -89,7 +89,7 @@ def check_safe_to_stop(ctx: RestContext) -> JsonObject:
     errors=(404,),
 )
 def forget_balancers(ctx: RestContext) -> JsonObject:
-    """Ends the wait for a host or datacenter that is gone for good."""
+    """Ends the wait for a host or datacenter that has been retired."""
     ctx.audit_subject = f"place: {ctx.fields['place']}"
     return {"forgotten": ctx.run_synchronously(drains.forget_balancers(ctx, ctx.fields["place"]))}
 

@@ -81,16 +81,16 @@ def test_recent_enable_marker_ends_the_state_of_an_unknown_server():
     assert CheckedServers([(PLAIN, False)], 0).respond(PLAIN, view, 0, 1_000) == b"up\n"
 
 
-def test_restarted_agent_confirms_only_after_it_has_told_every_saved_server(servers):
+def test_restarted_agent_confirms_only_after_it_has_updated_every_saved_server(servers):
     servers.respond(S2, DRAINING, 0)
     servers.respond(S2, DRAINING, 1)
-    assert not servers.has_told_all(DRAINING)
+    assert not servers.has_sent_all(DRAINING)
     assert servers.select_countable(DRAINING, 1) == {}
     assert servers.list_stick_servers() == {A: ("app/s1",), B: ("app/s2",)}
     servers.respond(S1, DRAINING, 5)
-    assert servers.has_told_all(DRAINING)
+    assert servers.has_sent_all(DRAINING)
     assert servers.select_countable(DRAINING, 5) == {A: BackendState.DRAINING}
-    assert not servers.has_told_all(DISABLED)
+    assert not servers.has_sent_all(DISABLED)
 
 
 def test_agent_without_saved_state_waits_for_a_round_of_checks():
