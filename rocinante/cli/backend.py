@@ -269,7 +269,7 @@ class _Response(NamedTuple):
 def _change(client: Client, request: _Request, new_option: str = "") -> _Response:
     """Makes the change, also on nodes of 0.7.0 if they can. `new_option` is one of the command that they cannot."""
     try:
-        return _Response(client.backends.change(**request._asdict()))
+        return _Response(client.backends.change_states(**request._asdict()))
     except FailedPrecondition as error:
         if error.reason != Reason.UNKNOWN_METHOD:
             raise

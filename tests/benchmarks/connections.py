@@ -100,7 +100,7 @@ def drain(client: Client, drained: str, connections: Mapping[str, int]) -> Itera
     """Drains only this backend, if any. The context includes the first scan, so that no measurement falls between
     two."""
     for address in connections:
-        client.backends.change([address], "draining" if address == drained else "enabled", force=True)
+        client.backends.change_states([address], "draining" if address == drained else "enabled", force=True)
 
     def is_counted() -> bool:
         (service,) = client.backends.list("web", drained)

@@ -198,9 +198,9 @@ def test_states_and_failures_cross_link_between_releases(tmp_path: Path, fleet: 
         fleet.start_agent(new, __version__)
         fleet.check_states(old, new)
         fleet.check_states(new, old)
-        new.backends.change(fleet.addresses[1], "draining", owner="ci", deadline_s=0.1)
+        new.backends.change_states(fleet.addresses[1], "draining", owner="ci", deadline_s=0.1)
         fleet.wait_confirmed([old, new], "enabled", "disabled", "enabled")
-        new.backends.change(fleet.addresses[1], "enabled", owner="ci")
+        new.backends.change_states(fleet.addresses[1], "enabled", owner="ci")
         fleet.wait_confirmed([old, new], "enabled", "enabled", "enabled")
         fleet.check_failure()
 
@@ -255,7 +255,7 @@ def test_new_options_fail_until_upgrade_is_finalized(
         check_refusal("the nodes run 0.7.0", *arguments)
     assert "takes only IP:PORT" in command("enable", "127.0.0.1")[1]
     with RestClient(cluster.url(1)) as rest, pytest.raises(InvalidArgument, match="is not a field"):
-        rest.backends.change(target, "enabled", owner="ci")
+        rest.backends.change_states(target, "enabled", owner="ci")
     assert command("drain", last)[0] == 0
     assert "waiting for another backend" in command("drain", first, "--wait", "0.5")[1]
     assert command("enable", last)[0] == 0

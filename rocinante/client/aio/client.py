@@ -464,7 +464,7 @@ class AsyncBackends(AsyncWrapper):
 
     list = wrap_blocking(backends.BackendClient.list)
     set_state = wrap_blocking(backends.BackendClient.set_state)
-    change = wrap_blocking(backends.BackendClient.change)
+    change_states = wrap_blocking(backends.BackendClient.change_states)
     track = wrap_factory(BackendTracker, backends.BackendClient.track)
 
 

@@ -79,7 +79,7 @@ class CommonBackends:
         )
         return tuple(self._connection.write(_SET_STATE, request, timeout_s).services)
 
-    def change(
+    def change_states(
         self,
         backends: Iterable[Backend | str] | Backend | str,
         state: BackendState | str,

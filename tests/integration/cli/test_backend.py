@@ -1,4 +1,4 @@
-"""Tests `rocinante backend` and `client.backends.change` against real nodes. The tests write the balancers' reports."""
+"""Tests `rocinante backend` and `client.backends.change_states` against real nodes. The tests write the balancers' reports."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Service:
         self.client.flows.put([FlowRecord(session_flow(self.name, "ann"), backend=A)], ttl="1h")
 
     def change(self, state, address=A, **options):
-        return self.client.backends.change(address, state, service=self.name, **options)
+        return self.client.backends.change_states(address, state, service=self.name, **options)
 
     def get_backend(self):
         return self.client.backends.list(self.name, A)[0].backends[0]
@@ -232,15 +232,15 @@ def test_rest_and_asynchronous_clients_make_the_same_changes(service, cluster):
 
     async def change():
         async with aio.Client(cluster.endpoints()) as client:
-            return await client.backends.change([A], "draining", **options)
+            return await client.backends.change_states([A], "draining", **options)
 
     with RestClient(cluster.url(1)) as rest:
-        first = rest.backends.change("192.0.2.1", "draining", **options)
+        first = rest.backends.change_states("192.0.2.1", "draining", **options)
         assert first.changed
         assert first.backends[0].deadline_ms == service.get_backend().deadline_ms > 0
-        assert rest.backends.change(A, "draining", **options) == asyncio.run(change())
+        assert rest.backends.change_states(A, "draining", **options) == asyncio.run(change())
         with pytest.raises(FailedPrecondition) as caught:
-            rest.backends.change(A, "enabled", service=service.name, owner="other")
+            rest.backends.change_states(A, "enabled", service=service.name, owner="other")
     assert caught.value.reason == Reason.BACKEND_HAS_OTHER_OWNER
     for fields in {}, {"address": A, "backends": [A]}, {"backends": A}, {"backends": [1]}, {"backends": []}:
         response = httpx.post(f"{cluster.url(1)}/v1/backends/status", json={"state": "enabled"} | fields)
@@ -250,7 +250,7 @@ def test_rest_and_asynchronous_clients_make_the_same_changes(service, cluster):
 def test_one_of_concurrent_owners_on_different_nodes_wins(service, cluster):
     def drain(client, owner):
         try:
-            client.backends.change(A, "draining", service=service.name, owner=owner)
+            client.backends.change_states(A, "draining", service=service.name, owner=owner)
         except FailedPrecondition:
             return None
         return owner
@@ -275,7 +275,7 @@ def test_deadline_survives_restart_of_all_nodes(tmp_path):
     with Cluster(tmp_path, 1) as cluster, Client(cluster.endpoints(), timeout_s=60) as client:
         cluster.start()
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
-        client.backends.change(A, "draining", service="web", force=True, deadline_s=1)
+        client.backends.change_states(A, "draining", service="web", force=True, deadline_s=1)
         cluster.kill(1)
         cluster.start()
         wait_until(lambda: client.backends.list()[0].backends[0].has_passed_deadline, poll_s=0.1)

@@ -139,7 +139,7 @@ def test_full_tables_accept_and_replicate_states(sites: Datacenters) -> None:
 
 def test_deadline_and_owner_apply_in_other_datacenter(sites: Datacenters) -> None:
     first, second = (sites.clients(name) for name in sites)
-    second.backends.change(BACKEND, "draining", service="web", force=True, owner="ci", deadline_s=2)
+    second.backends.change_states(BACKEND, "draining", service="web", force=True, owner="ci", deadline_s=2)
     wait_until(lambda: get_state(first) != "enabled")
     sites["dc2"].kill(1)
     wait_equal(lambda: get_state(first), "disabled", "the state in dc1")
@@ -147,6 +147,6 @@ def test_deadline_and_owner_apply_in_other_datacenter(sites: Datacenters) -> Non
     sites.wait_links()
     wait_equal(lambda: get_state(second), "disabled", "the state in dc2")
 
-    first.backends.change(BACKEND, "enabled", owner="ci")
+    first.backends.change_states(BACKEND, "enabled", owner="ci")
     wait_equal(lambda: [entry.origin for entry in second.flows.list(zone=SESSION_ZONE)], ["dc1"], "only the marker")
     assert [get_state(first), get_state(second)] == ["enabled"] * 2

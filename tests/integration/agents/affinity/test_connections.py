@@ -113,7 +113,7 @@ def replace_in_file(directory, old: str, new: str) -> None:
 
 def drain(client, service: str, address: str) -> None:
     wait_until(lambda: get_backend(client, service, address))
-    client.backends.change([address], "draining", service=service, force=True)
+    client.backends.change_states([address], "draining", service=service, force=True)
 
 
 @needs_proxies

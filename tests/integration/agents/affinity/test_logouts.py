@@ -111,7 +111,7 @@ def test_drain_ends_at_the_logout_although_the_ttl_is_an_hour(deployment, site, 
     def get_status():
         return client.backends.list("blog")[0].backends[0]
 
-    client.backends.change([app.address], "draining", service="blog", force=True)
+    client.backends.change_states([app.address], "draining", service="blog", force=True)
     assert get_status().sessions == 1
     monkeypatch.setattr(app, "extra_headers", [("Set-Cookie", "sid=; Max-Age=0")])
     assert user.open(ports[0], "/logout").status == 200

@@ -64,7 +64,9 @@ class Operator:
     async def _set_state(self, state: BackendState, deadline_s: float | None = None) -> bool:
         """Repeats the command until its outcome is known."""
         address = self._server.address
-        change = partial(self._api.change, service=SERVICE, deadline_s=deadline_s, force=state is BackendState.ENABLED)
+        change = partial(
+            self._api.change_states, service=SERVICE, deadline_s=deadline_s, force=state is BackendState.ENABLED
+        )
         while True:
             try:
                 await run_in_greenlet(change, address, state)
