@@ -1,4 +1,4 @@
-"""Tests `rocinante backend` and `client.backends.change_states` against real nodes. The tests write the balancers' reports."""
+"""Tests `rocinante backend` and `client.backends` against real nodes. The tests write the balancers' reports."""
 
 from __future__ import annotations
 
