@@ -10,7 +10,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.flows.batch import encode_single_batch
-from rocinante.flows.session import SESSION_ZONE, is_status_key
+from rocinante.flows.session import SESSION_ZONE, StatusKind, is_status_key, status_flow
 from tests.integration.cli.runner import RunCli, cli
 from tests.integration.links.sites import linked_sites, wait_equal, wait_in_sync
 from tests.integration.rest.event_stream import parse_events
@@ -22,6 +22,8 @@ __all__ = ["cli"]
 pytestmark = pytest.mark.slow
 FLOWS_MAX = 1_000
 ZONE = ("--zone", str(SESSION_ZONE))
+RECORDS_IN_ZONE = 5 + len(STATUS_RECORDS)
+"""With two sessions, a listing, a state, and dc2's record that dc1 has the service."""
 FILTERS = [(), ("--protocol", "253"), ("--state", "NONE"), ("--address", "::/0"), ("--port", "2"), ZONE]
 
 
@@ -34,11 +36,15 @@ def running_sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacent
 @pytest.fixture
 def sites(running_sites: Datacenters, monkeypatch: pytest.MonkeyPatch, cli: RunCli) -> Datacenters:
     """Two linked datacenters without flows. The CLI talks to dc1."""
-    for name in running_sites:
-        running_sites.clients(name).flows.delete_where(zone=SESSION_ZONE)
-    wait_until(
-        lambda: not any(list(running_sites.clients(name).flows.list(zone=SESSION_ZONE)) for name in running_sites)
-    )
+
+    def clear() -> bool:  # a leader writes the record of a datacenter again while it still sees a listing
+        clients = [running_sites.clients(name) for name in running_sites]
+        for client in clients:
+            client.flows.delete_where(zone=SESSION_ZONE)
+        wait_in_sync(running_sites)
+        return not any(list(client.flows.list(zone=SESSION_ZONE)) for client in clients)
+
+    wait_until(clear)
     monkeypatch.setenv("ROCINANTE_CLUSTER", running_sites["dc1"].endpoint(1))
     return running_sites
 
@@ -54,13 +60,14 @@ def get_state(client: Client) -> str:
 def write_flows(client: Client) -> None:
     set_state(client, "disabled")
     client.flows.put([LISTING, make_session(0), make_session(1), *STATUS_RECORDS], ttl=600)
+    wait_until(lambda: client.flows.get(status_flow("web", StatusKind.DATACENTER, "dc1")))
 
 
 @pytest.mark.parametrize("conditions", FILTERS, ids=" ".join)
 def test_list_count_and_deletion_select_same_flows(sites: Datacenters, cli: RunCli, conditions) -> None:
     client = sites.clients("dc1")
     write_flows(client)
-    expected = {ZONE: 4 + len(STATUS_RECORDS), ("--port", "2"): 0}.get(conditions, 3)
+    expected = {ZONE: RECORDS_IN_ZONE, ("--port", "2"): 0}.get(conditions, 3)
 
     def run_json(*arguments: str):
         return json.loads(cli("flow", *arguments, "-o", "json").text)
@@ -72,7 +79,8 @@ def test_list_count_and_deletion_select_same_flows(sites: Datacenters, cli: RunC
     assert run_json("count", *conditions)["flows"] == sessions
     assert run_json("cut", "--yes", *conditions or ["--all"])["cut"] == min(expected, 3)
     assert get_state(client) == "disabled"
-    assert run_json("del", "--yes", *conditions or ["--all"])["deleted"] == expected
+    owned = expected - (conditions == ZONE)  # a deletion by filter leaves dc2's record alone, like all its flows
+    assert run_json("del", "--yes", *conditions or ["--all"])["deleted"] == owned
     assert get_state(client) == ("enabled" if conditions == ZONE else "disabled")
 
 
@@ -81,7 +89,7 @@ def test_totals_mirrors_and_events_omit_status_records(sites: Datacenters) -> No
     url = sites["dc1"].url(1)
     start_index = client.flows.put([LISTING], ttl=600).index
     write_flows(client)
-    for conditions, expected in (({}, 3), ({"zone": SESSION_ZONE}, 4 + len(STATUS_RECORDS))):
+    for conditions, expected in (({}, 3), ({"zone": SESSION_ZONE}, RECORDS_IN_ZONE)):
         page = httpx.get(f"{url}/v1/flows", params=conditions | {"count": "true"}).json()
         assert len(page["flows"]) == page["total"] == expected
         with client.flows.mirror(**conditions) as mirror:
