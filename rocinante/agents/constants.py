@@ -34,6 +34,8 @@ CONNECTION_SCAN_INTERVAL_S: Final = 0.5
 CONNECTION_SCAN_CPU_SHARE: Final = 0.01
 """Share of one core that the scans may take, so that few requests coincide with one. They become rarer if there are
 many sockets."""
+UNSCANNED_HOLD_S_MAX: Final = 900.0
+"""Time for which a request holds its session while the scans fail. If they never work, sessions must still expire."""
 CONNECTION_SETTLE_S: Final = 0.5
 """Time that a proxy gets to connect to a backend that was chosen just before it stopped getting new sessions."""
 CONNECTION_REPORT_INTERVAL_S: Final = 5.0

@@ -12,6 +12,9 @@ socket table form a *cohort*. A connection *holds* these cohorts of its backend:
    sends data without any request, which a pooled one never does.
 4. If it is older than the agent's knowledge, as after a crash, all sessions that its backend had at that time.
 
+While the scans fail, any request may have opened a connection. The cohorts since the last successful scan are then
+held, each for up to `UNSCANNED_HOLD_S_MAX`.
+
 For example, a WebSocket is opened at 12:00:05 and stays open for a week. It holds the sessions with a request at about
 that time, and at most those of the next TTL. All later sessions of its backend expire as usual."""
 
@@ -48,6 +51,7 @@ class Scan(NamedTuple):
     """Omits the backends whose connections are unknown."""
     started_s: float
     finished_s: float
+    has_failed: bool = False
 
 
 class Renewals(NamedTuple):
@@ -97,6 +101,7 @@ class _Interval(NamedTuple):
     idle_ms_max: float
     """The idle time of a connection that sent data at its start."""
     ttl_s: float
+    has_failed: bool
 
 
 class _BackendHolds:
@@ -196,6 +201,8 @@ class SessionHolds:
         self._name = name
         self._backends: dict[Backend, _BackendHolds] = {}
         self._scanned_s = now_s
+        self._failing_since_s = math.inf
+        """The start of the last successful scan, if a later one has failed."""
         self._is_first_scan = True
         self._has_warned = False
 
@@ -216,8 +223,10 @@ class SessionHolds:
     def record_scan(self, scan: Scan, requests: RequestLog, ttl_s: float, *, renews_all: bool = False) -> Renewals:
         """Applies a scan, and the requests until its start. `renews_all` also returns the renewals that are not due."""
         lead_s = min(constants.REQUEST_LEAD_TTLS * ttl_s, constants.REQUEST_LEAD_S_MAX)
-        idle_ms_max = 1000 * (scan.finished_s - self._scanned_s + _KERNEL_TICK_S)
-        interval = _Interval(self._scanned_s, scan.started_s, self._scanned_s - lead_s, idle_ms_max, ttl_s)
+        known_s = min(self._scanned_s, max(self._failing_since_s, scan.started_s - constants.UNSCANNED_HOLD_S_MAX))
+        self._failing_since_s = known_s if scan.has_failed else math.inf
+        idle_ms_max = 1000 * (scan.finished_s - known_s + _KERNEL_TICK_S)
+        interval = _Interval(self._scanned_s, scan.started_s, known_s - lead_s, idle_ms_max, ttl_s, scan.has_failed)
         self._add_cohorts(requests, interval)
         was_scanned = defaultdict(bool, {backend: holds.is_scanned for backend, holds in self._backends.items()})
         for backend, connections in scan.connections.items():
@@ -233,7 +242,7 @@ class SessionHolds:
                 del self._backends[backend]
         self._limit_cohorts()
         self._scanned_s = scan.started_s
-        self._is_first_scan = False
+        self._is_first_scan &= scan.has_failed
         return renewals
 
     @property
@@ -298,6 +307,8 @@ def _review_cohorts(
 ) -> Iterator[_Cohort]:
     """Adds the work that is due to `renewals`, and yields the cohorts that a connection holds or may still hold."""
     held = holds.find_held()
+    if interval.has_failed:
+        held.update(at for at, cohort in enumerate(holds.cohorts) if cohort.end_s >= interval.earliest_request_s)
     now_s = interval.end_s
     for position, cohort in enumerate(holds.cohorts):
         is_held = position in held

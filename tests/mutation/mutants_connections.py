@@ -112,9 +112,16 @@ _HELD_SESSIONS: Final = _define(
     (
         "a delayed request is not matched",
         _HOLDS,
-        "self._scanned_s - lead_s",
-        "self._scanned_s",
+        "known_s - lead_s",
+        "known_s",
         "connection_holds_request_that_proxy_delayed",
+    ),
+    (
+        "a failed scan holds no new session",
+        _HOLDS,
+        "if interval.has_failed:",
+        "if False:",
+        "connection_that_opens_while_scans_fail_holds_its_session",
     ),
     (
         "an unmatched connection holds nothing",

@@ -185,7 +185,7 @@ class EntryRenewer:
             scan, peers, cpu_s = await asyncio.to_thread(self._scan_sockets, backends, started_s, bool(with_clients))
         except OSError as error:
             self._replicator.warning_log.warn(f"cannot renew stick entries: {describe_query_error(error)}")
-            scan = Scan({}, started_s, started_s)
+            scan = Scan({}, started_s, started_s, has_failed=True)
             peers = {}
             cpu_s = 0.0
         before = self._last_scan.connections

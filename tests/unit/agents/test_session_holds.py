@@ -33,7 +33,7 @@ class Proxy:
         self.sent_s |= dict.fromkeys(sends, self.now_s - STEP_S / 2)
         self.used_s |= dict.fromkeys(sessions, self.now_s - STEP_S / 2)
         idle_ms = {cookie: int(1000 * (self.now_s - sent_s)) for cookie, sent_s in self.sent_s.items()}
-        scan = Scan({} if is_failed else {A: idle_ms, B: {}}, self.now_s, self.now_s)
+        scan = Scan({} if is_failed else {A: idle_ms, B: {}}, self.now_s, self.now_s, is_failed)
         requests = RequestLog(dict.fromkeys(sessions, backend), dict.fromkeys(first_visits, backend))
         renewals = self.holds.record_scan(scan, requests, TTL_S, renews_all=renews_all)
         for _, flow_ids in renewals.sessions:
@@ -181,6 +181,21 @@ def test_sessions_are_held_while_scans_fail() -> None:
     proxy.step(b"user", sends=[1])
     proxy.wait(3, is_failed=True)
     assert proxy.is_alive(b"user")
+
+
+def test_connection_that_opens_while_scans_fail_holds_its_session() -> None:
+    proxy = Proxy()
+    proxy.step(b"user", sends=[1], is_failed=True)
+    proxy.wait(3, b"other", is_failed=True)
+    proxy.wait(3, b"other")
+    assert proxy.is_alive(b"user")
+
+
+def test_sessions_expire_if_scans_never_work() -> None:
+    proxy = Proxy()
+    proxy.step(b"user", is_failed=True)
+    proxy.wait(constants.UNSCANNED_HOLD_S_MAX / TTL_S + 2, is_failed=True)
+    assert not proxy.is_alive(b"user")
 
 
 def test_renewals_are_rare_unless_all_are_requested() -> None:
