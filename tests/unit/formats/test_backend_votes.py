@@ -121,8 +121,9 @@ def test_group_of_any_size_checks_four_to_five_times_per_round(size):
 def test_large_group_repeats_its_reports_less_often(size, interval_s):
     skipped = choose_checkers({1: range(size)})[1].skipped_repetitions
     assert AFFINITY_REPORT_INTERVAL_S * (1 + skipped) == interval_s
-    votes = extract_votes(BalancerReport(1, 1000, {}, skipped_repetitions=skipped))
-    assert votes.silent_after_ms / 1000 == interval_s + 21
+    report = BalancerReport(1, 1000, {"10.0.0.5:80": BackendEntry(Vote.DEAD)}, skipped_repetitions=skipped)
+    assert report.silent_after_ms / 1000 == extract_votes(report).silent_after_ms / 1000 == interval_s + 21
+    assert extract_votes(report._replace(entries={})).skipped_repetitions == 0, "empty votes need no new write"
 
 
 def test_largest_verdict_is_split_into_valid_records_and_needs_all_of_them():

@@ -34,7 +34,8 @@ from tests.unit.state.link_helpers import delete, delete_where, dump_flows, impo
 
 HELD_VERSION = 7
 PROTECTED_VERSION = 8
-RESERVE = 3
+RESERVE = len(StatusKind) - 1
+"""One record of each kind other than an intent fills it."""
 FILTERS = [{}, {"protocol": [253]}, {"tcp_state": ["NONE"]}, {"address": ["::/0"]}, {"port": [2]}, {"port": [0]}]
 
 
