@@ -27,7 +27,7 @@ class Rank(IntEnum):
     DRAINING_IN_FILE = auto()
     SELF_DRAINED_STANDBY = auto()
     SELF_DRAINED = auto()
-    """If all backends ask for a drain, they probably share a fault, which must not reject every new user."""
+    """If all backends request a drain, they probably share a fault, which must not reject every new user."""
     FLAPPING = auto()
     STANDBY = auto()
     BEST = auto()

@@ -33,7 +33,7 @@ class NodeKnowledge(NamedTuple):
 
 
 class BackendUse(NamedTuple):
-    """What the balancers say about a backend that is out of service."""
+    """What the balancers report on a backend that is out of service."""
 
     connections: list[BackendUsage]
     """The balancers that have some."""

@@ -131,7 +131,7 @@ class BalancerRegistry:
         """Treats the silent balancers of a host, or of all hosts, as closed, and returns them. One that still runs is
         listed again with its next report.
 
-        `is_absent` says that their status reports are already silent, so that one missed report is enough."""
+        `is_absent` means that their status reports are already silent, so that one missed report is enough."""
         now_s = self._clock()
         silent_s = constants.BALANCER_ROUND_S if is_absent else _SILENT_S
         entries = [
