@@ -63,10 +63,14 @@ class SessionService:
         return backend
 
     def choose(self, seed: bytes) -> Backend:
-        """Returns the backend for a new session. Raises Unavailable if the service has none."""
+        """Returns the backend for a known key, on which all agents agree. Raises Unavailable if there is none."""
         backend = choose_backend(self.pool, seed)
         self.pool.admit_request(backend)
         return backend
+
+    def choose_for_new_session(self, seed: int) -> Backend:
+        """Returns the backend for a client without a key, given 64 random bits. Raises Unavailable."""
+        return self.choose(seed.to_bytes(8))
 
     async def look_up(self, flow: FlowTuple) -> Backend | None:
         """Returns a session's backend, dead or alive, or None. Raises Unavailable if only the cluster could tell."""
