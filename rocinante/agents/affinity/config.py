@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -22,15 +23,19 @@ from rocinante.identity import is_ip, normalize_address
 from rocinante.limits import FLOW_TTL_MS_MAX
 
 KEY_HEADER: Final = b"x-affinity-key"
+SYSTEM_CA_BUNDLE: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 _TOKEN_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 _PATH_PATTERN: Final = re.compile(r"/[!-~]{0,1023}")
 _HOST_HEADER_PATTERN: Final = re.compile(r"[-\w.:\[\]]{1,260}", re.ASCII)
 _ATTRIBUTES_PATTERN: Final = re.compile(r"[A-Za-z][-\w =;/.~%]{0,511}", re.ASCII)
 _STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
+_SERVER_NAME_PATTERN: Final = re.compile(r"(?=.{1,253}$)(?:\w[-\w]{0,62}\.)*(?!\d+$)\w[-\w]{0,62}", re.ASCII)
+_CA_PATH_PATTERN: Final = re.compile(r"/[-\w./@+]{1,1023}", re.ASCII)
+"""The paths that need no quoting in the configuration of any proxy."""
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
 _SERVICE_KEYS: Final = [
     *("backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes"),
-    *("check", "failover", "mirror", "moveAfter", "removal"),
+    *("check", "failover", "mirror", "moveAfter", "removal", "protocol", "tls"),
 ]
 
 
@@ -49,6 +54,38 @@ class BackendConfig:
     address: Backend | BackendName
     weight: int = 1
     is_draining: bool = False
+
+
+class Protocol(StrEnum):
+    """What the proxy and the health check speak to the backends."""
+
+    HTTP = "http"
+    HTTPS = "https"
+    H2C = "h2c"
+    H2 = "h2"
+    GRPC = "grpc"
+    GRPCS = "grpcs"
+
+    @property
+    def uses_tls(self) -> bool:
+        return self in (Protocol.HTTPS, Protocol.H2, Protocol.GRPCS)
+
+    @property
+    def uses_http2(self) -> bool:
+        return self in (Protocol.H2C, Protocol.H2, Protocol.GRPC, Protocol.GRPCS)
+
+    @property
+    def is_grpc(self) -> bool:
+        return self in (Protocol.GRPC, Protocol.GRPCS)
+
+
+@dataclass(frozen=True, slots=True)
+class BackendTls:
+    """How the certificates of a service's backends are verified."""
+
+    ca: Path = SYSTEM_CA_BUNDLE
+    server_name: str = ""
+    """The DNS name that every backend's certificate must have. It is empty only if the protocol has no TLS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +136,8 @@ class ServiceConfig:
     move_after_s: float = 0.0
     """Time for which sessions stay on a failed backend."""
     removal: Removal = Removal.MOVE
+    protocol: Protocol = Protocol.HTTP
+    tls: BackendTls = BackendTls()
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -155,6 +194,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         FLOW_TTL_MS_MAX / 1000,
         f"{AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m",
     )
+    protocol = _parse_protocol(section)
     return ServiceConfig(
         name=name,
         backends=tuple(backends.values()),
@@ -169,7 +209,47 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
         removal=_parse_removal(section),
+        protocol=protocol or Protocol.HTTP,
+        tls=_parse_tls(section, protocol, backends.values()) if protocol else BackendTls(),
     )
+
+
+def _parse_protocol(section: ConfigSection) -> Protocol | None:
+    """Returns None after reporting an error."""
+    if section.get_node("protocol") is None:
+        return Protocol.HTTP
+    expected = f"one of {', '.join(Protocol)}"
+    if (text := section.get_string("protocol", expected)) is not None:
+        with suppress(ValueError):
+            return Protocol(text.lower())
+        section.report_error("protocol", f"expected {expected}, got {quote_value(text)}")
+    return None
+
+
+def _parse_tls(service: ConfigSection, protocol: Protocol, backends: Collection[BackendConfig]) -> BackendTls:
+    section = service.get_section("tls")
+    if not protocol.uses_tls:
+        if section is not None:
+            service.report_error("tls", f"requires the protocol https, h2 or grpcs, but the protocol is {protocol}")
+        return BackendTls()
+    ca = name = ""
+    if section is not None:
+        section.reject_unknown_keys(["ca", "serverName"])
+        ca = _parse_text(section, "ca", _CA_PATH_PATTERN, "an absolute path of letters, digits and -_./@+")
+        name = _parse_text(section, "serverName", _SERVER_NAME_PATTERN, "a DNS name such as app.example.com")
+    if backends and not (section and section.get_node("serverName")) and not (name := _find_common_name(backends)):
+        service.report_error(
+            "protocol",
+            f"{protocol} requires tls.serverName, unless all backends have the same host name: "
+            "the proxies verify one DNS name, which the certificate of every backend must have",
+        )
+    return BackendTls(Path(ca) if ca else SYSTEM_CA_BUNDLE, name.lower())
+
+
+def _find_common_name(backends: Collection[BackendConfig]) -> str:
+    """Returns the host name of all backends, or "" if they have several, or one has none."""
+    names = {item.address.host.rstrip(".") if isinstance(item.address, BackendName) else "" for item in backends}
+    return names.pop() if len(names) == 1 else ""
 
 
 def _parse_removal(section: ConfigSection) -> Removal:
