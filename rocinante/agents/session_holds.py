@@ -13,7 +13,8 @@ socket table form a *cohort*. A connection *holds* these cohorts of its backend:
 4. If it is older than the agent's knowledge, as after a crash, all sessions that its backend had at that time.
 
 While the scans fail, any request may have opened a connection. The cohorts since the last successful scan are then
-held, each for up to `UNSCANNED_HOLD_S_MAX`.
+held, each for up to `UNSCANNED_HOLD_S_MAX`. Until the first scan succeeds, rule 4 applies to every backend, for
+the same time.
 
 For example, a WebSocket is opened at 12:00:05 and stays open for a week. It holds the sessions with a request at about
 that time, and at most those of the next TTL. All later sessions of its backend expire as usual."""
@@ -52,6 +53,8 @@ class Scan(NamedTuple):
     started_s: float
     finished_s: float
     has_failed: bool = False
+    unscanned: Collection[Backend] = ()
+    """The backends that a failed scan was for."""
 
 
 class Renewals(NamedTuple):
@@ -110,12 +113,16 @@ class _BackendHolds:
         """In order of time."""
         self.groups: dict[_History, set[int]] = {}
         self.is_scanned = False
+        self.may_have_older = False
+        """Whether failed scans may hide a connection to which rule 4 applies."""
 
     @property
     def lacks_older_sessions(self) -> bool:
         """Whether rule 4 applies to a connection, but the sessions have not been added."""
         has_them = bool(self.cohorts) and self.cohorts[0].start_s == -math.inf
-        return not has_them and any(item.first_s == -math.inf and not item.is_missing for item in self.groups)
+        return not has_them and (
+            self.may_have_older or any(item.first_s == -math.inf and not item.is_missing for item in self.groups)
+        )
 
     def update_groups(self, connections: Connections, interval: _Interval, *, are_older: bool) -> None:
         """Applies a scan. `are_older` says that its new connections may be older than the cohorts."""
@@ -160,6 +167,8 @@ class _BackendHolds:
         ends = [cohort.end_s for cohort in self.cohorts]
         periods = {(item.first_s, item.last_s) for item in self.groups}
         periods |= {(item.sent_first_s, item.sent_last_s) for item in self.groups}
+        if self.may_have_older:
+            periods.add((-math.inf, -math.inf))
         ranges = {range(bisect_left(ends, first_s), bisect_right(starts, last_s)) for first_s, last_s in periods}
         return set[int]().union(*ranges)
 
@@ -204,6 +213,7 @@ class SessionHolds:
         self._failing_since_s = math.inf
         """The start of the last successful scan, if a later one has failed."""
         self._is_first_scan = True
+        self._started_s = now_s
         self._has_warned = False
 
     def needs_scan(self, backends: Collection[Backend]) -> bool:
@@ -233,12 +243,18 @@ class SessionHolds:
             holds = self._backends.setdefault(backend, _BackendHolds())
             are_older = not holds.is_scanned and (self._is_first_scan or not holds.cohorts)
             holds.update_groups(connections, interval, are_older=are_older)
+        is_starting = self._is_first_scan and scan.started_s - self._started_s < constants.UNSCANNED_HOLD_S_MAX
+        unscanned = dict.fromkeys(scan.unscanned if is_starting else ())
+        for backend in unscanned:
+            self._backends.setdefault(backend, _BackendHolds())
         renewals = Renewals([], [], [])
         for backend, holds in list(self._backends.items()):
+            holds.may_have_older = backend in unscanned
             holds.cohorts = list(_review_cohorts(backend, holds, interval, renewals, renews_all))
-            if was_scanned[backend] and holds.lacks_older_sessions:  # so a brief connection holds none
+            # The second scan decides, so that a brief connection holds none.
+            if (was_scanned[backend] or holds.may_have_older) and holds.lacks_older_sessions:
                 renewals.unknown.append(backend)
-            if not (backend in scan.connections or holds.cohorts or holds.groups):
+            if not (backend in scan.connections or holds.cohorts or holds.groups or holds.may_have_older):
                 del self._backends[backend]
         self._limit_cohorts()
         self._scanned_s = scan.started_s
@@ -271,6 +287,7 @@ class SessionHolds:
         """Returns the state for JSON. It is valid until the host reboots."""
         return {
             "scanned_s": self._scanned_s,
+            "is_first_scan": self._is_first_scan,
             "backends": {
                 str(backend): {
                     "groups": [(history, list(cookies)) for history, cookies in holds.groups.items()],
@@ -287,7 +304,7 @@ class SessionHolds:
     def restore(self, document: Mapping[str, Any]) -> None:
         """Continues from the result of `to_document` in the previous process."""
         self._scanned_s = document["scanned_s"]
-        self._is_first_scan = False
+        self._is_first_scan = document["is_first_scan"]
         for address, saved in document["backends"].items():
             holds = self._backends[parse_backend_address(address)] = _BackendHolds()
             holds.is_scanned = True

@@ -127,6 +127,20 @@ BACKEND_SIMULATION: Final = (
         seed=45,
     ),
     _mutant(
+        "a crash during an outage forgets the held sessions",
+        "agents/affinity/session_store.py",
+        "self.affinity.keep_saved_alive(unknown, backend)",
+        "pass",
+        test="test_drains.py::test_connections_keep_their_sessions_across_a_crash_without_the_cluster",
+    ),
+    _mutant(
+        "a crash during failed scans forgets the held sessions",
+        _HOLDS,
+        "holds.may_have_older = backend in unscanned",
+        "holds.may_have_older = False",
+        test="test_drains.py::test_connections_keep_their_sessions_across_a_crash_without_the_socket_table",
+    ),
+    _mutant(
         "an excluded host blocks a drain",
         _EVIDENCE,
         "is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)",

@@ -74,7 +74,7 @@ class ConnectionScanner:
             found = {} if tcp_problem else {backend: tcp[backend] for backend in order.backends}
             if order.has_udp:
                 found |= {backend: {**udp[backend], **found[backend]} for backend in found if udp.get(backend)}
-            scan = Scan(found, started_s, finished_s, has_failed=bool(tcp_problem))
+            scan = Scan(found, started_s, finished_s, bool(tcp_problem), order.backends if tcp_problem else ())
             problem = tcp_problem or (udp_problem if order.has_udp else "")
             outcomes[service] = scan, problem, service.update_holds(order, scan)
         return outcomes, time.thread_time() - before_s

@@ -160,10 +160,10 @@ class ServiceConnections:
                 await store.claim(unpack_key(flow_id, reverse=True), backend)
         for backend, flow_ids in renewals.sessions:
             await self._keep_alive(backend, flow_ids)
-        for backend in renewals.unknown:
-            if backend not in self._older_sessions:
-                flow_ids = await store.list_sessions(backend, HELD_SESSIONS_MAX)
-                self._older_sessions[backend] = flow_ids
+        if unknown := [backend for backend in renewals.unknown if backend not in self._older_sessions]:
+            older = await store.list_sessions(unknown, HELD_SESSIONS_MAX)
+            self._older_sessions |= older
+            for backend, flow_ids in older.items():
                 await self._keep_alive(backend, flow_ids)
 
     async def _keep_alive(self, backend: Backend, flow_ids: Collection[bytes]) -> None:

@@ -8,7 +8,7 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -133,7 +133,8 @@ class SessionStore:
         await run_in_greenlet(self.affinity.release, flow)
 
     async def keep_alive(self, backend: Backend, flow_ids: Iterable[bytes]) -> bool:
-        """Marks the sessions that are still on a backend as used. Returns False if some could not be read."""
+        """Marks the sessions that are still on a backend as used. Returns False if some could not be read, in which
+        case their saved records count."""
         is_complete = True
         remaining = iter(flow_ids)
         while batch := list(islice(remaining, constants.RENEWAL_BATCH)):
@@ -142,13 +143,33 @@ class SessionStore:
                     records = await self._read(list(map(unpack_key, unknown)))
                 except Unavailable:
                     is_complete = False
+                    self.affinity.keep_saved_alive(unknown, backend)
                 else:
                     self.affinity.keep_records_alive(item for item in records if item and item.backend == backend)
             await asyncio.sleep(0)
         return is_complete
 
-    async def list_sessions(self, backend: Backend, limit: int) -> list[bytes]:
-        """Returns the flow IDs of a backend's sessions in the cluster. Raises RocinanteError."""
+    async def list_sessions(self, backends: Collection[Backend], limit: int) -> dict[Backend, list[bytes]]:
+        """Returns the flow IDs of up to `limit` sessions per backend. Without the cluster, these are the saved ones,
+        which include all that this host has served. Raises RocinanteError if there is neither."""
+        await self._startup_ended.wait()
+        if not (self._state.is_enabled and self._is_stale):
+            try:
+                return {backend: await self._list_stored_sessions(backend, limit) for backend in backends}
+            except RocinanteError:
+                if not self._state.is_enabled:
+                    raise
+        return await asyncio.to_thread(self._list_saved_sessions, backends, limit)
+
+    def _list_saved_sessions(self, backends: Collection[Backend], limit: int) -> dict[Backend, list[bytes]]:
+        sessions: dict[Backend, list[bytes]] = {backend: [] for backend in backends}
+        for record in self._state.iter_records():
+            keys = sessions.get(record.backend)
+            if keys is not None and len(keys) < limit and not is_status_key(record.key, with_listings=True):
+                keys.append(record.key)
+        return sessions
+
+    async def _list_stored_sessions(self, backend: Backend, limit: int) -> list[bytes]:
         flows = self.client.flows.list(
             address=service_address(self._name), backend=str(backend), page=constants.RENEWAL_BATCH, stale=True
         )

@@ -81,8 +81,11 @@ class _TableRenewal:
         earlier ones were not recorded: its connections then hold all its sessions."""
         holds = self._holds
         scanned_before = self._scanned
-        self._scanned = self.backends & scan.connections.keys()
-        scan = scan._replace(connections={backend: scan.connections[backend] for backend in self._scanned})
+        self._scanned = self.backends & {*scan.connections, *scan.unscanned}
+        scan = scan._replace(
+            connections={backend: found for backend, found in scan.connections.items() if backend in self._scanned},
+            unscanned=self._scanned.intersection(scan.unscanned),
+        )
 
         def record_scan() -> Renewals:
             used = {key: backend for key, backend in self._assign_sessions(pushed).items() if backend in scanned_before}
@@ -185,7 +188,7 @@ class EntryRenewer:
             scan, peers, cpu_s = await asyncio.to_thread(self._scan_sockets, backends, started_s, bool(with_clients))
         except OSError as error:
             self._replicator.warning_log.warn(f"cannot renew stick entries: {describe_query_error(error)}")
-            scan = Scan({}, started_s, started_s, has_failed=True)
+            scan = Scan({}, started_s, started_s, has_failed=True, unscanned=backends)
             peers = {}
             cpu_s = 0.0
         before = self._last_scan.connections

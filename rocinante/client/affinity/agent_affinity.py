@@ -122,6 +122,16 @@ class AgentAffinity(FlowAffinity):
                 unknown.append(key)
         return unknown
 
+    def keep_saved_alive(self, keys: Iterable[bytes], backend: Backend) -> None:
+        """Marks the saved flows that have this backend as in use, like a lookup to which the cluster has not responded.
+        Never blocks."""
+        table = self._table
+        for key in keys:
+            with table.lock:
+                saved = None if key in table.assignments or table.is_closed else table.find_saved(key)
+                if saved is not None and saved.backend == backend:
+                    table.fall_back(table.insert_record(On.RECALL, saved, 0, self._now_s()), self._now_s())
+
     def keep_records_alive(self, records: Iterable[StoredAssignment]) -> None:
         """Like `adopt`, but leaves the confirmation to the background. Never blocks."""
         with self._table.lock:

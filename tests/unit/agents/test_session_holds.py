@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import math
 
+import pytest
+
 from rocinante.agents import constants
 from rocinante.agents.session_holds import RequestLog, Scan, SessionHolds
 from rocinante.flows import Backend
@@ -18,14 +20,14 @@ STEPS_PER_TTL = 8
 class Proxy:
     """Scans every `STEP_S`, and records when each session was last requested or renewed."""
 
-    def __init__(self, *older_connections: int) -> None:
+    def __init__(self, *older_connections: int, is_failed=False) -> None:
         self.now_s = 0.0
         self.holds = SessionHolds("web", self.now_s)
         self.sent_s = dict.fromkeys(older_connections, -1000.0)
         """The open connections to A."""
         self.used_s: dict[bytes, float] = {}
         self.stored: list[bytes] = []
-        self.step()
+        self.step(is_failed=is_failed)
 
     def step(self, *sessions: bytes, sends=(), first_visits=(), backend=A, is_failed=False, renews_all=False):
         """Advances to the next scan. The requests arrive, and the connections in `sends` open or send, halfway."""
@@ -33,7 +35,7 @@ class Proxy:
         self.sent_s |= dict.fromkeys(sends, self.now_s - STEP_S / 2)
         self.used_s |= dict.fromkeys(sessions, self.now_s - STEP_S / 2)
         idle_ms = {cookie: int(1000 * (self.now_s - sent_s)) for cookie, sent_s in self.sent_s.items()}
-        scan = Scan({} if is_failed else {A: idle_ms, B: {}}, self.now_s, self.now_s, is_failed)
+        scan = Scan({} if is_failed else {A: idle_ms, B: {}}, self.now_s, self.now_s, is_failed, [A, B] * is_failed)
         requests = RequestLog(dict.fromkeys(sessions, backend), dict.fromkeys(first_visits, backend))
         renewals = self.holds.record_scan(scan, requests, TTL_S, renews_all=renews_all)
         for _, flow_ids in renewals.sessions:
@@ -196,6 +198,36 @@ def test_sessions_expire_if_scans_never_work() -> None:
     proxy.step(b"user", is_failed=True)
     proxy.wait(constants.UNSCANNED_HOLD_S_MAX / TTL_S + 2, is_failed=True)
     assert not proxy.is_alive(b"user")
+
+
+def start_without_socket_table(*cookies: int) -> Proxy:
+    """Returns the proxy of an agent whose scans have failed since its start, with one stored session."""
+    proxy = Proxy(*cookies, is_failed=True)
+    assert proxy.step(is_failed=True).unknown == [A, B]
+    proxy.used_s[b"user"] = proxy.now_s
+    proxy.holds.add_older_sessions(A, [b"user"])
+    proxy.holds.add_older_sessions(B, [])
+    assert proxy.step(is_failed=True).unknown == []
+    proxy.wait(3, is_failed=True)
+    assert proxy.is_alive(b"user")
+    return proxy
+
+
+@pytest.mark.parametrize("cookies", [(), (1,)])
+def test_stored_sessions_are_held_until_the_first_scan_decides(cookies) -> None:
+    proxy = start_without_socket_table(*cookies)
+    proxy.wait(3)
+    assert proxy.is_alive(b"user") == bool(cookies)
+
+
+def test_stored_sessions_expire_if_scans_never_work() -> None:
+    proxy = start_without_socket_table(1)
+    proxy.wait(constants.UNSCANNED_HOLD_S_MAX / TTL_S, is_failed=True)
+    assert not proxy.is_alive(b"user")
+
+
+def test_later_failed_scan_holds_no_stored_session() -> None:
+    assert Proxy().step(is_failed=True).unknown == []
 
 
 def test_renewals_are_rare_unless_all_are_requested() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 
 import pytest
 
@@ -80,6 +81,45 @@ def test_sessions_outlive_their_connections_across_a_crash() -> None:
         assert run.list_moved() == []
 
     Script(Plan(agents=(1,), kind=SessionKind.LEARNED), script).run()
+
+
+def crash_during_fault(set_fault: Callable[[Script, bool], None], *, has_mirror: bool = True) -> None:
+    """Crashes the agent during a fault that lasts for three TTLs, while each user holds a connection."""
+
+    async def script(run: Script) -> None:
+        (host,) = run.world.hosts
+        ttl_s = run.plan.ttl_s
+        for user in run.users:
+            user.leave_s = 0.0
+        connections = [await user.send_request(6 * ttl_s) for user in run.users]
+        await asyncio.sleep(ttl_s)
+        set_fault(run, True)
+        await run.world.apply(host.kill)
+        await run.world.apply(host.start)
+        await asyncio.sleep(3 * ttl_s)
+        set_fault(run, False)
+        await asyncio.gather(*filter(None, connections))
+        for user in run.users:
+            await user.send_request()
+        assert run.list_moved() == []
+
+    Script(Plan(agents=(1,), kind=SessionKind.LEARNED, has_mirror=has_mirror), script).run()
+
+
+def cut_off(run: Script, is_cut: bool) -> None:
+    run.world.hosts[0].set_cut(is_cut)
+
+
+def test_connections_keep_their_sessions_across_a_crash_without_the_cluster() -> None:
+    crash_during_fault(cut_off)
+
+
+def test_connections_keep_their_sessions_across_a_crash_without_the_cluster_or_a_mirror() -> None:
+    crash_during_fault(cut_off, has_mirror=False)
+
+
+def test_connections_keep_their_sessions_across_a_crash_without_the_socket_table() -> None:
+    crash_during_fault(lambda run, fails: run.world.hosts[0].sockets.failing.record(fails, run.scheduler.now))
 
 
 def test_deadline_does_not_understate_the_users_of_a_partitioned_datacenter() -> None:
