@@ -57,6 +57,12 @@ class RequestRouter:
             return _find_request_cookie(request, config.cookie)
         return b",".join(request.header_values(config.header))  # as Envoy joins a repeated header
 
+    def find_known_in(self, header: bytes) -> Backend | None:
+        """Returns the backend for the value of a request's Cookie header, or of the service's header, unless the
+        request needs `route`."""
+        name = self.service.config.cookie
+        return self.find_known(find_cookie(header, name) if name else header.strip())
+
     def find_known(self, key: bytes) -> Backend | None:
         """Returns the backend of a key if that takes no waiting."""
         if not 0 < len(key) <= SESSION_KEY_BYTES_MAX:
