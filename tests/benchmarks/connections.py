@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rocinante.client import Client
-from tests.benchmarks.sessions import LOAD_SCRIPT, measure, store_sessions, use_all_sessions
+from tests.benchmarks.session_stores import LOAD_SCRIPT, measure, store_sessions, use_all_sessions
 from tests.integration.agents.affinity.generated import start_generated
 from tests.integration.agents.affinity.harness import Agent, Proxy, Site, web_service
 from tests.support.cluster import Cluster
