@@ -30,6 +30,7 @@ from rocinante.agents.affinity.cookies import (
 from rocinante.agents.affinity.logouts import is_accepted_delete
 from rocinante.agents.affinity.selection import gets_new_sessions
 from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.stale_files import ProxyFiles
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple, session_flow
 from rocinante.flows.session import SESSION_KEY_BYTES_MAX, listing_flow_by_hash, pack_session_id
@@ -44,8 +45,9 @@ class RoutingDecision(NamedTuple):
 class RequestRouter:
     """Routes the proxied requests of one service."""
 
-    def __init__(self, service: SessionService) -> None:
+    def __init__(self, service: SessionService, proxy_files: ProxyFiles | None = None) -> None:
         self.service = service
+        self.proxy_files = proxy_files or ProxyFiles(service.config)
         self._first_visits = 0.0
         """The level of a leaky bucket, which empties within one TTL."""
         self._first_visits_updated_s = time.monotonic()

@@ -12,7 +12,8 @@
     GET  /ready, /metrics
 
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
-so all of those are ignored. Keys never appear in a URL, which proxies log, or in a response.
+so those decide nothing (see `proxy_identity.py` for the fingerprint).
+Keys never appear in a URL, which proxies log, or in a response.
 
 A known session is served in the event loop iteration in which its request arrives."""
 
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from typing import Final
@@ -27,8 +29,10 @@ from typing import Final
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.cookies import find_cookie
+from rocinante.agents.affinity.proxy_identity import identify_proxy
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend, session_flow
@@ -59,6 +63,7 @@ class AffinityHttpHandler:
         """The responses that are waiting, at most one per connection."""
         self.requests = 0
         self.errors = 0
+        self.missing_services = MissingServices()
 
     def handle_nginx_request(self, data: bytes, is_local: bool = True) -> bytes | None:
         """Serves nginx's request for a known session without the general parser. Returns None for anything else."""
@@ -68,7 +73,7 @@ class AffinityHttpHandler:
         if (router := self._routers.get(name.decode())) is None:
             return None
         config = router.service.config
-        if header != (b"cookie" if config.cookie else config.header):
+        if header != (b"cookie" if config.cookie else config.header) or not router.proxy_files.is_current(b""):
             return None
         if (
             backend := router.find_known(find_cookie(value, config.cookie) if config.cookie else value.strip())
@@ -85,8 +90,15 @@ class AffinityHttpHandler:
             return self._handle_status_request(request.path)
         self.requests += 1
         router = self._routers.get(rest.partition("/")[0] if operation == "route" else rest)
+        sender = identify_proxy(request) if operation in ("route", "retry") else None
         if router is None:
+            if sender is not None:
+                self.missing_services.record_request(rest, sender, time.monotonic())
             return self._reject(400, "unknown service; `rocinante agent affinity status` lists the services")
+        if sender is not None:
+            router.proxy_files.record_request(sender, time.monotonic())
+        elif operation in ("observe", "learn"):
+            router.proxy_files.record_observation()
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
         if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
@@ -149,10 +161,17 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
     backend, set_cookie = await router.route(request, verifies=operation == "retry")
+    if router.proxy_files.awaits_observation:
+        _record_unknown_key(router, request)
     if set_cookie and router.service.config.is_issued:
         router.service.record_first_visit(set_cookie.partition(";")[0].partition("=")[2], backend)
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
+
+
+def _record_unknown_key(router: RequestRouter, request: HttpRequest) -> None:
+    if (key := router.find_key(request)) and router.find_known(key) is None and (sender := identify_proxy(request)):
+        router.proxy_files.record_unknown_key(sender, time.monotonic())
 
 
 @lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
