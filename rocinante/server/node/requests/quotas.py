@@ -22,7 +22,6 @@ from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.flows import PAIRS, BatchKind, FlowError, unpacked, unpacked_bytes
 from rocinante.flows.batch import peek_header
 from rocinante.flows.matching import may_contain_status_records
-from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import Impairment
 from rocinante.server.node import constants
@@ -58,14 +57,10 @@ _HARD_RESERVE_BYTES: Final = 4 * limits.LOG_SEGMENT_BYTES
 are written to the log like any other command."""
 
 _RECORD_BYTES_MIN: Final = PAIRS[BatchKind.V4].size
-"""Size of the smallest record in an unpacked flow batch. A packed record is smaller by a factor of at most
-`COMPRESSION_RATIO_MAX`."""
+"""Size of the smallest record in an unpacked flow batch."""
 _FLOW_BYTES_MAX: Final = 4 * _RECORD_BYTES_MIN
 """Upper bound of the memory needed per `_RECORD_BYTES_MIN` bytes of records. The worst case is a value stored outside
 the rows."""
-_FLOW_CAPACITY_SHARES: Final = 8
-"""Number of shares into which the remaining flow capacity is divided, because other nodes may accept flows
-concurrently."""
 _KEY_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.KEYS_NEARLY_FULL)
 _FLOW_ALARMS: Final = (Alarm.FLOWS_FULL, Alarm.FLOWS_NEARLY_FULL)
 _STICK_ALARMS: Final = (Alarm.STICKS_FULL, Alarm.STICKS_NEARLY_FULL)
@@ -82,8 +77,8 @@ _NO_DISK_LIMIT: Final = _DiskLimit()
 
 
 class QuotaManager:
-    """Tracks disk, key and flow usage, raises alarms, and rejects commands that exceed a quota. `refresh` runs about
-    once per second, and the other methods use its result."""
+    """Tracks disk, key and flow usage, raises alarms, and rejects commands that exceed a quota. `refresh_usage`
+    runs about once per second. Only the limits on flows are checked against the current usage."""
 
     def __init__(self, admission: AdmissionControl, engine: NodeStorage, state: StateMachine) -> None:
         self._admission = admission
@@ -98,8 +93,6 @@ class QuotaManager:
         """Returns whether another node is the leader. Set by the replica."""
         self.alarms: tuple[str, ...] = ()
         self.rejected_count = 0
-        self._flow_budget_bytes = 0
-        """Total size of flow batches that are guaranteed to fit, and so need no detailed check."""
         self._available_bytes: int | None = None
         """Free disk space beyond the reserve, or None if unlimited."""
         self.log_bytes = engine.log.size_bytes()
@@ -137,9 +130,7 @@ class QuotaManager:
         if not rejection and kind in self._rejections and not self.is_exempt_from_quota(kind, body):
             rejection = self._rejections.get(kind, "")
         if not rejection and kind in _FLOW_WRITE_KINDS:
-            self._flow_budget_bytes -= len(body)
-            if self._flow_budget_bytes < 0:
-                rejection = self._check_flow_quota(kind, body)
+            rejection = self._check_flow_quota(kind, body)
         if rejection:
             self.rejected_count += 1
             raise ResourceExhausted(rejection)
@@ -149,9 +140,6 @@ class QuotaManager:
         kind."""
         if (self._own_disk_limit.level or self._quorum_disk_limit.level) and not self.is_follower():
             return False
-        self._flow_budget_bytes -= size_bytes
-        if self._flow_budget_bytes >= 0:
-            return True
         options = self._admission.config.flows
         records, size = self._state.get_flow_usage()
         added = size_bytes // _RECORD_BYTES_MIN
@@ -252,8 +240,6 @@ class QuotaManager:
         self._update_alarms(tuple(alarms))
         self._own_disk_limit = disk_limit
         self._rejections = rejections
-        free_records = min(flows.max_records - records, (flows.max_bytes - size) // _FLOW_BYTES_MAX)
-        self._flow_budget_bytes = free_records * _RECORD_BYTES_MIN // COMPRESSION_RATIO_MAX // _FLOW_CAPACITY_SHARES
 
     def max_log_to_state_ratio(self, state_bytes: int) -> float:
         """Returns the ratio of log size to state size at which a snapshot should replace the log."""

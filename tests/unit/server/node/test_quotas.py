@@ -161,6 +161,19 @@ def test_flow_table_never_exceeds_max_records(max_records: int, pack: Callable[[
     assert is_accepted(quotas, CommandKind.FLOW_PUT, bodies[0]), "updates must still be accepted"
 
 
+def test_table_that_has_filled_since_the_last_refresh_accepts_no_new_flow() -> None:
+    """The batch that fills it was in flight during the refresh, or came from another node."""
+    state = StateMachine()
+    admission = AdmissionControl(replace(CONFIG, flows=FlowOptions(max_records=1000)))
+    quotas = QuotaManager(admission, FakeStorage(MemoryLog(), MemorySnapshotStore()), state)
+    quotas.refresh_usage()
+    batch = BatchGenerator(FlowKind.IPV4, 1000, zone=1, deadline_ms=10**13, updated_ms=10**12).build_batch(0, 1)
+    state.apply(1, 1, command.encode_framed_command(CommandKind.FLOW_PUT, 0, 0, 0, encode_put("dc1", batch)))
+    batch = BatchGenerator(FlowKind.IPV4, 1, zone=2, deadline_ms=10**13, updated_ms=10**12).build_batch(0, 1)
+    assert not quotas.has_flow_capacity(len(batch))
+    assert not is_accepted(quotas, CommandKind.FLOW_PUT, encode_put("dc1", batch))
+
+
 def test_max_log_to_state_size_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     def log_ratio(free_bytes: int | None) -> float:
         return make_quotas(free_bytes=free_bytes).max_log_to_state_ratio(limits.MIB)
