@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from rocinante.formats.backend_votes import REPORT_INTERVAL_MS
 from rocinante.limits import MIB
 
 # --- flows
@@ -145,7 +146,7 @@ KEY_OVERHEAD_BYTES: Final = 500
 # --- an affinity's status reports
 AFFINITY_FIRST_REPORT_S: Final = 1.0
 """Time until the first report. Most affinities are ready by then."""
-AFFINITY_REPORT_INTERVAL_S: Final = 9.0
+AFFINITY_REPORT_INTERVAL_S: Final = REPORT_INTERVAL_MS / 1000
 """Shorter than `CLIENT_IDLE_TIMEOUT_S`, so that an idle balancer needs neither new connections nor pings."""
 AFFINITY_REPORT_SLOTS: Final = 36
 """Number of instants per interval at which balancers report. Fewer would make bursts that delay claims."""
