@@ -102,7 +102,7 @@ class Deployment:
         self._routes = [proxies[start:] + proxies[:start] for start in range(len(proxies))]
         self._routes += [[port] for port in haproxies]
         endpoints = sites["dc1"].endpoints()
-        self._client = site.enter_context(Client(endpoints))
+        self._client = site.enter_context(Client(endpoints, timeout_s=60))
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = os.environ | {"ROCINANTE_CLUSTER": ",".join(endpoints), "PATH": path}
         # HAProxy names its servers one by one. Until it has, a drain could look like that of its last backend.
