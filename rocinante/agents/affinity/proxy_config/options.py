@@ -16,6 +16,8 @@ from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.errors import InvalidArgument
 
 FINGERPRINT_HEADER: Final = "X-Affinity-Config"
+SHARED_CACHE_HEADERS: Final = ("CDN-Cache-Control", "Surrogate-Control", "X-Accel-Expires")
+"""The response headers that some shared caches obey in preference to `Cache-Control`."""
 
 
 @dataclass(frozen=True, slots=True)
