@@ -50,6 +50,9 @@ _RelayOption = Annotated[
         f"(default {constants.DEFAULT_RELAY_ADDRESS}).",
     ),
 ]
+_KeepaliveOption = Annotated[
+    bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
+]
 _BindOption = Annotated[
     str, option("--bind IP:PORT", f"Envoy: the address for clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
 ]
@@ -66,6 +69,7 @@ def print_proxy_config(
     part: _PartOption = None,
     relay: _RelayOption = "",
     bind: _BindOption = "",
+    keepalive: _KeepaliveOption = False,
 ) -> None:
     """Print the configuration with which a proxy uses the agent.
 
@@ -82,6 +86,8 @@ def print_proxy_config(
     for name, value, kind in (("--part", part, "nginx"), ("--relay", relay, "nginx"), ("--bind", bind, "envoy")):
         if value and proxy != kind:
             raise InvalidArgument(name, f"applies only to {kind}")
+    if keepalive and proxy is not ProxyKind.CADDY:
+        raise InvalidArgument("--keepalive", "applies only to caddy; the other proxies always reuse connections")
     configs = load_services(services)
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
@@ -92,7 +98,7 @@ def print_proxy_config(
             render = nginx.render_server_part if part is NginxPart.SERVER else nginx.render_http_part
             text = render(selected, options, parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay"))
         elif proxy is ProxyKind.CADDY:
-            text = caddy.render_snippets(selected, options)
+            text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
         else:
             address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
             text = envoy.render_config(selected[0], options, address)
