@@ -13,7 +13,14 @@ from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
 from rocinante.agents.affinity.callers import CallerHistory
 from rocinante.agents.affinity.checker import BackendChecker
-from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, BackendName, ServiceConfig, parse_file_address
+from rocinante.agents.affinity.config import (
+    TCP_CHECK,
+    BackendConfig,
+    BackendName,
+    Protocol,
+    ServiceConfig,
+    parse_file_address,
+)
 from rocinante.agents.affinity.connection_report import ConnectionReport
 from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
@@ -103,11 +110,16 @@ class BackendMonitor:
 
     @property
     def problem(self) -> str:
+        if self.checker.trust.problem:
+            return self.checker.trust.problem
         if not self._is_checked or any(record.health is Health.UP for record in self.pool.records.values()):
             return ""
         if not self.pool.list_records(Membership.LISTED):
             return min(self._discovery.errors.values(), default="no host name has been resolved yet")
         check = self._config.check
+        if check and check.protocol is not Protocol.HTTP:
+            causes = (record.failure.cause for record in list(self.pool.records.values()) if record.failure)
+            return f"no backend passes its {check.protocol} check: {next(causes, 'none has been checked yet')}"
         return "no backend passes its HTTP check" if check and check.path else "no backend accepts connections"
 
     async def refresh_states(self) -> None:

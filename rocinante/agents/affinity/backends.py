@@ -99,6 +99,8 @@ class BackendPool:
         """The backends that drain themselves according to the current verdict."""
         self.is_connected = False
         """Whether the verdicts are current."""
+        self.ca_digest = ""
+        """Identifies the CA with which the checks verify certificates, if they do."""
         self._is_alone = False
         self._withdrawn: dict[Backend, BackendConfig | None] = {}
         self.withdrawn: Mapping[Backend, BackendConfig | None] = MappingProxyType(self._withdrawn)
@@ -343,6 +345,9 @@ class BackendPool:
         self.self_drained = frozenset()
 
     # --- health
+
+    def record_ca(self, digest: str) -> None:
+        self.ca_digest = digest
 
     def needs_check(self, record: BackendRecord) -> bool:
         """Returns whether a backend must be checked even in a round that this host may leave to its group's checkers.

@@ -33,11 +33,12 @@ DEAD_AFTER_CHECKS: Final = 2
 """Default number of consecutive failed checks after which a backend loses its sessions."""
 HTTP_CHECK_TIMEOUT_S: Final = 3.0
 DEAD_AFTER_HTTP_CHECKS: Final = 3
-"""The defaults for HTTP are more tolerant, because a busy application responds later than its kernel accepts."""
+"""The defaults for a check that expects a response. A busy application responds later than its kernel accepts."""
 CHECK_DURATION_S_MIN: Final = 0.1
 CHECK_DURATION_S_MAX: Final = 3600.0
 CHECK_THRESHOLD_MAX: Final = 100
 CHECK_STATUSES_MAX: Final = 32
+CA_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 CHECK_BATCH: Final = 16
 CHECK_PAUSE_S: Final = 0.01
 """The agent pauses for this long after each `CHECK_BATCH` regular checks, so that they cannot delay its requests."""
