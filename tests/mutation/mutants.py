@@ -26,6 +26,7 @@ from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
 
@@ -47,6 +48,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_DECISIONS,
         *LINK_KEYS,
         *STATUS_RECORDS,
+        *SESSION_BALANCING,
         *SESSION_ENDS,
         *TAKE_OVERS,
         *ENDS,

@@ -11,7 +11,8 @@ session_store        a service's affinity, and its replacement after a reload
 saved_state          the copy of the sessions in the state directory
 backend_record       the states of one backend
 backends             the state machine that changes them, and decides whether sessions move
-selection            chooses among the backends
+selection            ranks the backends, and chooses one for a known key
+balancing            spreads the clients without a key, by the counts that `session_counts` supplies
 observer_report      describes them to the cluster
 backend_monitor      keeps the states current, with the next four modules
 discovery            resolves the host names in the file

@@ -11,6 +11,7 @@ from contextlib import suppress
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.balancing import SessionBalancer
 from rocinante.agents.affinity.callers import CallerHistory
 from rocinante.agents.affinity.checker import BackendChecker
 from rocinante.agents.affinity.config import (
@@ -26,6 +27,7 @@ from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listings import ServiceListings
 from rocinante.agents.affinity.saved_state import SavedBackends, ServiceState
+from rocinante.agents.affinity.session_counts import SessionCountUpdater
 from rocinante.agents.affinity.session_store import SessionStore
 from rocinante.agents.affinity.shared_status import SharedStatus
 from rocinante.client.aio.bridge import run_in_greenlet
@@ -59,6 +61,8 @@ class BackendMonitor:
         self._tasks: list[asyncio.Task[None]] = []
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
         self.pool = BackendPool(config)
+        self.balancer = SessionBalancer(self.pool)
+        self._counts = SessionCountUpdater(self.balancer, store, instance)
         self.listings = ServiceListings(self.pool, store)
         self.checker = BackendChecker(self.pool, pacer, self._publish)
         previous = map(parse_backend_address, self._saved.up if self._saved else ())
@@ -140,6 +144,7 @@ class BackendMonitor:
             (self._update_listings, constants.LISTING_INTERVAL_S),
             (self._check_backends, (config.check or TCP_CHECK).interval_s),
             (self._find_standbys, constants.STANDBY_INTERVAL_S),
+            (self._update_counts, constants.COUNT_INTERVAL_S),
         )
         for activity, interval_s in activities:
             await activity()
@@ -202,6 +207,9 @@ class BackendMonitor:
         )
         self._is_checked = True
         self._save()
+
+    async def _update_counts(self) -> None:
+        await self._counts.update(time.monotonic())
 
     async def _find_standbys(self) -> None:
         """Makes guests of the backends that other hosts list, so that they are checked before they are needed."""

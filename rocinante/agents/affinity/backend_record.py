@@ -115,5 +115,9 @@ class BackendRecord:
     """Whether it has passed a check since another observer reported its failure."""
 
     @property
+    def weight(self) -> int:
+        return self.config.weight if self.config else 1
+
+    @property
     def is_guest(self) -> bool:
         return self.membership is Membership.GUEST

@@ -76,6 +76,12 @@ IDLE_WITHDRAW_WAIT_S: Final = 1.0
 """The time for an agent whose proxy has no users. It may never return, and drains would wait for it if it seemed to
 have crashed."""
 STANDBY_INTERVAL_S: Final = 5.0
+COUNT_INTERVAL_S: Final = 1.0
+"""Interval at which the session counts are updated, unless a node asks for a longer one."""
+COUNT_WAIT_S: Final = 2.0
+COUNT_RETRY_S_MAX: Final = 60.0
+COUNT_IDLE_AFTER_S: Final = 600.0
+"""Time without a new session after which an agent without a mirror stops asking for the counts."""
 
 SERVICES_MAX: Final = 64
 """Each service has two watches and eleven threads, for its affinity and for the status of its backends."""

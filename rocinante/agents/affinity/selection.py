@@ -74,9 +74,14 @@ def _is_avoided(pool: BackendPool, record: BackendRecord) -> bool:
 
 
 def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
-    """Returns the backend for a new session. Raises Unavailable if the service has none."""
+    """Returns the backend for the new session of a known key. Raises Unavailable if the service has none."""
+    return _rendezvous(seed, list_candidates(pool))
+
+
+def list_candidates(pool: BackendPool) -> list[BackendRecord]:
+    """Returns the backends that get new sessions. Raises Unavailable if there are none."""
     if candidates := _list_best(pool, ()) or _list_last_resorts(pool):
-        return _rendezvous(seed, candidates)
+        return candidates
     if not pool.list_records(Membership.LISTED):
         raise Unavailable(f"no host name of {pool.config.name} has been resolved yet")
     raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
@@ -106,6 +111,6 @@ def _rendezvous(seed: bytes, candidates: Iterable[BackendRecord]) -> Backend:
         backend = record.backend
         digest = blake2s(seed + backend.address + backend.port.to_bytes(2), digest_size=_SCORE_BYTES).digest()
         fraction = (int.from_bytes(digest) + 0.5) / (1 << 8 * _SCORE_BYTES)
-        return -(record.config.weight if record.config else 1) / math.log(fraction)
+        return -record.weight / math.log(fraction)
 
     return max(candidates, key=score).backend

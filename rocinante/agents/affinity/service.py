@@ -70,7 +70,13 @@ class SessionService:
 
     def choose_for_new_session(self, seed: int) -> Backend:
         """Returns the backend for a client without a key, given 64 random bits. Raises Unavailable."""
-        return self.choose(seed.to_bytes(8))
+        backend = self.monitor.balancer.choose(seed)
+        self.pool.record_use(backend)
+        return backend
+
+    def count_new_session(self, backend: Backend) -> None:
+        """Records a new client that was sent to a backend without `choose_for_new_session`."""
+        self.monitor.balancer.count_session(backend)
 
     async def look_up(self, flow: FlowTuple) -> Backend | None:
         """Returns a session's backend, dead or alive, or None. Raises Unavailable if only the cluster could tell."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.client import constants
@@ -33,6 +33,8 @@ class AgentAffinity(FlowAffinity):
 
     Operators see `program` and the result of `get_problem` in its reports. `get_problem` runs in a background
     thread."""
+
+    _counts_sessions = True
 
     def __init__(
         self,
@@ -138,6 +140,13 @@ class AgentAffinity(FlowAffinity):
             for stored in records:
                 if not (stored.key in self._table.assignments or self._table.is_closed):
                     self._table.insert_record(On.RECALL, stored, 0, self._now_s())
+
+    @property
+    def session_counts(self) -> Mapping[Backend, int] | None:
+        """The number of each backend's sessions in the mirror, or None without a loaded one. The mapping follows the
+        mirror until that reloads, and must not be iterated."""
+        started = self._mirror_and_workers
+        return None if started is None else started[0].session_counts
 
     @property
     def cluster_time_ms(self) -> int:
