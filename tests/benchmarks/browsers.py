@@ -5,6 +5,7 @@ persistent connections, so that accepting connections does not dilute the differ
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 import select
@@ -29,6 +30,8 @@ _CONTENT_LENGTH: Final = re.compile(rb"\n[Cc]ontent-[Ll]ength: (\d+)")
 _SERVED_BY: Final = re.compile(rb"\n[Xx]-[Ss]erved-[Bb]y: (\S+)")
 _SET_COOKIE: Final = re.compile(rb"\n[Ss]et-[Cc]ookie: ([^=]+)=([^;\r]*)([^\r]*)")
 _MAX_AGE: Final = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
+_browser_numbers: Final = itertools.count()
+"""Makes each User-Agent unique, or the agent would take the browsers for one, since they have the same address."""
 
 
 class LoadFailure(Exception):
@@ -36,11 +39,11 @@ class LoadFailure(Exception):
 
 
 class Browser:
-    def __init__(self, number: int, extra_headers: bytes = b"") -> None:
+    def __init__(self, extra_headers: bytes = b"") -> None:
         self.backend = b""
         self.resources: list[bytes] = []
         """The paths of the current page that have not been requested yet."""
-        self._fixed_headers = _HEADERS % number + extra_headers
+        self._fixed_headers = _HEADERS % next(_browser_numbers) + extra_headers
         self._cookies: dict[bytes, tuple[bytes, float]] = {}
         self._headers = b""
         self._headers_expire_s = -math.inf

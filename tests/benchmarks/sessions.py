@@ -150,6 +150,7 @@ def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) 
         yield start("issued cookie", "envoy")
     else:
         yield start("issued cookie", "current-caddy")
+        yield start("with --keepalive", "current-caddy", options=["--keepalive"])
 
 
 def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> Iterator[Setup]:
@@ -174,8 +175,8 @@ def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> I
 def create_browsers(setup: Setup, count: int) -> list[Browser]:
     """Returns browsers that have a stored session, except in the row `new`."""
     if setup.name == "known":
-        return [Browser(number, f"X-Tenant: {secrets.token_hex()}\r\n".encode()) for number in range(count)]
-    browsers = [Browser(number) for number in range(count)]
+        return [Browser(f"X-Tenant: {secrets.token_hex()}\r\n".encode()) for _ in range(count)]
+    browsers = [Browser() for _ in range(count)]
     if setup.row != "new":
         for _ in range(2):  # an issued cookie is stored when it returns
             load_pages(setup.proxy.port, browsers)
