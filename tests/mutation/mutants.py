@@ -27,6 +27,7 @@ from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_node import NODE
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
+from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
 
@@ -48,6 +49,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_DECISIONS,
         *LINK_KEYS,
         *STATUS_RECORDS,
+        *PROTOCOLS,
         *SESSION_BALANCING,
         *SESSION_ENDS,
         *TAKE_OVERS,

@@ -19,6 +19,8 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import HealthCheckConfig
 
 log = logging.getLogger(__name__)
+_NAME_CHARS_MAX: Final = 100
+"""A cause must fit into one status record."""
 _HOSTNAME_MISMATCH: Final = 62
 _UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)
 """These and the previous number are X509_V_ERR codes of OpenSSL."""
@@ -98,7 +100,7 @@ def _describe_file_error(error: Exception) -> str:
 def describe_tls_error(error: ssl.SSLError, server_name: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code == _HOSTNAME_MISMATCH:
-            return f"TLS: the certificate is not valid for {server_name}"
+            return f"TLS: the certificate is not valid for {server_name[:_NAME_CHARS_MAX]}"
         if error.verify_code in _UNKNOWN_ISSUER:
             return f"TLS: the certificate does not lead to a root in tls.ca ({error.verify_message})"
         return f"TLS: {error.verify_message}"

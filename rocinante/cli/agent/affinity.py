@@ -149,8 +149,13 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly; SameSite=Lax`, and `Secure`
     with TLS).
 
-    `check`: true to connect to each backend once a second (the default), false for no checks, or a mapping with `path`,
-    `host`, `port`, `status`, `interval`, `timeout`, `fall` and `rise`.
+    `protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc` or `grpcs`.
+
+    `tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
+    `serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
+
+    `check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
+    `host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`.
 
     `moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
     most 1h).
@@ -163,7 +168,10 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 
     `mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
 
-    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
+    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
+    an IPv6 address and its port in quotes.
+
+    Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
     from rocinante.agents.affinity.config import load_services
 
     names = list(load_services(file))
