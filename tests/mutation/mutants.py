@@ -26,8 +26,9 @@ from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_node import NODE
-from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_protocols import PROTOCOLS
+from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
+from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
 
@@ -53,6 +54,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *SESSION_BALANCING,
         *SESSION_ENDS,
         *TAKE_OVERS,
+        *PROXY_REQUESTS,
         *ENDS,
         *BALANCERS,
         *LOST_PROXIES,

@@ -88,10 +88,10 @@ class AffinityAgent(Agent[Client]):
         self._instance = derive_instance(client, options.listen)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
-        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_nginx_request)
+        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_known_session)
         self._foreign_http = HttpServer(
             partial(self._handler.handle_request, is_local=False),
-            fast_path=partial(self._handler.handle_nginx_request, is_local=False),
+            fast_path=partial(self._handler.handle_known_session, is_local=False),
         )
         """Serves the callers in other network namespaces."""
         self._scanner = ConnectionScanner()

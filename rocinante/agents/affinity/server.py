@@ -28,7 +28,7 @@ from typing import Final
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import KEY_HEADER
-from rocinante.agents.affinity.cookies import find_cookie
+from rocinante.agents.affinity.fast_path import parse_route_request
 from rocinante.agents.affinity.proxy_identity import identify_proxy
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.service import SessionService
@@ -46,11 +46,6 @@ _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
 )
 _DELETE_QUERY: Final = re.compile(rb"delete=(\d{3})")
-_NGINX_REQUEST: Final = re.compile(
-    rb"GET /route/([-.\w]++) HTTP/1\.1\r\nHost: agent\r\nX-Forwarded-Proto: https?\r\n"
-    rb"([-\w]++): ([ -~]{1,8192}+)\r\n\r\n"
-)
-"""The request that the generated nginx configuration sends."""
 
 
 class AffinityHttpHandler:
@@ -65,19 +60,15 @@ class AffinityHttpHandler:
         self.errors = 0
         self.missing_services = MissingServices()
 
-    def handle_nginx_request(self, data: bytes, is_local: bool = True) -> bytes | None:
-        """Serves nginx's request for a known session without the general parser. Returns None for anything else."""
-        if not (match := _NGINX_REQUEST.fullmatch(data)):
-            return None
-        name, header, value = match.groups()
-        if (router := self._routers.get(name.decode())) is None:
+    def handle_known_session(self, data: bytes, is_local: bool = True) -> bytes | None:
+        """Serves a proxy's request for a known session without the general parser. Returns None for anything else."""
+        if (request := parse_route_request(data)) is None or (router := self._routers.get(request.service)) is None:
             return None
         config = router.service.config
-        if header != (b"cookie" if config.cookie else config.header) or not router.proxy_files.is_current(b""):
+        header = request.get(b"cookie" if config.cookie else config.header)
+        if not header or not router.proxy_files.is_current(request.fingerprint):
             return None
-        if (
-            backend := router.find_known(find_cookie(value, config.cookie) if config.cookie else value.strip())
-        ) is None:
+        if (backend := router.find_known_in(header)) is None:
             return None
         self.requests += 1
         router.service.request_origins.add(is_local)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import gzip
 import http.client
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
+from rocinante.agents.affinity.server import AffinityHttpHandler
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import find_current, generate, needs_proxies, start_generated
-from tests.integration.agents.affinity.harness import load_recipe, send, web_service
+from tests.integration.agents.affinity.harness import Agent, load_recipe, run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S
 from tests.support.ports import free_port
 
@@ -130,3 +132,20 @@ def test_response_with_the_cookie_is_private(site, client, kind):
         assert ",".join(headers.get_all("Cache-Control", [])) == ",".join(values)
         assert headers["CDN-Cache-Control"] == "max-age=60"
     assert "Set-Cookie" in send(port, "/", {"Expect": "100-continue"}, "POST", "x" * 100_000).headers
+
+
+def test_known_session_takes_the_fast_path_from_every_proxy(site, client, tmp_path):
+    (app,) = site.start_apps(1)
+    general_path = patch.object(
+        AffinityHttpHandler, "handle_request", autospec=True, side_effect=AffinityHttpHandler.handle_request
+    )
+    with general_path as handler, run_agent(client, tmp_path, web_service([app], issued=True)) as agent_port:
+        for kind in ("nginx", "caddy", "current-caddy", "envoy"):
+            port = start_generated(site, kind, Agent(tmp_path, agent_port, "agent", [])).port
+            user = Browser()
+            for _ in range(2):
+                user.open(port)
+            assert handler.called
+            handler.reset_mock()
+            assert send(port, "/?a=b", user.headers | {"User-Agent": "test", "X-Affinity-Config": "0"}).status == 200
+            assert not handler.called, kind
