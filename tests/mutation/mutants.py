@@ -18,6 +18,7 @@ from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
+from tests.mutation.mutants_leases import LEASES
 from tests.mutation.mutants_link_decisions import LINK_DECISIONS
 from tests.mutation.mutants_link_flows import LINK_FLOWS
 from tests.mutation.mutants_link_keys import LINK_KEYS
@@ -62,6 +63,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *AFFINITY,
         *BACKEND_AGENTS,
         *BACKEND_SIMULATION,
+        *LEASES,
         *CONNECTIONS,
         *AGENT_FILES,
     )

@@ -25,6 +25,7 @@ from rocinante.agents.affinity.config import (
 from rocinante.agents.affinity.connection_report import ConnectionReport
 from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
+from rocinante.agents.affinity.leases import LeaseLedger
 from rocinante.agents.affinity.listings import ServiceListings
 from rocinante.agents.affinity.saved_state import SavedBackends, ServiceState
 from rocinante.agents.affinity.session_counts import SessionCountUpdater
@@ -68,7 +69,10 @@ class BackendMonitor:
         previous = map(parse_backend_address, self._saved.up if self._saved else ())
         callers = CallerHistory(has_foreign_proxy=state.load_foreign_proxy())
         self.connections = ConnectionReport(self.pool, previous, callers)
-        self.status = SharedStatus(self.pool, self.connections, instance, self.checker.check_reported, self._save)
+        self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end)
+        self.status = SharedStatus(
+            self.pool, self.connections, self.leases, instance, self.checker.check_reported, self._save
+        )
         self._restore(self._saved or SavedBackends({}, []), time.monotonic())
         self.listings.update_index()
 

@@ -114,5 +114,8 @@ RECENT_USE_S: Final = 2.0
 """Time after a backend's last request in which all its connections count, however new."""
 POOLED_CONNECTION_S: Final = 5
 """Age at which the generated configurations stop reusing a connection to a backend. It is below `REUSE_S_MIN`."""
+LEASE_S_MAX: Final = 5
+LEASE_TTLS_MAX: Final = 1 / 5
+"""Time for which a proxy may route a session without asking the agent. It is below `REQUEST_LEAD_TTLS`."""
 RENEWAL_BATCH: Final = 256
 """Number of held sessions that are renewed in one iteration of the event loop."""

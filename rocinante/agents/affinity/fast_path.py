@@ -26,6 +26,12 @@ class RouteRequest(NamedTuple):
     data: bytes
     lowercase: bytes
 
+    @property
+    def is_from_nginx(self) -> bool:
+        """Whether `identify_proxy` finds nginx with a fingerprint, so that no header is the client's."""
+        others = (b"\naccept-encoding:", b"\nrange:", b"\nx-envoy-internal:")
+        return bool(self.fingerprint) and not any(map(self.lowercase.__contains__, others))
+
     def get(self, name: bytes) -> bytes | None:
         """Returns the value of a header, b"" if it is absent, or None if it is repeated. `name` is in lower case."""
         return _find_header(self.data, self.lowercase, name)

@@ -13,6 +13,7 @@
 
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
 so those decide nothing (see `proxy_identity.py` for the fingerprint).
+nginx can ask for a lease with X-Affinity-Lease-Key (`leases.py`).
 Keys never appear in a URL, which proxies log, or in a response.
 
 A known session is served in the event loop iteration in which its request arrives."""
@@ -28,18 +29,28 @@ from typing import Final
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import KEY_HEADER
+from rocinante.agents.affinity.cookies import find_cookie
 from rocinante.agents.affinity.fast_path import parse_route_request
-from rocinante.agents.affinity.proxy_identity import identify_proxy
+from rocinante.agents.affinity.leases import (
+    KEY_DIGITS,
+    LEASE_HEADER,
+    LEASE_KEY_HEADER,
+    sign_lease,
+    supports_lease_cookie,
+)
+from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend, session_flow
+from rocinante.flows.session import SESSION_KEY_BYTES_MAX, pack_session_id
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
+_LEASE_KEY_HEADER: Final = LEASE_KEY_HEADER.lower().encode()
 _METHODS: Final = {"lookup": "GET", "assign": "POST", "move": "POST", "learn": "POST", "release": "POST"}
 _PROXY_OPERATIONS: Final = ("route", "retry", "observe")
 _UNKNOWN_PATH: Final = (
@@ -72,6 +83,9 @@ class AffinityHttpHandler:
             return None
         self.requests += 1
         router.service.request_origins.add(is_local)
+        key = request.get(_LEASE_KEY_HEADER)
+        if key and request.is_from_nginx and (lease := _issue_lease(router.service, header, backend, key)):
+            return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
         return _serialize_route_reply(backend)
 
     def handle_request(self, request: HttpRequest, is_local: bool = True) -> HttpReply | asyncio.Future[HttpReply]:
@@ -93,7 +107,13 @@ class AffinityHttpHandler:
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
         if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
-            return _build_route_reply(backend)
+            reply = _build_route_reply(backend)
+            is_from_nginx = sender is not None and sender.proxy is Proxy.NGINX and sender.fingerprint
+            if is_from_nginx and (key := request.headers.get(_LEASE_KEY_HEADER)):  # Caddy passes on a client's header
+                cookies = b";".join(request.header_values(b"cookie"))
+                if lease := _issue_lease(router.service, cookies, backend, key):
+                    return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
+            return reply
         if operation in _PROXY_OPERATIONS:
             return self._defer(_run_proxy_operation(router, operation, request))
         if request.method != (method := _METHODS[operation]):
@@ -158,6 +178,19 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         router.service.record_first_visit(set_cookie.partition(";")[0].partition("=")[2], backend)
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
+
+
+def _issue_lease(service: SessionService, cookies: bytes, backend: Backend, key: bytes) -> str:
+    """Returns the value of a lease cookie for nginx, or "". nginx verifies it with the first cookie that has the
+    service's name, so that one must be the session's."""
+    config = service.config
+    route_cookie = find_cookie(cookies, config.cookie)
+    if not (
+        supports_lease_cookie(config) and len(key) >= KEY_DIGITS and 0 < len(route_cookie) <= SESSION_KEY_BYTES_MAX
+    ):
+        return ""
+    end_s = service.grant_lease(pack_session_id(config.name, route_cookie), backend)
+    return "" if end_s is None else sign_lease(key, config.name, backend, end_s, route_cookie)
 
 
 def _record_unknown_key(router: RequestRouter, request: HttpRequest) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.backends import Decision
 from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.affinity.selection import choose_backend, choose_replacement
+from rocinante.agents.affinity.selection import choose_backend, choose_replacement, gets_new_sessions
 from rocinante.agents.affinity.session_store import SessionStore
 from rocinante.agents.constants import HELD_FIRST_VISITS_MAX
 from rocinante.agents.session_holds import RequestLog
@@ -61,6 +61,14 @@ class SessionService:
             return None
         self.requests.sessions[flow_id] = backend
         return backend
+
+    def grant_lease(self, flow_id: bytes, backend: Backend) -> int | None:
+        """Returns the Unix time until which a proxy may send a session to the backend that `find_usable` has just
+        returned, or None if it must ask again."""
+        lifetime_s = self.store.affinity.get_stored_lifetime_s(flow_id, backend)
+        if lifetime_s is None or not gets_new_sessions(self.pool, backend):
+            return None
+        return self.monitor.leases.grant(backend, time.time(), self.config.ttl_s, lifetime_s)
 
     def choose(self, seed: bytes) -> Backend:
         """Returns the backend for a known key, on which all agents agree. Raises Unavailable if there is none."""

@@ -10,7 +10,7 @@ from rocinante.client.affinity.affinity import BackendChooser, FlowAffinity
 from rocinante.client.affinity.events import On
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.state_store import AffinityStateStore
-from rocinante.client.affinity.states import Pending, Released
+from rocinante.client.affinity.states import Confirmed, Pending, Released
 from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
@@ -79,6 +79,14 @@ class AgentAffinity(FlowAffinity):
         assignment.last_used_s = now_s
         self._hits += 1
         return backend
+
+    def get_stored_lifetime_s(self, key: bytes, backend: Backend) -> float | None:
+        """Returns the remaining lifetime of a flow's record, or None unless the cluster has confirmed it with this
+        backend. The flow must be in use."""
+        held = self._get_assignment(key)
+        if held is None or held.notice is not None or not isinstance(state := held.state, Confirmed):
+            return None
+        return held.expires_s - self._now_s() if state.backend == backend else None
 
     def peek(self, flow: FlowTuple) -> Backend | None:
         """Returns a flow's mirrored or saved backend without keeping the flow alive. Never blocks."""
