@@ -181,8 +181,8 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 subcommand(
     app,
     "config",
-    "rocinante agent affinity config nginx > /etc/nginx/conf.d/rocinante.conf",
-    "rocinante agent affinity config nginx --part server > /etc/nginx/rocinante-server.conf",
+    "rocinante agent affinity config nginx --part upstreams > /etc/nginx/conf.d/rocinante.conf",
+    "rocinante agent affinity config caddy > /etc/caddy/rocinante.caddy",
     "rocinante agent affinity config envoy --service web --bind 192.0.2.21:80",
     cls=OfflineCliCommand,
 )(print_proxy_config)

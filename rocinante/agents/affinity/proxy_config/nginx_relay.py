@@ -28,6 +28,10 @@ server {
     client_max_body_size 0;
     large_client_header_buffers 4 64k;
     underscores_in_headers on;
+%location}
+""")
+
+_LOCATION: Final = ConfigTemplate(r"""
     lua_socket_log_errors off;
     lua_socket_buffer_size 64k;
     lua_socket_read_timeout 24d;    # the site's timeouts apply
@@ -73,8 +77,7 @@ server {
             end
             if not connect("route") then
                 if not decision then
-                    ngx.header["X-Accel-Redirect"] = "%without_agent"
-                    return
+                    %without_agent
                 end
                 if not connect("retry") then return ngx.exit(502) end
             end
@@ -105,17 +108,25 @@ server {
             return ngx.exit(ngx.HTTP_OK)
         }
     }
-}
 """)
 
 
 def render_relay(service: ServiceConfig, options: ProxyOptions, listener: str, without_agent: str) -> str:
     """Returns the server block of a service's relay. Raises InvalidArgument."""
+    location = _render_location(service, options, f'ngx.header["X-Accel-Redirect"] = "{without_agent}" return')
+    return _RELAY.substitute(name=service.name, relay=listener, location=location)
+
+
+def render_relay_location(service: ServiceConfig, options: ProxyOptions) -> str:
+    """Returns the relay as a part of a router. Raises InvalidArgument."""
+    return _render_location(service, options, 'return ngx.exec("@without_agent")')
+
+
+def _render_location(service: ServiceConfig, options: ProxyOptions, without_agent: str) -> str:
     agent = format_local_address(options.agent, "unix:")
     host, _, port = agent.rpartition(":")
-    return _RELAY.substitute(
+    return _LOCATION.substitute(
         name=service.name,
-        relay=listener,
         agent=f'"{agent}"' if isinstance(options.agent, Path) else f'"{host}", {port}',
         wait_s=options.wait_s,
         header=get_request_header(service),

@@ -35,7 +35,7 @@ RARE_CHECKS = {"interval": "1h", "timeout": "30s"}
 each_proxy = pytest.mark.parametrize(
     ("kind", "session"),
     [(kind, session) for kind in PROXIES for session in SESSION_KINDS]
-    + [("current-nginx", "issued"), ("current-caddy", "issued")],
+    + [("current-nginx", "issued"), ("current-caddy", "issued"), ("named-nginx", "issued")],
 )
 
 
