@@ -46,7 +46,7 @@ class TrustLoader:
         return self._trust if self._settings == (check.tls.ca, check.protocol.uses_http2) else await self.load(check)
 
     async def load(self, check: HealthCheckConfig) -> CheckTrust | None:
-        """Reads the CA file. Returns None if the check uses no TLS."""
+        """Reads the CA file if it has changed. Returns None if the check uses no TLS."""
         if not check.protocol.uses_tls:
             self.problem = ""
             self._settings = self._trust = None
@@ -71,13 +71,18 @@ def _read_trust(path: Path, uses_http2: bool) -> CheckTrust:
     status = path.stat()
     if not stat.S_ISREG(status.st_mode) or status.st_size > constants.CA_FILE_BYTES_MAX:
         raise ValueError
+    return _read_version(path, (status.st_ino, status.st_size, status.st_ctime_ns), uses_http2)
+
+
+@lru_cache(maxsize=constants.SERVICES_MAX)
+def _read_version(path: Path, _version: tuple[int, int, int], uses_http2: bool) -> CheckTrust:
+    """Reads each version of a file once, because the system's bundle takes a tenth of a second."""
     # Bundles can have comments in any encoding.
     if not (text := path.read_bytes().decode("ascii", errors="ignore")):
         raise ValueError
     return CheckTrust(_create_context(text, uses_http2), sha256(text.encode()).hexdigest())
 
 
-@lru_cache(maxsize=constants.SERVICES_MAX)
 def _create_context(certificates: str, uses_http2: bool) -> ssl.SSLContext:
     """Creates a context that accepts only what all three proxies do: a chain up to a root, and a name in the SANs."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -201,6 +201,15 @@ async def test_checks_keep_verifying_after_the_ca_file_is_lost(ca, start):
     assert host.list_moved() == [bad]
 
 
+@on_event_loop
+async def test_new_content_of_the_ca_file_applies_without_a_reload(ca, start, tmp_path):
+    successor = CertificateAuthority(tmp_path / "successor", "successor")
+    backend = start(WebBackend(tls=successor.files(NAME)))
+    assert (await run_check(backend, make_check("https", ca))).is_failure
+    ca.path.write_text(ca.path.read_text() + successor.path.read_text())
+    assert await run_check(backend, make_check("https", ca)) == PASSED
+
+
 def test_checks_that_differ_in_protocol_or_tls_are_not_shared(ca):
     def compute_group(check, digest="one"):
         host = Host(A, B, check=check)
