@@ -79,7 +79,7 @@ def start_generated(
     else:
         arguments.append("--part=upstreams")
     secure = f" ssl http2; ssl_certificate {tls}.crt; ssl_certificate_key {tls}.key" if tls else ""
-    text = text.replace("listen 80;", f"listen 127.0.0.1:{port}{secure}; client_max_body_size 0;")
+    text = re.sub("listen (80|50051 http2);", f"listen 127.0.0.1:{port}{secure}; client_max_body_size 0;", text)
     text = generate(services, *arguments) + text
     modules = ["ndk_http", "ngx_http_lua"] if "_by_lua" in text else []
     return site.start_nginx(directory, port, http=text, modules=modules, program=program)
