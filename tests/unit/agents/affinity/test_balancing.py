@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections import Counter, deque
+from hashlib import blake2s
 from statistics import mean
 
 import pytest
 
 from rocinante.agents.affinity.balancing import DRAWS, SessionBalancer
 from rocinante.agents.affinity.config import BackendConfig
+from rocinante.agents.affinity.selection import choose_backend, list_candidates
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
@@ -210,6 +213,27 @@ def test_service_without_a_usable_backend_is_unavailable():
         create_balancer(host.pool, {}).choose(1)
     with pytest.raises(Unavailable, match="no host name"):
         create_balancer(Host().pool, {}).choose(1)
+
+
+# --- known keys
+
+
+def hash_like_previous_releases(seed, records):
+    def score(record):
+        digest = blake2s(seed + record.backend.address + record.backend.port.to_bytes(2), digest_size=6).digest()
+        return -(record.config.weight if record.config else 1) / math.log((int.from_bytes(digest) + 0.5) / 2**48)
+
+    return max(records, key=score).backend
+
+
+@pytest.mark.parametrize("change", [add_standby, drain, fail_over, lambda host: host.check("rrr")])
+@pytest.mark.parametrize("weight", [1, 3])
+def test_known_keys_get_the_same_backend_as_in_previous_releases(change, weight):
+    host = start_host(A, BackendConfig(B, weight=weight), C)
+    change(host)
+    for number in range(300):
+        seed = number.to_bytes(16)
+        assert choose_backend(host.pool, seed) == hash_like_previous_releases(seed, list_candidates(host.pool))
 
 
 # --- a fleet
