@@ -129,9 +129,7 @@ class SessionStore:
             raise Unavailable(f"cannot read from the cluster: {error.message}") from None
 
     async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
-        if (backend := self.affinity.get(flow)) is not None:
-            return backend
-        return await run_in_greenlet(self.affinity.get_or_assign, flow, lambda: choice)
+        return await self.affinity.claim(flow, choice)
 
     async def replace(self, flow: FlowTuple, old: Backend, new: Backend) -> Backend:
         return await run_in_greenlet(self.affinity.reassign, flow, old, lambda: new)

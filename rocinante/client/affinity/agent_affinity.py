@@ -14,6 +14,7 @@ from rocinante.client.affinity.states import Confirmed, Pending, Released
 from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
+from rocinante.client.aio.bridge import await_future, run_in_greenlet
 from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import FLOW_GET, FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl
@@ -70,12 +71,20 @@ class AgentAffinity(FlowAffinity):
             env=env,
         )
 
+    def get(self, flow: FlowTuple | str) -> Backend | None:
+        """Does not validate a tuple again, because the agent builds all of them with `flows/session.py`."""
+        return self.get_by_key(flow.key() if isinstance(flow, FlowTuple) else pack_flow_key(flow))
+
     def get_by_key(self, key: bytes) -> Backend | None:
         """Like `get`, for a valid binary key. Saves building and validating a tuple."""
         assignment = self._get_assignment(key)
         now_s = self._now_s()
         if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:
-            return self.get(key.hex())
+            if assignment is None and self._mirror_and_workers and self._table.find_in_mirror(key) is None:
+                return None
+            assignment = self._touch_flow(key)
+            if assignment is None or (backend := assignment.backend) is None:
+                return None
         assignment.last_used_s = now_s
         self._hits += 1
         return backend
@@ -99,6 +108,20 @@ class AgentAffinity(FlowAffinity):
     def recall(self, flow: FlowTuple | str) -> Backend | None:
         """Like `get`, but also finds a saved flow. Waits up to `timeout_s` for the cluster to confirm it."""
         return self._find_backend(pack_flow_key(flow))
+
+    async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
+        """Like `get_or_assign`, for a valid backend. A new flow needs no greenlet and no validation."""
+        key = flow.key()
+        if (backend := self.get_by_key(key)) is not None:
+            return backend
+        table = self._table
+        if table.is_ready and key not in table.assignments and table.find_saved(key) is None:
+            assignment = table.assign_backend(key, flow, choice, None)
+            future = table.get_write_future(assignment)
+            if future is not None and not await await_future(future, self._timeout_s):
+                table.enter_degraded_mode()
+            backend = assignment.backend or self._reconciler.finish_call(assignment)
+        return backend or await run_in_greenlet(self.get_or_assign, flow, lambda: choice)
 
     def read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
         """Reads flows from the cluster without keeping them alive. Raises RocinanteError."""

@@ -21,7 +21,7 @@ from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError
 from rocinante.flows import Backend, FlowFilter, iter_pairs, validate_batch
-from rocinante.flows.key import unmap_key
+from rocinante.flows.key import alternate_key, unmap_key
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.datacenter_links import is_recovery_origin
@@ -86,7 +86,7 @@ class AffinityMirror(LocalFlowMirror):
                 origin, get_value = sole_origin
                 if (value := get_value(key)) is not None:
                     return parse_stored(origin, key, value)
-                if not table.has_ipv6_keys:
+                if not table.has_ipv6_keys or not alternate_key(key):
                     return None
             return _parse_entry(self.get(key))
         except RocinanteError:
