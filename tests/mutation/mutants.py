@@ -26,6 +26,7 @@ from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
+from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
@@ -42,6 +43,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *MEMBERSHIP,
         *READS_AND_TRANSFER,
         *NODE,
+        *NGINX_ROUTER,
         *BACKEND_CHANGES,
         *BACKEND_NODES,
         *DRAIN_EVIDENCE,

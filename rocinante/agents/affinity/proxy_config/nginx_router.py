@@ -41,14 +41,17 @@ map $http_x_forwarded_for $rocinante__client {
     ""      $http_x_real_ip;
     default $http_x_forwarded_for;
 }
+# The status of the agent's response.
+map "" $rocinante__status { default ""; }
 # A backend may close the connection without saying so, if it is asked to.
 map $http_connection $rocinante__connection {
     close   "";
     default $http_connection;
 }
 # Whether the application lets shared caches store the response.
-map "$sent_http_cache_control;$upstream_http_x_accel_expires" $rocinante__shared {
-    "~;(@|0*[1-9])[0-9]*$"            1;
+map %cache_headers $rocinante__shared {
+    "~^(@|0*[1-9])"                   1;
+    "~*max-age=0*[1-9].*[|]"          1;
     "~*private|no-store|no-cache"     "";
     '~*public|max-?age="?0*[1-9]'     1;
 }
@@ -58,6 +61,12 @@ map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; def
 map $rocinante__cookie $rocinante__private { "" ""; default private; }
 map $rocinante__cookie $rocinante__expires { "" ""; default 0; }
 """)
+
+_CACHE_HEADERS: Final = (
+    "$upstream_http_x_accel_expires|$upstream_http_cdn_cache_control$upstream_http_surrogate_control"
+    "|$sent_http_cache_control"
+)
+"""The response headers that control a shared cache, in the order of their precedence."""
 
 _SERVICE: Final = ConfigTemplate("""
 # The service %service
@@ -94,8 +103,7 @@ keepalive_timeout 75s; keepalive_requests 1000000; keepalive_disable none;
 lingering_close on; lingering_time 24d; lingering_timeout 75s;
 chunked_transfer_encoding on; tcp_nodelay on;
 gzip off; gunzip off; charset off; ssi off; userid off; expires off; mirror off;
-sub_filter $rocinante__none ""; add_before_body ""; add_after_body "";
-set $rocinante__none "";
+add_before_body ""; add_after_body ""; sub_filter $https "";    # the pattern is empty here
 recursive_error_pages on; error_page 418 = @streamed;
 add_header Set-Cookie $rocinante__cookie always;
 add_header Cache-Control $rocinante__private always;
@@ -134,6 +142,7 @@ _TLS: Final = ConfigTemplate("""\
 
 _LOOKUP: Final = ConfigTemplate("""\
     auth_request /../%operation;
+    auth_request_set $rocinante__status $upstream_status;
     auth_request_set $rocinante__backend $upstream_http_x_affinity_backend;
     auth_request_set $rocinante__offer $upstream_http_x_affinity_cookie;
     %proxy_pass$%{name}__pool;
@@ -172,6 +181,8 @@ location @failed {
 }
 location @rocinante:503 { return 503; }
 location @without_agent {
+    error_page 418 = @failed;
+    if ($rocinante__status ~ (431|503)$) { return 418; }    # the agent runs, but has no backend for this request
 %without_agent}
 """)
 
@@ -190,7 +201,7 @@ def render_upstreams_part(services: Sequence[ServiceConfig], options: ProxyOptio
         lambda name: [format_public_name(name), *(derive_listener(name, role, base) for role in _ROLES)],
     )
     targets = "".join(f"#     {_format_target(service)}    # {service.name}\n" for service in services)
-    head = _HEAD.substitute(targets=targets, connection_map=CONNECTION_MAP)
+    head = _HEAD.substitute(targets=targets, connection_map=CONNECTION_MAP, cache_headers=_CACHE_HEADERS)
     return head + "".join(_render_service(service, options, base) for service in services)
 
 
