@@ -189,7 +189,7 @@ _HELD_SESSIONS: Final = _define(
     (
         "a health check holds all stored sessions",
         _HOLDS,
-        "if was_scanned[backend] and ",
+        "if (was_scanned[backend] or holds.may_have_older) and ",
         "if ",
         "brief_connection_at_start_holds_no_stored_sessions",
     ),
