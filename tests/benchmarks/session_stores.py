@@ -108,9 +108,10 @@ def measure(proxy: Proxy, store: Server | None, script: Path, seconds: int) -> S
 
 
 def store_sessions(client: Client, ports: Sequence[int], count: int) -> dict[str, str]:
-    """Stores sessions whose cookies name the first backend, so that only the stored record routes them correctly."""
+    """Stores sessions with issued cookies, and returns the backend of each."""
     backends = [Backend("127.0.0.1", port) for port in ports]
-    sessions = {RouteCookie.issue("web", backends[0]).encode(): str(random.choice(backends)) for _ in range(count)}
+    chosen = random.choices(backends, k=count)
+    sessions = {RouteCookie.issue("web", backend).encode(): str(backend) for backend in chosen}
     records = [FlowRecord(session_flow("web", key), backend=backend) for key, backend in sessions.items()]
     for start in range(0, count, 5000):
         client.flows.put(records[start : start + 5000], ttl="90m")

@@ -13,6 +13,7 @@ from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
+from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -56,6 +57,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *PROTOCOLS,
         *SESSION_BALANCING,
         *SESSION_ENDS,
+        *COOKIES,
         *TAKE_OVERS,
         *PROXY_REQUESTS,
         *ENDS,

@@ -24,6 +24,7 @@ from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.config import ServiceConfig, load_services
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
+from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
@@ -82,6 +83,7 @@ class AffinityAgent(Agent[Client]):
             self._watcher.close()
             raise
         self._config_error = ""
+        self._warnings: list[str] = []
         self._database = StateDatabase()
         self._resolver = HostResolver()
         self._pacer = CheckPacer()
@@ -119,6 +121,7 @@ class AffinityAgent(Agent[Client]):
 
     async def start(self) -> None:
         """Serves at once if all services have a saved state, and otherwise after loading the sessions."""
+        self._log_warnings()
         if self._options.state_directory is not None:
             self._database.open(self._options.state_directory, self._client.endpoints)
         self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
@@ -187,10 +190,18 @@ class AffinityAgent(Agent[Client]):
         if not self._watcher.is_load_valid(time.monotonic()):
             return
         self.configs = configs
+        self._log_warnings()
         await self._apply_configs()
         self._config_error = ""
         self._reloads += 1
         self._report(f"reloaded the services {', '.join(self.configs)}")
+
+    def _log_warnings(self) -> None:
+        """Logs each warning once, because a script may rewrite the file for every change of a backend."""
+        previous, self._warnings = self._warnings, list_cookie_warnings(self.configs)
+        for warning in self._warnings:
+            if warning not in previous:
+                log.warning("%s", warning)
 
     async def _apply_configs(self) -> None:
         added = {

@@ -6,6 +6,7 @@ on only X-Forwarded-Proto, so any other header can be missing."""
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -26,7 +27,14 @@ def choose_attributes(config: ServiceConfig, request: HttpRequest) -> str:
 
 
 @lru_cache(maxsize=constants.SERVICES_MAX)
-def parse_attributes(text: str) -> dict[str, str]:
+def widen_attributes(text: str) -> str:
+    """Replaces SameSite with the form that browsers send most often."""
+    kept = [item.strip() for item in text.split(";") if not parse_attributes(item).keys() <= {"samesite"}]
+    return "; ".join(kept + ["SameSite=None"] * ("secure" in parse_attributes(text)))
+
+
+@lru_cache(maxsize=constants.SERVICES_MAX)
+def parse_attributes(text: str) -> Mapping[str, str]:
     """Returns a cookie's attributes by their names in lower case. As in a browser, the last of one name wins."""
     pairs = (item.partition("=") for item in text.split(";") if item.strip())
     return {name.strip().lower(): value.strip() for name, _, value in pairs}
@@ -51,10 +59,7 @@ def may_withhold_cookie(config: ServiceConfig, request: HttpRequest) -> bool:
 def withholds_old_cookies(config: ServiceConfig, request: HttpRequest) -> bool:
     """Returns whether a POST from another site will have the agent's cookie only while that is new. Chromium allows two
     minutes for a cookie without SameSite."""
-    if config.cookie_attributes:
-        has_same_site = bool(_get_same_site(config))
-    else:
-        has_same_site = _uses_tls(request)
+    has_same_site = bool(_get_same_site(config)) if config.cookie_attributes else _uses_tls(request)
     return not has_same_site and b"Chrome/" in request.headers.get(b"user-agent", b"")
 
 

@@ -91,6 +91,20 @@ WEIGHT_MAX: Final = 1000
 LISTEN_BACKLOG_CONNECTIONS: Final = 4096
 FIRST_VISITS_PER_TTL: Final = 10_000
 """Number of learned cookies that an agent stores per TTL for clients that have not shown that they return cookies."""
+FIRST_GROUP_S: Final = 5.0
+"""Time for which a client's requests without a cookie go to the backend of the first one."""
+FIRST_GROUP_REQUESTS_MAX: Final = 8
+"""Size of such a group. Without TLS, a browser sends at most six requests at once."""
+FIRST_GROUP_RESOURCES_MAX: Final = 100
+"""The size for requests that a browser marks as parts of a page. It is the usual limit on the streams of HTTP/2."""
+FIRST_GROUP_PERIOD_S: Final = 60.0
+"""Interval at which the seeds of a client's groups change."""
+FIRST_GROUPS_MAX: Final = 4096
+"""Number of clients, and of their new keys, that a service remembers."""
+SPARE_RENEWAL_S: Final = 15
+"""Age at which a request renews the spare cookie, if its browser sends only new cookies with a cross-site POST."""
+COOKIE_VALUES_MAX: Final = 6
+"""Number of a request's cookies that are tried as its key. Each can need reads from the cluster."""
 
 PROXY_WAIT_S: Final = 15
 """Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""

@@ -45,7 +45,7 @@ from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend, session_flow
-from rocinante.flows.session import SESSION_KEY_BYTES_MAX, pack_session_id
+from rocinante.flows.session import pack_session_id
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
@@ -84,7 +84,7 @@ class AffinityHttpHandler:
         self.requests += 1
         router.service.request_origins.add(is_local)
         key = request.get(_LEASE_KEY_HEADER)
-        if key and request.is_from_nginx and (lease := _issue_lease(router.service, header, backend, key)):
+        if key and request.is_from_nginx and (lease := _issue_lease(router, header, backend, key)):
             return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
         return _serialize_route_reply(backend)
 
@@ -106,12 +106,12 @@ class AffinityHttpHandler:
             router.proxy_files.record_observation()
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
-        if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
+        if operation == "route" and (backend := router.find_known_in(router.find_header(request))) is not None:
             reply = _build_route_reply(backend)
             is_from_nginx = sender is not None and sender.proxy is Proxy.NGINX and sender.fingerprint
             if is_from_nginx and (key := request.headers.get(_LEASE_KEY_HEADER)):  # Caddy passes on a client's header
-                cookies = b";".join(request.header_values(b"cookie"))
-                if lease := _issue_lease(router.service, cookies, backend, key):
+                cookies = router.find_header(request)
+                if lease := _issue_lease(router, cookies, backend, key):
                     return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
             return reply
         if operation in _PROXY_OPERATIONS:
@@ -174,20 +174,17 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
     backend, set_cookie = await router.route(request, verifies=operation == "retry")
     if router.proxy_files.awaits_observation:
         _record_unknown_key(router, request)
-    if set_cookie and router.service.config.is_issued:
-        router.service.record_first_visit(set_cookie.partition(";")[0].partition("=")[2], backend)
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
 
 
-def _issue_lease(service: SessionService, cookies: bytes, backend: Backend, key: bytes) -> str:
+def _issue_lease(router: RequestRouter, cookies: bytes, backend: Backend, key: bytes) -> str:
     """Returns the value of a lease cookie for nginx, or "". nginx verifies it with the first cookie that has the
     service's name, so that one must be the session's."""
+    service = router.service
     config = service.config
     route_cookie = find_cookie(cookies, config.cookie)
-    if not (
-        supports_lease_cookie(config) and len(key) >= KEY_DIGITS and 0 < len(route_cookie) <= SESSION_KEY_BYTES_MAX
-    ):
+    if not (supports_lease_cookie(config) and len(key) >= KEY_DIGITS and route_cookie == router.find_key_in(cookies)):
         return ""
     end_s = service.grant_lease(pack_session_id(config.name, route_cookie), backend)
     return "" if end_s is None else sign_lease(key, config.name, backend, end_s, route_cookie)

@@ -85,7 +85,7 @@ def test_streams_uploads_and_http2_pass_through(site, client, tmp_path, kind, se
         response = browser.post(f"{url}/login", content=bytes(2_000_000))
         assert (response.http_version, response.text) == ("HTTP/2", "POST /login 2000000")
         assert response.headers["X-Host"] == url.removeprefix("https://")
-        assert ("; Path=/; HttpOnly; SameSite=Lax; Secure" in response.headers["Set-Cookie"]) == (session == "issued")
+        assert ("; Path=/; HttpOnly; SameSite=None; Secure" in response.headers["Set-Cookie"]) == (session == "issued")
         assert "Set-Cookie" not in browser.get(url).headers
         assert agent.call("lookup", browser.cookies[SESSION_KINDS[session].get("cookie", "sid")]).status == 200
 
