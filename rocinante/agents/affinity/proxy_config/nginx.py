@@ -20,7 +20,7 @@ from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     render_pools,
 )
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, require_distinct
-from rocinante.agents.affinity.proxy_config.nginx_relay import render_relay
+from rocinante.agents.affinity.proxy_config.nginx_relay import format_relay_upstream, render_relay
 from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions
 from rocinante.errors import InvalidArgument
 
@@ -115,8 +115,7 @@ def render_server_part(services: Sequence[ServiceConfig], options: ProxyOptions,
     text = _SERVER.substitute(name=services[0].name)
     for service in services:
         if service.is_learned:
-            upstream = derive_listener(service.name, "relay", relay)
-            text += _PLAIN_LOCATION.substitute(label=service.name, upstream=upstream)
+            text += _PLAIN_LOCATION.substitute(label=service.name, upstream=format_relay_upstream(service.name))
         else:
             text += _render_locations(service, options)
         if options.has_fallback:

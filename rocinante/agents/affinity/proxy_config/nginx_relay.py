@@ -1,136 +1,151 @@
-"""Generates the nginx server that learns session IDs from responses.
+"""Generates the *relay*: the nginx server through which the requests of a learned service pass.
 
-nginx cannot hold back a response while it calls another server, unless it buffers all of it. Learned sessions therefore
-pass through a *relay*: a second server in the same nginx, which copies bytes in Lua and pauses after the response
-head."""
+A client must not see a new session ID before the agent has stored it. nginx cannot hold back a response while it calls
+another server, unless it buffers all of it. The relay therefore copies bytes in Lua, and pauses after the response
+head. `nginx_relay_lua` has the program."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import json
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.logouts import ends_by_delete
+from rocinante.agents.affinity.proxy_config.nginx_blocks import list_agent_headers
+from rocinante.agents.affinity.proxy_config.nginx_relay_lua import PROGRAM
 from rocinante.agents.affinity.proxy_config.options import (
+    SHARED_CACHE_HEADERS,
     ConfigTemplate,
     ProxyOptions,
+    compute_fingerprint,
     format_local_address,
     get_request_header,
     get_response_header,
 )
+from rocinante.errors import InvalidArgument
 
-_RELAY: Final = ConfigTemplate(r"""
-# Passes on each response of %name once the agent has learned its session. Requires libnginx-mod-http-lua.
+FALLBACK_ROLE: Final = "fallback"
+"""The listener through which a relay reaches nginx's own proxy, which can resolve the backends' host names."""
+
+_Setting = str | int | bool | None | list["_Setting"] | Mapping[str, "_Setting"]
+
+_SERVER: Final = ConfigTemplate("""
+upstream %upstream { server %listener; keepalive 64; }
 server {
-    listen %relay;
+    listen %listener backlog=4096;
     access_log off;
-    satisfy all; allow all; auth_basic off; auth_request off;    # the site has checked access
-    client_max_body_size 0;
-    large_client_header_buffers 4 64k;
-    underscores_in_headers on;
+    client_max_body_size 0; client_header_timeout 24d; large_client_header_buffers 4 256k;
+    underscores_in_headers on; ignore_invalid_headers off; merge_slashes off;
+    lingering_close on; lingering_time 24d; lingering_timeout 75s; tcp_nodelay on;
+    error_page 418 /;    # replaces the inherited pages
 %location}
 """)
 
-_LOCATION: Final = ConfigTemplate(r"""
-    lua_socket_log_errors off;
-    lua_socket_buffer_size 64k;
-    lua_socket_read_timeout 24d;    # the site's timeouts apply
-    lua_socket_send_timeout 24d;
-    location / {
-        content_by_lua_block {
-            local function read_head(socket)
-                return socket:receiveuntil("\r\n\r\n", {inclusive = true})(65536)
-            end
-
-            local function find_header(head, wanted)
-                local values = {}
-                for name, value in head:gmatch("\n([^:\r\n]+):[ \t]*([^\r\n]*)") do
-                    if name:lower() == wanted then values[#values + 1] = value end
-                end
-                return values[1] and table.concat(values, wanted == "cookie" and ";" or ",")
-            end
-
-            local request = ngx.req.raw_header()
-
-            local function call_agent(operation, headers, query)
-                for _ = 1, 3 do    -- a restart of the agent closes its connections
-                    local agent = ngx.socket.tcp()
-                    agent:settimeout(%{wait_s}000)
-                    if not agent:connect(%agent) then break end
-                    agent:send({"HEAD /", operation, "/%name", query or "", " HTTP/1.1\r\n", headers,
-                        "X-Forwarded-Proto: ", ngx.var.http_x_forwarded_proto or "http",
-                        "\r\n%header: ", find_header(request, "%header") or "", "\r\n\r\n"})
-                    local head, problem = read_head(agent)
-                    if head and not find_header(head, "connection") then agent:setkeepalive() end
-                    if head and head:sub(10, 12) == "200" then return head end
-                    if head or problem == "timeout" then break end
-                end
-                ngx.log(ngx.ERR, "the affinity agent failed to serve /", operation, "/%name")
-            end
-
-            local backend = ngx.socket.tcp()
-            local decision, address
-            local function connect(operation)
-                decision = call_agent(operation, "")
-                address = decision and find_header(decision, "x-affinity-backend")
-                return address and backend:connect(address:match("^(.*):"), tonumber(address:match("%%d+$")))
-            end
-            if not connect("route") then
-                if not decision then
-                    %without_agent
-                end
-                if not connect("retry") then return ngx.exit(502) end
-            end
-
-            local client = assert(ngx.req.socket(true))
-            local function upload()
-                local data = request
-                while data do
-                    backend:send(data)    -- a backend may respond without reading the rest
-                    data = client:receiveany(65536)
-                end
-            end
-            local function download()
-                local data
-                repeat data = read_head(backend) until not (data and data:find("^HTTP/1.. 10[^1]"))
-                if not data then return end
-                local issued = find_header(data, "%response_header")
-                local query = %ends_by_delete and request:find("^DELETE ") and "?delete=" .. data:sub(10, 12)
-                if issued or query then
-                    local headers = {"X-Affinity-Backend: ", address, "\r\nX-Affinity-Issued: ", issued or "", "\r\n"}
-                    call_agent("observe", headers, query)
-                end
-                local cookie = find_header(decision, "x-affinity-cookie")
-                if cookie then data = {data:sub(1, -3), "Set-Cookie: ", cookie, "\r\n\r\n"} end
-                while data and client:send(data) do data = backend:receiveany(65536) end
-            end
-            ngx.thread.wait(ngx.thread.spawn(upload), ngx.thread.spawn(download))
-            return ngx.exit(ngx.HTTP_OK)
-        }
-    }
+_LOCATION: Final = ConfigTemplate("""\
+# Passes on each response once the agent has learned its session. Requires libnginx-mod-http-lua.
+# The program ends the request in the rewrite phase, before any limit, access rule or filter of the http block applies.
+server_rewrite_by_lua_block { return }
+rewrite_by_lua_block { return }
+access_by_lua_block { return }
+header_filter_by_lua_block { return }
+body_filter_by_lua_block { return }
+log_by_lua_block { return }
+lua_need_request_body off; lua_check_client_abort off; lua_socket_log_errors off; lua_socket_buffer_size 64k;
+lua_socket_connect_timeout 60s; lua_socket_read_timeout 24d; lua_socket_send_timeout 24d;    # the site's apply
+%{tls}location / {
+    rewrite_by_lua_block {
+%program    }
+}
 """)
+
+_TLS: Final = ConfigTemplate("""\
+lua_ssl_trusted_certificate %ca; lua_ssl_verify_depth 8; lua_ssl_protocols TLSv1.2 TLSv1.3;
+""")
+
+_HEADER_SOURCES: Final = {"X-Forwarded-Host": ["host"], "X-Forwarded-For": ["x-forwarded-for", "x-real-ip"]}
+"""The headers for the agent that come from other headers of the site's request. The first one present counts."""
+
+
+def format_relay_upstream(service_name: str) -> str:
+    """Returns the name of a relay's upstream. It has no `_`, because it is the site's default Host header."""
+    words = re.findall("[a-z0-9]+", service_name.lower()[:24])
+    return "-".join(["rocinante-relay", *words, sha256(service_name.encode()).hexdigest()[:12]])
 
 
 def render_relay(service: ServiceConfig, options: ProxyOptions, listener: str, without_agent: str) -> str:
-    """Returns the server block of a service's relay. Raises InvalidArgument."""
-    location = _render_location(service, options, f'ngx.header["X-Accel-Redirect"] = "{without_agent}" return')
-    return _RELAY.substitute(name=service.name, relay=listener, location=location)
+    """Returns the upstream and the server of a relay, for a site that has the named location `without_agent`. Raises
+    InvalidArgument."""
+    location = _render_location(service, options, {"redirect_without_agent": without_agent})
+    upstream = format_relay_upstream(service.name)
+    return _SERVER.substitute(upstream=upstream, listener=listener, location=indent(location, "    "))
 
 
-def render_relay_location(service: ServiceConfig, options: ProxyOptions) -> str:
-    """Returns the relay as a part of a router. Raises InvalidArgument."""
-    return _render_location(service, options, 'return ngx.exec("@without_agent")')
+def render_relay_location(
+    service: ServiceConfig, options: ProxyOptions, tls_listener: str, fallback_listener: str | None
+) -> str:
+    """Returns the directives that turn a router into a relay. The site connects to `tls_listener` if its client uses
+    TLS. Without the agent, the relay sends its requests to `fallback_listener`, where the router's location
+    `@without_agent` serves them. Raises InvalidArgument."""
+    settings: dict[str, _Setting] = {"tls_listener": _split_listener(tls_listener)[0]}
+    if fallback_listener:
+        settings["fallback"] = _split_listener(fallback_listener)
+    return _render_location(service, options, settings)
 
 
-def _render_location(service: ServiceConfig, options: ProxyOptions, without_agent: str) -> str:
-    agent = format_local_address(options.agent, "unix:")
-    host, _, port = agent.rpartition(":")
+def _render_location(service: ServiceConfig, options: ProxyOptions, settings: Mapping[str, _Setting]) -> str:
+    if service.protocol.uses_http2:
+        raise InvalidArgument(
+            f"services.{service.name}.protocol",
+            f"is {service.protocol}, but nginx can learn session IDs only over http or https; use one of those, an "
+            "issued cookie, Caddy or Envoy, or select another service with --service",
+        )
+    table = {**_list_agent_settings(service, options), **settings}
+    fields = "".join(f"    {name} = {_format_lua(value)},\n" for name, value in table.items())
     return _LOCATION.substitute(
-        name=service.name,
-        agent=f'"{agent}"' if isinstance(options.agent, Path) else f'"{host}", {port}',
-        wait_s=options.wait_s,
-        header=get_request_header(service),
-        response_header=get_response_header(service),
-        ends_by_delete=str(ends_by_delete(service)).lower(),
-        without_agent=without_agent,
+        tls=_TLS.substitute(ca=service.tls.ca) if service.protocol.uses_tls else "",
+        program=indent(f"local settings = {{\n{fields}}}\n{PROGRAM}", " " * 8),
     )
+
+
+def _list_agent_settings(service: ServiceConfig, options: ProxyOptions) -> dict[str, _Setting]:
+    headers = {name: value for name, value in list_agent_headers(service, "$", "$").items() if value != '""'}
+    copied = [name for name, value in headers.items() if value.startswith("$")]
+    return {
+        "service": service.name,
+        "agent": _split_listener(format_local_address(options.agent, "unix:")),
+        "wait_ms": 1000 * options.wait_s,
+        # The agent trusts the fingerprint in a header only with its own Host.
+        "query": "" if "Host" in headers else f"?config={compute_fingerprint(service)}",
+        "fixed_headers": "".join(f"{name}: {value}\r\n" for name, value in headers.items() if name not in copied),
+        "copied_headers": [[f"{name}: ", *map(_format_prefix, _HEADER_SOURCES.get(name, [name]))] for name in copied],
+        "key_header": _format_prefix(get_request_header(service)),
+        "issued_header": _format_prefix(get_response_header(service)),
+        "ends_by_delete": ends_by_delete(service),
+        "cache_headers": {name.lower(): True for name in ("Cache-Control", *SHARED_CACHE_HEADERS)},
+        "server_name": service.tls.server_name or None,
+        "pooled_s": POOLED_CONNECTION_S,
+    }
+
+
+def _format_prefix(header: str) -> str:
+    """Returns the text with which the program finds a header."""
+    return f"\n{header.lower()}:"
+
+
+def _split_listener(listener: str) -> list[_Setting]:
+    """Returns the arguments of Lua's `connect`."""
+    host, _, port = listener.rpartition(":")
+    return [listener] if listener.startswith("unix:") else [host, int(port)]
+
+
+def _format_lua(value: _Setting) -> str:
+    if isinstance(value, list):
+        return "{" + ", ".join(map(_format_lua, value)) + "}"
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"[{_format_lua(key)}] = {_format_lua(item)}" for key, item in value.items()) + "}"
+    return "nil" if value is None else json.dumps(value)  # all strings are ASCII, with the escapes that Lua shares

@@ -21,9 +21,8 @@ from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     render_pools,
 )
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name, require_distinct
-from rocinante.agents.affinity.proxy_config.nginx_relay import render_relay_location
+from rocinante.agents.affinity.proxy_config.nginx_relay import FALLBACK_ROLE, render_relay_location
 from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions
-from rocinante.errors import InvalidArgument
 
 _ROLES: Final = ("router", "router-tls")
 """The listeners of a router. The second one tells it that the client has used TLS."""
@@ -70,8 +69,8 @@ _CACHE_HEADERS: Final = (
 
 _SERVICE: Final = ConfigTemplate("""
 # The service %service
-upstream %name { server %listener;%keepalive }
-upstream %{name}__tls { server %tls_listener;%keepalive }
+upstream %name { server %listener; keepalive 64; }
+upstream %{name}__tls { server %tls_listener; keepalive 64; }
 map $https $%name {
     on      %{name}__tls;
     default %name;
@@ -196,9 +195,13 @@ _FALLBACK: Final = ConfigTemplate("""\
 def render_upstreams_part(services: Sequence[ServiceConfig], options: ProxyOptions, base: LocalAddress) -> str:
     """Returns the upstream, variable and router of each service. The listeners are derived from `base`. Raises
     InvalidArgument."""
+    roles = (*_ROLES, FALLBACK_ROLE)
     require_distinct(
         (service.name for service in services),
-        lambda name: [format_public_name(name), *(derive_listener(name, role, base) for role in _ROLES)],
+        lambda name: [
+            format_public_name(name),
+            *(derive_listener(name, role, base) for role in (*_ROLES, FALLBACK_ROLE)),
+        ],
     )
     targets = "".join(f"#     {_format_target(service)}    # {service.name}\n" for service in services)
     head = _HEAD.substitute(targets=targets, connection_map=CONNECTION_MAP, cache_headers=_CACHE_HEADERS)
@@ -217,9 +220,10 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
     # With reuseport, a second nginx can run the same file, and the workers share the connections evenly.
     listen_options = " backlog=4096" + " reuseport" * (not is_unix) + " http2" * service.protocol.is_grpc
     if service.is_learned:
-        if service.protocol is not Protocol.HTTP:
-            raise InvalidArgument(f"services.{service.name}.protocol", "must be http for a learned service in nginx")
-        upstreams, locations = "", render_relay_location(service, options)
+        fallback = derive_listener(service.name, FALLBACK_ROLE, base) if options.has_fallback else None
+        upstreams = ""
+        locations = f"listen {fallback}{listen_options};\n" if fallback else ""
+        locations += render_relay_location(service, options, tls_listener, fallback)
     else:
         upstreams = render_agent_upstreams(f"{name}__agent", options)
         upstreams += render_pools([service], f"{name}_", "$rocinante__backend", f"${name}__pool")
@@ -235,7 +239,6 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
         tls_listener=tls_listener,
         tls_address=tls_listener if is_unix else tls_listener.partition(":")[0],
         listen_options=listen_options,
-        keepalive="" if service.is_learned else " keepalive 64;",
         upstreams=upstreams,
         settings=indent(_TRANSPARENT_SERVER.substitute(name=name) + _render_backend_settings(service), "    "),
         locations=indent(locations + _FAILURE_LOCATIONS.substitute(without_agent=without_agent), "    "),
