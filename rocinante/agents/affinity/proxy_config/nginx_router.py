@@ -198,10 +198,7 @@ def render_upstreams_part(services: Sequence[ServiceConfig], options: ProxyOptio
     roles = (*_ROLES, FALLBACK_ROLE)
     require_distinct(
         (service.name for service in services),
-        lambda name: [
-            format_public_name(name),
-            *(derive_listener(name, role, base) for role in (*_ROLES, FALLBACK_ROLE)),
-        ],
+        lambda name: [format_public_name(name), *(derive_listener(name, role, base) for role in roles)],
     )
     targets = "".join(f"#     {_format_target(service)}    # {service.name}\n" for service in services)
     head = _HEAD.substitute(targets=targets, connection_map=CONNECTION_MAP, cache_headers=_CACHE_HEADERS)
