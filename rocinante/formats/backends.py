@@ -166,4 +166,4 @@ class SessionCounts:
     counts: Mapping[Backend, int] | None
     """None if the node has not counted them yet. A backend without sessions is omitted."""
     refresh_after_s: float
-    """The time after which the balancer may ask again."""
+    """The time after which the balancer may repeat its request."""

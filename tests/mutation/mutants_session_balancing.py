@@ -72,12 +72,12 @@ SESSION_BALANCING: Final = (
         "counts_that_are_too_old_for_the_ttl_are_not_used",
     ),
     _mutant(
-        "an idle agent keeps asking",
+        "an idle agent keeps polling",
         *(_UPDATER, " or now_s >= self._active_until_s", ""),
-        "agent_without_new_sessions_stops_asking",
+        "agent_without_new_sessions_stops_polling",
     ),
     _mutant(
-        "an old node is asked every second",
+        "an old node is polled every second",
         *(_UPDATER, "2 * self._retry_s", "self._retry_s"),
         "failures_make_the_counts_unknown_and_lengthen_the_interval",
     ),
@@ -92,7 +92,7 @@ SESSION_BALANCING: Final = (
         "requests_share_a_scan_until_it_expires",
     ),
     _mutant(
-        "a large fleet asks every second",
+        "a large fleet polls every second",
         *(_CACHE, "sum(balancers.values())", "0"),
         "interval_grows_with_the_fleet_and_the_flows",
     ),

@@ -5,7 +5,7 @@ are always somewhat old, and many agents act on the same ones. Two rules make th
 
 - A backend must be drawn to win. However empty it seems, it therefore gets at most three times its weighted share.
 - Each drawn backend's load is raised by a random 0 to 50 %. Similar loads thus give nearly the weighted shares, instead
-  of sending all agents after a difference that they have already made up.
+  of sending all agents after a difference that they have already corrected.
 
 For example, of three equal backends with 55, 78 and 0 sessions, the last gets 70 % of the new ones. The preference
 fades as it catches up.

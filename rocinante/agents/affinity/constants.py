@@ -77,11 +77,11 @@ IDLE_WITHDRAW_WAIT_S: Final = 1.0
 have crashed."""
 STANDBY_INTERVAL_S: Final = 5.0
 COUNT_INTERVAL_S: Final = 1.0
-"""Interval at which the session counts are updated, unless a node asks for a longer one."""
+"""Interval at which the session counts are updated, unless a node sets a longer one."""
 COUNT_WAIT_S: Final = 2.0
 COUNT_RETRY_S_MAX: Final = 60.0
 COUNT_IDLE_AFTER_S: Final = 600.0
-"""Time without a new session after which an agent without a mirror stops asking for the counts."""
+"""Time without a new session after which an agent without a mirror stops polling the counts."""
 
 SERVICES_MAX: Final = 64
 """Each service has two watches and eleven threads, for its affinity and for the status of its backends."""

@@ -1,6 +1,7 @@
 """Supplies a `SessionBalancer` with the cluster's session counts.
 
-A mirror has them. An agent without one asks a follower, as often as that allows, and only while it gets new sessions.
+A mirror has them. An agent without one polls a follower, at the interval that this sets, and only while it gets new
+sessions.
 
 Counts that are about as old as the sessions would make a fleet fill the backends in turns. They are not used, and such
 short sessions soon even out by themselves."""
@@ -20,7 +21,7 @@ _INTERVAL_TTLS_MAX: Final = 0.5
 
 
 class SessionCountUpdater:
-    """`instance` identifies the agent, and keeps those that start together from asking together."""
+    """`instance` identifies the agent, and determines its jitter, so that agents that start together do not poll together."""
 
     def __init__(self, balancer: SessionBalancer, store: SessionStore, instance: int) -> None:
         self._balancer = balancer
@@ -42,9 +43,9 @@ class SessionCountUpdater:
         elif (counts := self._store.affinity.session_counts) is not None or now_s >= self._active_until_s:
             balancer.update_counts(counts)
         elif now_s >= self._due_s:
-            self._due_s = now_s + self._jitter * await self._ask_node()
+            self._due_s = now_s + self._jitter * await self._poll_node()
 
-    async def _ask_node(self) -> float:
+    async def _poll_node(self) -> float:
         """Returns the time until the next request. Nodes up to 0.7.0 reject every one."""
         try:
             result = await self._store.fetch_session_counts()

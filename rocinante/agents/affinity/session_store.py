@@ -182,7 +182,7 @@ class SessionStore:
         return await run_in_greenlet(lambda: [key for key in flow_ids if not is_status_key(key, with_listings=True)])
 
     async def fetch_session_counts(self) -> SessionCounts:
-        """Asks a node for the number of each backend's sessions. Raises RocinanteError."""
+        """Queries a node for the number of each backend's sessions. Raises RocinanteError."""
         return await run_in_greenlet(fetch_session_counts, self.client._connection, self._name, constants.COUNT_WAIT_S)
 
     # --- lifecycle

@@ -1,6 +1,6 @@
 """Gives the balancers without a mirror the number of each backend's sessions, at a cost that does not grow with them.
 
-A node scans its flows only on request, and shares the result among all who ask. Each response says when to ask again,
+A node scans its flows only on request, and shares the result among all callers. Each response sets a polling interval,
 which limits both the time spent on scans and the rate of requests."""
 
 from __future__ import annotations

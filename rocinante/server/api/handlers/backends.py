@@ -73,7 +73,9 @@ async def count_sessions(ctx: RequestContext, service: str) -> SessionCounts:
     stored_name = abbreviate_service(service)
     await ctx.read(linearizable=False)
     cache = ctx.node.monitor.backends.session_counts
-    return cache.get_fresh(stored_name) or await ctx.offload(lambda: cache.count(stored_name))
+    if (counts := cache.get_fresh(stored_name)) is not None:
+        return counts
+    return await ctx.offload(lambda: cache.count(stored_name))
 
 
 async def set_state(ctx: RequestContext, *, address: str, **options: Any) -> BackendChanges:

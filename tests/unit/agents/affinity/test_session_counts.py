@@ -1,4 +1,4 @@
-"""Tests when an agent uses its mirror's session counts, and how often one without a mirror asks for them."""
+"""Tests when an agent uses its mirror's session counts, and how often one without a mirror polls them."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_failures_make_the_counts_unknown_and_lengthen_the_interval():
     assert agent.requests_s[-3:] == [252, 262, 264]
 
 
-def test_agent_without_new_sessions_stops_asking():
+def test_agent_without_new_sessions_stops_polling():
     agent = Agent()
     assert agent.run(2 * round(constants.COUNT_IDLE_AFTER_S)) is None
     assert agent.requests_s[-1] < constants.COUNT_IDLE_AFTER_S
