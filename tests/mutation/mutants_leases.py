@@ -41,6 +41,9 @@ _LENGTHS: Final = _define(
         "lease_that_cannot_be_saved_is_refused",
     ),
     ("a stopping agent grants leases", _LEASES, "self._is_closed or ", "", "closed_ledger_grants_nothing"),
+)
+_COUNTS: Final = _define(
+    "tests/unit/agents/affinity/test_connection_report.py",
     (
         "connections are counted during a lease",
         "agents/affinity/connection_report.py",
@@ -102,4 +105,4 @@ _DRAINS: Final = _define(
         "stopped_agent_blocks_drains_only_if_lease_was_used",
     ),
 )
-LEASES: Final = (*_LENGTHS, *_DRAINS)
+LEASES: Final = (*_LENGTHS, *_COUNTS, *_DRAINS)

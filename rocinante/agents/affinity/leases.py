@@ -73,7 +73,7 @@ class LeaseLedger:
 
 
 def supports_lease_cookie(config: ServiceConfig) -> bool:
-    """A site's own `proxy_pass` speaks plain HTTP, so only then can it replace nginx's router."""
+    """An nginx site speaks plain HTTP to its router, so only then can it connect to the backend instead."""
     return config.is_issued and config.protocol is Protocol.HTTP
 
 

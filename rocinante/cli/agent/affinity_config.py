@@ -64,6 +64,9 @@ _RelayOption = Annotated[
 _KeepaliveOption = Annotated[
     bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
 ]
+_NoLeasesOption = Annotated[
+    bool, option("--no-leases", "nginx: ask the agent for every request, and do not use the module secure_link.")
+]
 _BindOption = Annotated[
     str, option("--bind IP:PORT", f"Envoy: the address for clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
 ]
@@ -81,6 +84,7 @@ def print_proxy_config(
     relay: _RelayOption = "",
     bind: _BindOption = "",
     keepalive: _KeepaliveOption = False,
+    no_leases: _NoLeasesOption = False,
 ) -> None:
     """Print the configuration with which a proxy uses the agent.
 
@@ -99,6 +103,8 @@ def print_proxy_config(
             raise InvalidArgument(name, f"applies only to {kind}")
     if keepalive and proxy is not ProxyKind.CADDY:
         raise InvalidArgument("--keepalive", "applies only to caddy; the other proxies always reuse connections")
+    if no_leases and part is not NginxPart.UPSTREAMS:
+        raise InvalidArgument("--no-leases", "applies only to nginx with --part upstreams")
     configs = load_services(services)
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
@@ -106,7 +112,7 @@ def print_proxy_config(
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), agent_timeout, fallback)
         if proxy is ProxyKind.NGINX:
-            text = _render_nginx(selected, options, part or NginxPart.HTTP, relay)
+            text = _render_nginx(selected, options, part or NginxPart.HTTP, relay, has_leases=not no_leases)
         elif proxy is ProxyKind.CADDY:
             text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
         else:
@@ -117,9 +123,11 @@ def print_proxy_config(
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
 
 
-def _render_nginx(services: list[ServiceConfig], options: ProxyOptions, part: NginxPart, relay: str) -> str:
+def _render_nginx(
+    services: list[ServiceConfig], options: ProxyOptions, part: NginxPart, relay: str, *, has_leases: bool
+) -> str:
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import nginx, nginx_router
+    from rocinante.agents.affinity.proxy_config import nginx, nginx_leases, nginx_router
 
     base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
     if part is not NginxPart.UPSTREAMS:
@@ -128,4 +136,5 @@ def _render_nginx(services: list[ServiceConfig], options: ProxyOptions, part: Ng
         )
     # No program listens on the agent's port at all addresses, so that port is free at the other loopback addresses.
     uses_agent_port = not relay and not isinstance(options.agent, Path)
-    return nginx_router.render_upstreams_part(services, options, options.agent if uses_agent_port else base)
+    key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
+    return nginx_router.render_upstreams_part(services, options, options.agent if uses_agent_port else base, key)

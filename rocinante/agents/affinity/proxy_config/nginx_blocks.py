@@ -24,6 +24,7 @@ map $http_upgrade $rocinante_connection {
     default upgrade;
 }
 """
+POOL_SETTINGS: Final = f"keepalive 64; keepalive_timeout 1s; keepalive_time {POOLED_CONNECTION_S}s;"
 
 _AGENT_UPSTREAMS: Final = ConfigTemplate("""\
 upstream %name {
@@ -85,8 +86,7 @@ def render_pools(services: Iterable[ServiceConfig], prefix: str, backend: str, t
             # An IPv6 address can be too long for a map's hash table.
             key = f'"~^\\[{address.host}\\]:{address.port}$"' if ":" in address.host else address
             entries[name] = f"    {key} {name};\n"
-            pool = f"keepalive 64; keepalive_timeout 1s; keepalive_time {POOLED_CONNECTION_S}s;"
-            upstreams[name] = f"upstream {name} {{ server {address}; {pool} }}\n"
+            upstreams[name] = f"upstream {name} {{ server {address}; {POOL_SETTINGS} }}\n"
     return _POOLS.substitute(
         backend=backend, target=target, entries="".join(entries.values()), upstreams="".join(upstreams.values())
     )

@@ -45,6 +45,11 @@ def derive_listener(service_name: str, role: str, base: LocalAddress) -> str:
     return f"127.{1 + digest[0] % 254}.{digest[1]}.{digest[2]}:{base[1]}"
 
 
+def format_server_address(listener: str) -> str:
+    """Returns the value of `$server_addr` for a request to an internal listener."""
+    return listener if listener.startswith("unix:") else listener.partition(":")[0]
+
+
 def require_distinct(service_names: Iterable[str], derive: Callable[[str], Iterable[str]]) -> None:
     """Raises InvalidArgument if two of the names or addresses that `derive` returns for the services are equal."""
     owners: dict[str, str] = {}

@@ -11,6 +11,7 @@ from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.config import Protocol, ServiceConfig
+from rocinante.agents.affinity.leases import LEASE_KEY_HEADER, supports_lease_cookie
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     CONNECTION_MAP,
@@ -20,7 +21,19 @@ from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     render_fallback_upstream,
     render_pools,
 )
-from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name, require_distinct
+from rocinante.agents.affinity.proxy_config.nginx_leases import (
+    LEASE_LOOKUP,
+    LEASE_ROLES,
+    render_lease_listeners,
+    render_lease_maps,
+    render_lease_target,
+)
+from rocinante.agents.affinity.proxy_config.nginx_names import (
+    derive_listener,
+    format_public_name,
+    format_server_address,
+    require_distinct,
+)
 from rocinante.agents.affinity.proxy_config.nginx_relay import FALLBACK_ROLE, render_relay_location
 from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions
 
@@ -56,7 +69,7 @@ map %cache_headers $rocinante__shared {
 }
 # Such a response stays cacheable, unless it starts a session. Any response with the agent's cookie is private.
 map "" $rocinante__offer { default ""; }
-map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; default $rocinante__offer; }
+map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; default $rocinante__offer%lease; }
 map $rocinante__cookie $rocinante__private { "" ""; default private; }
 map $rocinante__cookie $rocinante__expires { "" ""; default 0; }
 """)
@@ -71,11 +84,7 @@ _SERVICE: Final = ConfigTemplate("""
 # The service %service
 upstream %name { server %listener; keepalive 64; }
 upstream %{name}__tls { server %tls_listener; keepalive 64; }
-map $https $%name {
-    on      %{name}__tls;
-    default %name;
-}
-%upstreams
+%target%upstreams
 # Requests are not counted in these zones, which only replace the limits of the http block.
 limit_req_zone "" zone=%{name}__requests:512k rate=1r/s;
 limit_conn_zone "" zone=%{name}__connections:512k;
@@ -84,9 +93,16 @@ server {
     listen %tls_listener%listen_options;
     set $rocinante__scheme $http_x_forwarded_proto;
     if ($server_addr = %tls_address) { set $rocinante__scheme https; }
-
+%lease_listeners
 %settings
 %locations}
+""")
+
+_TARGET: Final = ConfigTemplate("""\
+map $https $%name {
+    on      %{name}__tls;
+    default %name;
+}
 """)
 
 _TRANSPARENT_SERVER: Final = ConfigTemplate("""\
@@ -119,7 +135,7 @@ _TRANSPARENT_MODULE: Final = ConfigTemplate("""\
 %{module}_next_upstream off; %{module}_intercept_errors off;
 %{module}_ignore_headers %accel_headers;
 %{module}_hide_header X-Affinity-None;    # replaces the inherited list
-%{passed_headers}%{module}_set_header Host $http_host;
+%{passed_headers}%{module}_set_header Host %host;
 """)
 _ACCEL_HEADERS: Final = tuple(
     f"X-Accel-{name}" for name in ("Redirect", "Expires", "Limit-Rate", "Buffering", "Charset")
@@ -144,7 +160,7 @@ _LOOKUP: Final = ConfigTemplate("""\
     auth_request_set $rocinante__status $upstream_status;
     auth_request_set $rocinante__backend $upstream_http_x_affinity_backend;
     auth_request_set $rocinante__offer $upstream_http_x_affinity_cookie;
-    %proxy_pass$%{name}__pool;
+%lease    %proxy_pass$%{name}__pool;
 """)
 
 _HTTP_LOCATIONS: Final = ConfigTemplate("""\
@@ -192,17 +208,29 @@ _FALLBACK: Final = ConfigTemplate("""\
 """)
 
 
-def render_upstreams_part(services: Sequence[ServiceConfig], options: ProxyOptions, base: LocalAddress) -> str:
-    """Returns the upstream, variable and router of each service. The listeners are derived from `base`. Raises
-    InvalidArgument."""
-    roles = (*_ROLES, FALLBACK_ROLE)
+def render_upstreams_part(
+    services: Sequence[ServiceConfig], options: ProxyOptions, base: LocalAddress, lease_key: str = ""
+) -> str:
+    """Returns the upstream, variable and router of each service. The listeners are derived from `base`. Without a
+    `lease_key`, every request asks the agent. Raises InvalidArgument."""
+    roles = (*_ROLES, *LEASE_ROLES, FALLBACK_ROLE)
     require_distinct(
         (service.name for service in services),
         lambda name: [format_public_name(name), *(derive_listener(name, role, base) for role in roles)],
     )
     targets = "".join(f"#     {_format_target(service)}    # {service.name}\n" for service in services)
-    head = _HEAD.substitute(targets=targets, connection_map=CONNECTION_MAP, cache_headers=_CACHE_HEADERS)
-    return head + "".join(_render_service(service, options, base) for service in services)
+    leased = [service for service in services if lease_key and supports_lease_cookie(service)]
+    text = _HEAD.substitute(
+        targets=targets,
+        connection_map=CONNECTION_MAP,
+        cache_headers=_CACHE_HEADERS,
+        lease="$rocinante__lease" * bool(leased),
+    )
+    if leased:
+        text += render_lease_maps(leased, lease_key)
+    for service in services:
+        text += _render_service(service, options, base, lease_key if service in leased else "")
+    return text
 
 
 def _format_target(service: ServiceConfig) -> str:
@@ -210,7 +238,7 @@ def _format_target(service: ServiceConfig) -> str:
     return f"{directive}://${format_public_name(service.name)};"
 
 
-def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAddress) -> str:
+def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAddress, lease_key: str) -> str:
     name = format_public_name(service.name)
     listener, tls_listener = (derive_listener(service.name, role, base) for role in _ROLES)
     is_unix = listener.startswith("unix:")
@@ -224,30 +252,34 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
     else:
         upstreams = render_agent_upstreams(f"{name}__agent", options)
         upstreams += render_pools([service], f"{name}_", "$rocinante__backend", f"${name}__pool")
-        locations = _render_lookup_locations(service, options, name)
+        locations = _render_lookup_locations(service, options, name, has_leases=bool(lease_key))
     without_agent = "    return 503;\n"
     if options.has_fallback:
         upstreams += render_fallback_upstream(service, f"{name}__fallback", "$rocinante__client$http_user_agent")
         without_agent = _FALLBACK.substitute(name=name, proxy_pass=_format_proxy_pass(service.protocol))
+    backend_settings = _render_backend_settings(service, f"${name}__host" if lease_key else "$http_host")
     return _SERVICE.substitute(
         service=service.name,
         name=name,
         listener=listener,
         tls_listener=tls_listener,
-        tls_address=tls_listener if is_unix else tls_listener.partition(":")[0],
+        tls_address=format_server_address(tls_listener),
         listen_options=listen_options,
+        target=render_lease_target(service, lease_key, base) if lease_key else _TARGET.substitute(name=name),
+        lease_listeners=render_lease_listeners(service, base, listen_options) if lease_key else "",
         upstreams=upstreams,
-        settings=indent(_TRANSPARENT_SERVER.substitute(name=name) + _render_backend_settings(service), "    "),
+        settings=indent(_TRANSPARENT_SERVER.substitute(name=name) + backend_settings, "    "),
         locations=indent(locations + _FAILURE_LOCATIONS.substitute(without_agent=without_agent), "    "),
     )
 
 
-def _render_backend_settings(service: ServiceConfig) -> str:
+def _render_backend_settings(service: ServiceConfig, host: str) -> str:
     protocol = service.protocol
     module = "grpc" if protocol.is_grpc else "proxy"
     passed = ("Server", "Date", "X-Pad", *_ACCEL_HEADERS)
     text = _TRANSPARENT_MODULE.substitute(
         module=module,
+        host=host,
         accel_headers=" ".join(_ACCEL_HEADERS),
         passed_headers="".join(f"{module}_pass_header {header};\n" for header in passed),
     )
@@ -257,9 +289,10 @@ def _render_backend_settings(service: ServiceConfig) -> str:
     return text
 
 
-def _render_lookup_locations(service: ServiceConfig, options: ProxyOptions, name: str) -> str:
+def _render_lookup_locations(service: ServiceConfig, options: ProxyOptions, name: str, *, has_leases: bool) -> str:
+    proxy_pass = _format_proxy_pass(service.protocol)
     route, retry = (
-        _LOOKUP.substitute(operation=operation, name=name, proxy_pass=_format_proxy_pass(service.protocol))
+        _LOOKUP.substitute(operation=operation, name=name, proxy_pass=proxy_pass, lease=LEASE_LOOKUP * has_leases)
         for operation in ("route", "retry")
     )
     if service.protocol.is_grpc:  # every call is a stream
@@ -268,6 +301,8 @@ def _render_lookup_locations(service: ServiceConfig, options: ProxyOptions, name
         text = _HTTP_LOCATIONS.substitute(route=route, retry=retry)
         text += _STREAMED_LOCATION.substitute(path="@streamed", retry=retry)
     headers = list_agent_headers(service, "$rocinante__scheme", "$rocinante__client")
+    if has_leases:
+        headers[LEASE_KEY_HEADER] = "$rocinante__ask"
     text += "# nginx resolves `..` in a client's URI, so these locations hide no path of the application.\n"
     return text + render_agent_locations(service, options, "/../{}", f"{name}__agent", headers)
 

@@ -7,12 +7,13 @@ import pytest
 from rocinante.agents import constants as agent_constants
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.leases import LeaseLedger, compute_tag, sign_lease
-from rocinante.agents.affinity.observer_report import build_entries
-from tests.unit.agents.affinity.test_connection_report import GUEST, A, B, create_report
+from rocinante.agents.affinity.proxy_config.nginx_leases import derive_lease_key
+from tests.unit.agents.affinity.pools import A, B
 
 NOW_S = 1000.3
 TTL_S = 600.0
 LIFETIME_S = 900.0
+AGENT = ("127.0.0.1", 8082)
 KEY = b"0123456789abcdef" * 2
 
 
@@ -81,28 +82,28 @@ def test_closed_ledger_grants_nothing() -> None:
     assert ledger.grant(A, NOW_S, TTL_S, LIFETIME_S) is None
 
 
-def test_connections_are_unknown_until_leases_have_ended() -> None:
-    pool, report = create_report(A, GUEST)
-
-    def scan(now_s: float, *leased) -> list[int | None]:
-        report.record_scan({A: (), GUEST: ()}, now_s)
-        entries = build_entries(pool, now_s, is_occasional=False)
-        report.add_counts(entries, now_s, leased)
-        return [entries[str(backend)].connections for backend in (A, GUEST) if str(backend) in entries]
-
-    assert scan(0.0, A, GUEST) == [None, None]
-    assert scan(4.0, A, GUEST) == [None, None]
-    assert scan(5.0) == [None, None]
-    assert scan(5.2) == [None, None]
-    assert scan(6.0) == [0]
-
-
 @pytest.mark.parametrize(
     "change", [{"key": KEY + b"lb2"}, {"service": "shop"}, {"backend": B}, {"end_s": 1006}, {"route_cookie": b"bob"}]
 )
 def test_signature_covers_every_term(change) -> None:
     terms = {"key": KEY + b"lb1", "service": "web", "backend": A, "end_s": 1005, "route_cookie": b"ann"}
     assert sign_lease(**terms).rpartition(".")[2] != sign_lease(**terms | change).rpartition(".")[2]
+
+
+def test_key_is_stable_for_one_agent_of_one_host(tmp_path) -> None:
+    for name in "ab":
+        (tmp_path / name).write_text(name * 32 + "\n")
+    key = derive_lease_key(AGENT, tmp_path / "a")
+    assert derive_lease_key(AGENT, tmp_path / "a") == key
+    assert derive_lease_key(AGENT, tmp_path / "b") != key
+    assert derive_lease_key(("127.0.0.1", 8084), tmp_path / "a") != key
+
+
+@pytest.mark.parametrize("machine_id", [None, "", "uninitialized\n"])
+def test_key_is_random_without_machine_id(tmp_path, machine_id) -> None:
+    if machine_id is not None:
+        (tmp_path / "id").write_text(machine_id)
+    assert derive_lease_key(AGENT, tmp_path / "id") != derive_lease_key(AGENT, tmp_path / "id")
 
 
 def test_tag_cannot_be_computed_from_address_alone() -> None:
