@@ -21,7 +21,7 @@ _INTERVAL_TTLS_MAX: Final = 0.5
 
 
 class SessionCountUpdater:
-    """`instance` identifies the agent, and determines its jitter, so that agents that start together do not poll together."""
+    """`instance` determines the jitter, so that agents that start together do not poll together."""
 
     def __init__(self, balancer: SessionBalancer, store: SessionStore, instance: int) -> None:
         self._balancer = balancer
