@@ -39,11 +39,11 @@ from rocinante.agents.affinity.leases import (
     supports_lease_cookie,
 )
 from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
-from rocinante.agents.affinity.routing import RequestRouter
+from rocinante.agents.affinity.routing import RequestRouter, RoutingDecision
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
-from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.errors import InvalidArgument, RocinanteError, Unavailable
 from rocinante.flows import Backend, session_flow
 from rocinante.flows.session import pack_session_id
 from rocinante.formats.backend_records import parse_backend_address
@@ -114,6 +114,12 @@ class AffinityHttpHandler:
                 if lease := _issue_lease(router, cookies, backend, key):
                     return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
             return reply
+        if operation == "route":
+            try:
+                if (decision := router.route_without_key(request)) is not None:
+                    return _build_decision_reply(decision)
+            except Unavailable as error:
+                return self._reject(503, error.message)
         if operation in _PROXY_OPERATIONS:
             return self._defer(_run_proxy_operation(router, operation, request))
         if request.method != (method := _METHODS[operation]):
@@ -171,9 +177,14 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         issued = request.headers.get(b"x-affinity-issued", b"")
         await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
-    backend, set_cookie = await router.route(request, verifies=operation == "retry")
+    decision = await router.route(request, verifies=operation == "retry")
     if router.proxy_files.awaits_observation:
         _record_unknown_key(router, request)
+    return _build_decision_reply(decision)
+
+
+def _build_decision_reply(decision: RoutingDecision) -> HttpReply:
+    backend, set_cookie = decision
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
 

@@ -28,6 +28,22 @@ async def test_parallel_requests_share_a_backend_but_no_cookie(settings):
     assert service.counts[A] == 6
 
 
+@pytest.mark.parametrize("settings", [{}, LEARNED, LEARNED | {"cookie": b"", "header": b"x-key"}])
+@on_event_loop
+async def test_shortcut_for_requests_without_a_key_equals_the_general_path(settings):
+    def describe(decision):
+        return decision.backend, decision.set_cookie.partition("=")[0], decision.set_cookie.partition(";")[2]
+
+    fast, general = Service(**settings), Service(**settings)
+    for headers in (FIREFOX, FIREFOX | TLS, {}, {"Cookie": "other=1"}, FIREFOX | {"Sec-Fetch-Site": "cross-site"}):
+        request = build_request(headers)
+        expected = await general.router.route(request, verifies=False)
+        assert describe(fast.router.route_without_key(request)) == describe(expected)
+    assert (fast.counts, len(fast.first_visits)) == (general.counts, len(general.first_visits))
+    with_key = build_request({"Cookie": f"other=1; {fast.config.cookie.decode()}=1", "X-Key": "1"})
+    assert fast.router.route_without_key(with_key) is None
+
+
 @on_event_loop
 async def test_different_or_unidentified_clients_are_not_grouped():
     for requests in (
