@@ -65,6 +65,18 @@ def uncached_cookie_response(native: Exchange, ours: Exchange) -> tuple[Exchange
     return native, _edit_response(ours, "x-cache", lambda _: "HIT")._replace(received=[])
 
 
+def default_host(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
+    """If a location sets no Host header, nginx sends the name of the upstream, and a lease selects another upstream."""
+    return native, _edit_requests(ours, "host", lambda value: re.sub(r"^rocinante__\w+$", "rocinante_web", value))
+
+
+def default_cache_control(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
+    """Caddy applies a site's default (`header ?Cache-Control`) after our `private`, so it finds the header set."""
+    if not sets_sticky_cookie(ours):
+        return native, ours
+    return _edit_response(native, "cache-control", lambda _: "private"), ours
+
+
 def sets_sticky_cookie(exchange: Exchange) -> bool:
     return any(STICKY_COOKIE.match(f"{name}=") for name in exchange.cookies)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.differential.proxies import scenarios
+from tests.differential.proxies import differences, scenarios
 from tests.differential.proxies.backend import Reply
 from tests.differential.proxies.client import ClientRequest
 from tests.differential.proxies.comparison import Variant, Visit
@@ -226,10 +226,9 @@ def test_responses_are_compressed_once(site):
 
 @SITES.define(f'header /assets/* ?Cache-Control "public, max-age=600"\nheader -Server\n{PROXY}')
 def test_default_response_headers_apply(site):
-    if site.variant.visit is Visit.FIRST:
-        pytest.xfail("the default is lost")
+    site.permitted.append(differences.default_cache_control)
     response = site.send("/assets/app.js")
-    assert "max-age=600" in response.header("Cache-Control")
+    assert response.header("Cache-Control") == ("private" if response.cookies else "public, max-age=600")
     assert response.header("Server") is None
 
 

@@ -17,9 +17,9 @@ from tests.integration.agents.affinity.generated import PASSWORD, needs_proxies
 from tests.support.polling import wait_until
 
 VARIANTS = [
-    Variant("current-nginx", "web", Visit.FIRST),
-    Variant("current-nginx", "web", Visit.SESSION),
+    *(Variant("current-nginx", "web", visit) for visit in Visit),
     Variant("nginx", "web", Visit.SESSION),
+    Variant("nginx", "web", Visit.LEASE),
     Variant("nginx", "learned", Visit.FIRST),
     Variant("nginx", "learned", Visit.SESSION),
 ]
@@ -49,8 +49,24 @@ def test_usual_site_passes_methods_statuses_and_headers(site):
     assert request.header("X-Forwarded-For") == f"192.0.2.1, {site.client_address}"
 
 
+@SITES.define(USUAL_SITE)
+def test_only_a_request_with_a_lease_skips_the_agent(site):
+    """Shows that the variants take different paths."""
+
+    def skips_agent():
+        requests = site.lab.agent.status()["requests"]
+        site.send()
+        return site.lab.agent.status()["requests"] == requests
+
+    if site.variant.visit is Visit.LEASE:
+        wait_until(skips_agent, "a request completes during a lease")
+    else:
+        assert not skips_agent()
+
+
 @SITES.define(f"location / {{ {PASS} }}")
 def test_site_without_settings_gets_the_defaults_of_nginx(site):
+    site.permitted.append(differences.default_host)
     response = site.send()
     assert response.request.header("X-Forwarded-For") is None
     assert response.body == b"from the application"
@@ -256,6 +272,18 @@ def test_uri_after_the_target_replaces_the_prefix(site):
     assert site.send("/app/a%20b?x=1").request.target == "/v2/a%20b?x=1"
     assert site.send("/stripped/page").request.target == "/page"
     assert site.send("/users/7").request.target == "/profile?id=7"
+
+
+@SITES.define(rf"""
+location ~ ^/tenants/(\w+)/(?<page>\w+)$ {{
+    {HOST} proxy_set_header X-Tenant $1; proxy_set_header X-Page $page; add_header X-Tenant $1;
+    {PASS}
+}}
+""")
+def test_captures_of_a_location_stay_valid(site):
+    response = site.send("/tenants/acme/orders")
+    assert (response.request.header("X-Tenant"), response.request.header("X-Page")) == ("acme", "orders")
+    assert response.header("X-Tenant") == "acme"
 
 
 @SITES.define(f"""
