@@ -1,7 +1,8 @@
 """Measures nginx with known sessions three ways: with its own hash, with Lua and a local Redis, and with the agent.
 
 Each way has its own nginx process, and they receive wrk's load in turn. The agent's nginx runs the generated
-configuration, with issued cookies. All ways reuse their connections to the backends.
+configuration with issued cookies, without leases or in the form with `try_files`. All ways
+reuse their connections to the backends.
 
 The agent is then restarted with many sessions, while clients measure their slowest request."""
 
@@ -61,7 +62,7 @@ class Sample(NamedTuple):
 
 def start_nginx(site: Site, store: Server | None, backends: Sequence[str]) -> Proxy:
     if isinstance(store, Agent):
-        return start_generated(site, "nginx", store)
+        return start_generated(site, "nginx", store, options=["--no-leases"])
     directory, port = site.allocate()
     servers = "".join(f"server {backend}; " for backend in backends)
     text = f"upstream hashed {{ hash $cookie_sid consistent; {servers} keepalive 64; }}\n"
@@ -162,7 +163,7 @@ def print_rates(samples: Mapping[str, list[Sample]]) -> None:
     for way, median in medians.items():
         rates = ", ".join(f"{sample.rate:.0f}" for sample in samples[way])
         print(
-            f"{way:6} {median.rate:7,.0f} requests/s ({rates}), {median.rate / medians['Redis'].rate:.2f} of Redis, "
+            f"{way:9} {median.rate:7,.0f} requests/s ({rates}), {median.rate / medians['Redis'].rate:.2f} of Redis, "
             f"p99 {median.p99_ms:.1f} ms, "
             f"CPU per request: nginx {median.nginx_us:.0f} µs, store {median.store_us:.0f} µs"
         )
@@ -192,6 +193,8 @@ def main() -> None:
         script.write_text(LOAD_SCRIPT % Path(root, "keys"))
         stores = {"hash": None, "Redis": start_redis(site, sessions), "agent": agent}
         proxies = {way: start_nginx(site, store, backends) for way, store in stores.items()}
+        stores["try_files"] = agent
+        proxies["try_files"] = start_generated(site, "named-nginx", agent)
         claims = agent.status()["claims"]
         samples = defaultdict(list)
         for _ in range(arguments.rounds):

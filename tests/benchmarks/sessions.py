@@ -144,6 +144,8 @@ def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) 
     yield start_native(site, row, backends)
     if row == "nginx":
         yield start("issued cookie", "current-nginx")
+        yield start("without leases", "current-nginx", options=["--no-leases"])
+        yield start("with try_files", "current-named-nginx")
     elif row == "learned":
         yield start("stored learned ID", "nginx", "learned")
     elif row == "envoy":
