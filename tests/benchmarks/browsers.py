@@ -20,9 +20,12 @@ from tests.support.polling import TIMEOUT_S
 
 CONNECTIONS: Final = 32
 PARALLEL_REQUESTS: Final = 6
+FIREFOX: Final = b"Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140"
+CHROMIUM: Final = b"Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140"
+"""Without TLS, the agent renews a spare cookie for this browser. With TLS, it treats all browsers like Firefox."""
 _HEADERS: Final = (
     b"Host: www.example.com\r\n"
-    b"User-Agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.%d.0\r\n"
+    b"User-Agent: %s.%d\r\n"
     b"Accept: */*\r\nAccept-Encoding: gzip, deflate, br\r\nAccept-Language: en-US,en;q=0.9\r\n"
     b"Referer: http://www.example.com/\r\n"
 )
@@ -39,11 +42,11 @@ class LoadFailure(Exception):
 
 
 class Browser:
-    def __init__(self, extra_headers: bytes = b"") -> None:
+    def __init__(self, user_agent: bytes = FIREFOX, extra_headers: bytes = b"") -> None:
         self.backend = b""
         self.resources: list[bytes] = []
         """The paths of the current page that have not been requested yet."""
-        self._fixed_headers = _HEADERS % next(_browser_numbers) + extra_headers
+        self._fixed_headers = _HEADERS % (user_agent, next(_browser_numbers)) + extra_headers
         self._cookies: dict[bytes, tuple[bytes, float]] = {}
         self._headers = b""
         self._headers_expire_s = -math.inf

@@ -21,14 +21,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.benchmarks.browsers import Browser, load_pages
+from tests.benchmarks.browsers import CHROMIUM, FIREFOX, Browser, load_pages
 from tests.integration.agents.affinity.generated import find_current, start_generated
 from tests.integration.agents.affinity.harness import Agent, Proxy, Site
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
-BROWSERS: Final = {"nginx": 800, "learned": 400, "envoy": 250, "caddy": 150, "new": 800}
-"""The browsers of one round in each row, which keep a proxy busy for one to three seconds."""
+BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "new": 800}
+"""The browsers of one round in each row, which keep a proxy busy for up to about two seconds."""
 WARM_UP_BROWSERS: Final = 100
 PAGE_BACKENDS: Final = 3
 NEW_SESSION_BACKENDS: Final = 100
@@ -100,6 +100,7 @@ class Setup(NamedTuple):
     proxy: Proxy
     agent: Agent | None = None
     """None for the proxy's own stickiness, with which the other setups of the row are compared."""
+    user_agent: bytes = FIREFOX
 
 
 class Sample(NamedTuple):
@@ -144,6 +145,7 @@ def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) 
     yield start_native(site, row, backends)
     if row == "nginx":
         yield start("issued cookie", "current-nginx")
+        yield start("Chromium, no TLS", "current-nginx")._replace(user_agent=CHROMIUM)
         yield start("without leases", "current-nginx", options=["--no-leases"])
         yield start("with try_files", "current-named-nginx")
     elif row == "learned":
@@ -177,8 +179,8 @@ def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> I
 def create_browsers(setup: Setup, count: int) -> list[Browser]:
     """Returns browsers that have a stored session, except in the row `new`."""
     if setup.name == "known":
-        return [Browser(f"X-Tenant: {secrets.token_hex()}\r\n".encode()) for _ in range(count)]
-    browsers = [Browser() for _ in range(count)]
+        return [Browser(extra_headers=f"X-Tenant: {secrets.token_hex()}\r\n".encode()) for _ in range(count)]
+    browsers = [Browser(setup.user_agent) for _ in range(count)]
     if setup.row != "new":
         for _ in range(2):  # an issued cookie is stored when it returns
             load_pages(setup.proxy.port, browsers)
@@ -246,7 +248,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--browsers", type=int, help="browsers per setup and round (default: depends on the row)")
     parser.add_argument("--resources", type=int, default=39, help="requests per page, besides the document")
-    parser.add_argument("--pause", type=float, default=10, help="least time in seconds since a browser's last page")
+    parser.add_argument("--pause", type=float, default=20, help="least time in seconds since a browser's last page")
     parser.add_argument("--nodes", type=int, default=3)
     return parser.parse_args()
 
