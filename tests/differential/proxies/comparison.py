@@ -29,7 +29,7 @@ class Visit(StrEnum):
     FIRST = "first"
     """The client has no cookie."""
     SESSION = "session"
-    """It has a stored session but no lease, so the proxy asks the agent."""
+    """It has a stored session but no lease, so the proxy calls the agent."""
     LEASE = "lease"
 
 
@@ -43,7 +43,7 @@ class Variant(NamedTuple):
 
 
 class Visitor:
-    """A client of one proxy, whose cookies stay as its `Visit` says."""
+    """A client of one proxy, whose cookies are those of its `Visit`."""
 
     def __init__(self, lab: Lab, deployment: Deployment, variant: Variant, host: str, number: int) -> None:
         self.deployment = deployment

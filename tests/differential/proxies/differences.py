@@ -1,4 +1,4 @@
-"""The permitted differences between a proxy's own stickiness and ours. Each function removes one, and says why."""
+"""The permitted differences between a proxy's own stickiness and ours. Each function removes one, and explains it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def sticky_cookies(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange
 
 
 def private_response(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
-    """A response that sets a cookie of ours is `private`, because a shared cache would give that cookie to everybody.
+    """A response that sets a cookie of ours is `private`, because a shared cache would give it to all users.
     It keeps the application's other directives."""
     if not sets_sticky_cookie(ours) or "private" not in _list_directives(ours):
         return native, ours
@@ -85,8 +85,8 @@ def _list_directives(exchange: Exchange) -> list[str]:
     return [item.strip() for item in (exchange.header("Cache-Control") or "").split(",") if item]
 
 
-def _edit(headers: Headers, wanted: str, edit: Callable[[str], str | None]) -> Headers:
-    edited = ((name, edit(value) if name.lower() == wanted else value) for name, value in headers)
+def _edit(headers: Headers, header: str, edit: Callable[[str], str | None]) -> Headers:
+    edited = ((name, edit(value) if name.lower() == header else value) for name, value in headers)
     return [(name, value) for name, value in edited if value is not None]
 
 
