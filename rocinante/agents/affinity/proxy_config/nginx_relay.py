@@ -114,16 +114,20 @@ def _render_location(service: ServiceConfig, options: ProxyOptions, settings: Ma
 
 def _list_agent_settings(service: ServiceConfig, options: ProxyOptions) -> dict[str, _Setting]:
     headers = {name: value for name, value in list_agent_headers(service, "$", "$").items() if value != '""'}
+    agent = format_local_address(options.agent, "unix:")
     copied = [name for name, value in headers.items() if value.startswith("$")]
     return {
         "service": service.name,
-        "agent": _split_listener(format_local_address(options.agent, "unix:")),
+        # All relays of a worker share its Lua state and its pools.
+        "name": f"rocinante {service.name} {compute_fingerprint(service)} {agent}",
+        "agent": _split_listener(agent),
         "wait_ms": 1000 * options.wait_s,
         # The agent trusts the fingerprint in a header only with its own Host.
         "query": "" if "Host" in headers else f"?config={compute_fingerprint(service)}",
         "fixed_headers": "".join(f"{name}: {value}\r\n" for name, value in headers.items() if name not in copied),
         "copied_headers": [[f"{name}: ", *map(_format_prefix, _HEADER_SOURCES.get(name, [name]))] for name in copied],
         "key_header": _format_prefix(get_request_header(service)),
+        "key_prefix": f"{service.cookie.decode()}=" if service.cookie else "",
         "issued_header": _format_prefix(get_response_header(service)),
         "ends_by_delete": ends_by_delete(service),
         "cache_headers": {name.lower(): True for name in ("Cache-Control", *SHARED_CACHE_HEADERS)},

@@ -109,6 +109,8 @@ end
 
 _AGENT: Final = r"""
 local has_tls_client = ngx.var.server_addr == settings.tls_listener
+local agent = ngx.socket.tcp()
+agent:settimeout(settings.wait_ms)
 
 -- Returns the head of the agent's response, or nil and the cause.
 local function call_agent(operation, request, query, headers)
@@ -119,8 +121,7 @@ local function call_agent(operation, request, query, headers)
         if value and value ~= "" then lines[#lines + 1] = header[1] .. value .. "\r\n" end
     end
     lines[#lines + 1] = "\r\n"
-    local agent, cause = ngx.socket.tcp(), nil
-    agent:settimeout(settings.wait_ms)
+    local cause
     for _ = 1, 3 do    -- a restart of the agent closes its connections
         local is_connected, reply
         is_connected, cause = agent:connect(unpack(settings.agent))
@@ -135,6 +136,42 @@ local function call_agent(operation, request, query, headers)
     end
     ngx.log(ngx.ERR, "the affinity agent failed to serve /", operation, "/", settings.service, ": ", cause)
     return nil, cause
+end
+
+-- The lookups in progress in this worker, by the header that contains the key.
+package.loaded[settings.name] = package.loaded[settings.name] or {}
+local lookups = package.loaded[settings.name]
+local semaphore = require("ngx.semaphore")
+
+-- Calls /route. A browser requests many resources at once, so a request shares a lookup that is in progress for its
+-- key. No response is kept after it has arrived.
+local function route(request)
+    local key = find_header(request, settings.key_header)
+    if not (key and key:find(settings.key_prefix, 1, true)) or key == "" then
+        return call_agent("route", request, settings.query, "")
+    end
+    local lookup = lookups[key]
+    if lookup then
+        lookup.done = lookup.done or assert(semaphore.new())
+        lookup.waiters = lookup.waiters + 1
+        if not lookup.done:wait(settings.wait_ms / 1000) then
+            if lookups[key] == lookup then lookups[key] = nil end
+            return nil, "timeout"
+        end
+        -- The agent chooses a cookie by other headers too, and its errors may concern only one request.
+        if lookup.is_shareable then return lookup.decision, lookup.problem end
+        return call_agent("route", request, settings.query, "")
+    end
+    lookup = {waiters = 0}
+    lookups[key] = lookup
+    local decision, problem = call_agent("route", request, settings.query, "")
+    if lookups[key] == lookup then lookups[key] = nil end
+    if lookup.done then
+        lookup.decision, lookup.problem = decision, problem
+        lookup.is_shareable = problem == "timeout" or decision and not find_header(decision, "\nx-affinity-cookie:")
+        lookup.done:post(lookup.waiters)
+    end
+    return decision, problem
 end
 
 -- Waits until the agent has stored the key that a response sets, or has ended the session.
@@ -186,7 +223,7 @@ end
 _EXCHANGE: Final = r"""
 if settings.fallback and ngx.var.server_addr == settings.fallback[1] then return ngx.exec("@without_agent") end
 local first_request = ngx.req.raw_header()
-local site = assert(ngx.req.socket(true))
+local site, backend = assert(ngx.req.socket(true)), ngx.socket.tcp()
 
 -- Ends both threads, and closes all connections.
 local function stop(last_response)
@@ -209,41 +246,42 @@ end
 
 -- Each period has its own pool, which limits the age of a reused connection.
 local function connect(address)
-    local backend = ngx.socket.tcp()
-    local pool = settings.service .. " " .. address .. " " .. math.floor(ngx.now() / settings.pooled_s)
+    local pool = settings.name .. " " .. address .. " " .. math.floor(ngx.now() / settings.pooled_s)
     local colon = address:find(":", (address:find("]", 1, true) or 0) + 1, true)
     local ok, cause = backend:connect(address:sub(1, colon - 1), tonumber(address:sub(colon + 1)), {pool = pool})
     if ok and settings.server_name and backend:getreusedtimes() == 0 then
         ok, cause = backend:sslhandshake(false, settings.server_name, true)
     end
-    return ok and backend, cause
+    return ok, cause
 end
 
--- Returns the connection for a request, its address, and the agent's response, if there is one.
+-- Connects to the backend of a request. Returns its address, and the agent's response unless it is the fallback.
 local function open_backend(request)
-    local backend, address, cause, problem
-    for attempt = 1, 2 do
-        local decision
-        decision, problem = call_agent(attempt == 1 and "route" or "retry", request, settings.query, "")
-        if not decision then break end
-        address = find_header(decision, "\nx-affinity-backend:")
-        backend, cause = connect(address)
-        if backend then return backend, address, decision end
+    local decision, problem = route(request)
+    if decision then
+        local address = find_header(decision, "\nx-affinity-backend:")
+        local ok, cause = connect(address)
+        if not ok then
+            decision = call_agent("retry", request, settings.query, "")
+            if not decision then return fail(address, cause) end
+            address = find_header(decision, "\nx-affinity-backend:")
+            ok, cause = connect(address)
+        end
+        if not ok then return fail(address, cause) end
+        return address, decision
     end
-    if address then return fail(address, cause) end
     -- With these two statuses the agent runs, and a client must not be able to force the fallback.
     if problem == "status 431" then return reject("431 Request Header Fields Too Large") end
     if problem == "status 503" or not settings.fallback then
         local location = settings.redirect_without_agent
         return reject("503 Service Unavailable", location and "X-Accel-Redirect: " .. location .. "\r\n")
     end
-    backend = ngx.socket.tcp()
-    local ok, error_text = backend:connect(unpack(settings.fallback))
-    if not ok then return fail("fallback", error_text) end
-    return backend, "fallback"
+    local ok, cause = backend:connect(unpack(settings.fallback))
+    if not ok then return fail("fallback", cause) end
+    return "fallback"
 end
 
-local function copy_response(exchange, request, backend, address, decision)
+local function copy_response(exchange, request, address, decision)
     local response, data, status = nil, "", nil
     repeat
         response, data = read_head(backend, data)
@@ -285,9 +323,9 @@ for number = 1, REQUESTS_MAX do
     local request, body = read_head(site, data)
     if not request then return stop() end
     request.is_http10 = request.text:byte(request.text:find("\n", 1, true) - 2) == 48
-    local backend, address, decision = open_backend(request)
+    local address, decision = open_backend(request)
     local exchange = {is_last = number == REQUESTS_MAX}
-    local thread = ngx.thread.spawn(run_response_thread, exchange, request, backend, address, decision)
+    local thread = ngx.thread.spawn(run_response_thread, exchange, request, address, decision)
     exchange.is_sent = copy_body(site, backend, request.text, body, find_length(request, 0)) == 0
     repeat    -- a backend may respond without reading the rest
         data = site:receiveany(READ_BYTES)

@@ -7,6 +7,7 @@ import queue
 import select
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPMessage, IncompleteRead
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -107,7 +108,7 @@ class Relay:
         self._site = site
         self.backends = [Peer(site, lambda request, name=name: self._serve(name, request)) for name in (b"0", b"1")]
         self.addresses = [backend.address for backend in self.backends]
-        self.agent = Peer(site, self._route)
+        self.agent = Peer(site, self.route)
         self.offer = b""
         self.holds_observations = False
         self.directory, self.port = site.allocate()
@@ -135,7 +136,7 @@ class Relay:
     def _serve(name, request):
         return OK + b"Content-Length: 1\r\n\r\n" + name if request.path == "/" else None
 
-    def _route(self, request):
+    def route(self, request):
         if request.path.startswith("/observe/"):
             return None if self.holds_observations else OK + EMPTY
         address = self.addresses[request.headers["Cookie"] != "sid=0"]
@@ -264,6 +265,38 @@ def test_regenerated_id_is_held_until_the_agent_has_stored_it(site, form):
     assert client.getresponse().headers.get_all("Set-Cookie") == ["a=b", "sid=new"]
 
 
+@pytest.mark.parametrize(
+    ("cookie", "offer", "lookups"), [("sid=0", b"", 1), ("sid=0", b"X-Affinity-Cookie: a=b\r\n", 3), ("a=b", b"", 3)]
+)
+def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, offer, lookups):
+    arrival = "local decision, problem = route(request)"
+    relay = Relay(site).start(edit=lambda text: text.replace(arrival, f'ngx.log(ngx.WARN, "arrived") {arrival}'))
+    relay.offer = offer
+    relay.agent.respond = lambda request: relay.route(request) if len(relay.agent.requests) > 1 else None
+    with ThreadPoolExecutor(3) as pool:
+        responses = [pool.submit(send, relay.port, "/", {"Cookie": cookie})]
+        first = relay.agent.take()
+        responses += [pool.submit(send, relay.port, "/", {"Cookie": cookie}) for _ in range(2)]
+        wait_until(lambda: relay.proxy.process.log.read_text().count("arrived") == 3)
+        assert relay.get(1) == "1"
+        first.connection.sendall(relay.route(first))
+        assert {response.result().text for response in responses} == {"0" if cookie == "sid=0" else "1"}
+    assert [request.headers["Cookie"] for request in relay.agent.requests].count(cookie) == lookups
+
+    relay.addresses.reverse()  # as after a disable
+    assert relay.get(0) == "1"
+
+
+def test_agent_is_told_of_tls_through_unix_sockets(site):
+    relay = Relay(site)
+    options = [f"--relay={relay.directory}/relay", "--fallback"]
+    relay.start(options=options, edit=lambda text: text.replace("map $https $rocinante_web ", "map on $rocinante_web "))
+    assert relay.get(0) == "0"
+    assert relay.agent.requests[0].headers["X-Forwarded-Proto"] == "https"
+    relay.agent.respond = lambda request: request.connection.shutdown(socket.SHUT_RDWR)
+    assert send(relay.port).status == 200
+
+
 @each_form
 def test_failed_request_is_not_repeated_and_gets_the_error_page(site, form):
     relay = Relay(site).start(form)
@@ -363,7 +396,7 @@ def test_fallback_serves_reused_connections_but_no_rejected_request(site, form):
     assert relay.get(0) == "0"
     relay.agent.respond = lambda _: b"HTTP/1.1 431 Too Large\r\n" + EMPTY
     assert send(relay.port).status == 431
-    relay.agent.respond = relay._route
+    relay.agent.respond = relay.route
     assert relay.get(0) == "0"
     relay.agent.respond = lambda request: request.connection.shutdown(socket.SHUT_RDWR)
     assert {relay.get(key) for key in (0, 1, 0, 1)} in ({"0"}, {"1"})
