@@ -27,6 +27,7 @@ from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
+from tests.mutation.mutants_nginx_relay import NGINX_RELAY
 from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
 from tests.mutation.mutants_protocols import PROTOCOLS
@@ -44,6 +45,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *MEMBERSHIP,
         *READS_AND_TRANSFER,
         *NODE,
+        *NGINX_RELAY,
         *NGINX_ROUTER,
         *BACKEND_CHANGES,
         *BACKEND_NODES,

@@ -158,7 +158,7 @@ local function route(request)
             if lookups[key] == lookup then lookups[key] = nil end
             return nil, "timeout"
         end
-        -- The agent chooses a cookie by other headers too, and its errors may concern only one request.
+        -- The agent chooses a cookie by other headers too, and its errors may apply to only one request.
         if lookup.is_shareable then return lookup.decision, lookup.problem end
         return call_agent("route", request, settings.query, "")
     end

@@ -266,7 +266,9 @@ def test_regenerated_id_is_held_until_the_agent_has_stored_it(site, form):
 
 
 @pytest.mark.parametrize(
-    ("cookie", "offer", "lookups"), [("sid=0", b"", 1), ("sid=0", b"X-Affinity-Cookie: a=b\r\n", 3), ("a=b", b"", 3)]
+    ("cookie", "offer", "lookups"),
+    [("sid=0", b"", 1), ("sid=0", b"X-Affinity-Cookie: a=b\r\n", 3), ("a=b", b"", 3)],
+    ids=["known", "offered", "keyless"],
 )
 def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, offer, lookups):
     arrival = "local decision, problem = route(request)"
@@ -287,7 +289,7 @@ def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, 
     assert relay.get(0) == "1"
 
 
-def test_agent_is_told_of_tls_through_unix_sockets(site):
+def test_tls_listener_and_fallback_work_with_unix_sockets(site):
     relay = Relay(site)
     options = [f"--relay={relay.directory}/relay", "--fallback"]
     relay.start(options=options, edit=lambda text: text.replace("map $https $rocinante_web ", "map on $rocinante_web "))
