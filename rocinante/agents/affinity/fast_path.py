@@ -9,6 +9,7 @@ import re
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity.proxy_config.options import FINGERPRINT_HEADER
+from rocinante.agents.affinity.proxy_identity import Proxy
 from rocinante.net.http1 import HEAD_BYTES_MAX
 
 _REQUEST: Final = re.compile(
@@ -27,10 +28,13 @@ class RouteRequest(NamedTuple):
     lowercase: bytes
 
     @property
-    def is_from_nginx(self) -> bool:
-        """Whether `identify_proxy` finds nginx with a fingerprint, so that no header is the client's."""
-        others = (b"\naccept-encoding:", b"\nrange:", b"\nx-envoy-internal:")
-        return bool(self.fingerprint) and not any(map(self.lowercase.__contains__, others))
+    def proxy(self) -> Proxy | None:
+        """The same as that of `identify_proxy`, or None without a fingerprint."""
+        if not self.fingerprint:
+            return None
+        if _forwards_headers(self.lowercase):
+            return Proxy.CADDY
+        return Proxy.ENVOY if b"\nx-envoy-internal:" in self.lowercase else Proxy.NGINX
 
     def get(self, name: bytes) -> bytes | None:
         """Returns the value of a header, b"" if it is absent, or None if it is repeated. `name` is in lower case."""
@@ -45,10 +49,14 @@ def parse_route_request(data: bytes) -> RouteRequest | None:
     lowercase = data.lower()
     if fingerprint is None:
         fingerprint = _find_header(data, lowercase, _FINGERPRINT_HEADER)
-        may_be_forged = host != b"agent" or b"\naccept-encoding:" in lowercase or b"\nrange:" in lowercase
+        may_be_forged = host != b"agent" or _forwards_headers(lowercase)
         if fingerprint is None or (fingerprint and may_be_forged):
             return None
     return RouteRequest(service.decode(), fingerprint, data, lowercase)
+
+
+def _forwards_headers(lowercase: bytes) -> bool:
+    return b"\naccept-encoding:" in lowercase or b"\nrange:" in lowercase
 
 
 def _find_header(data: bytes, lowercase: bytes, name: bytes) -> bytes | None:

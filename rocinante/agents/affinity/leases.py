@@ -28,7 +28,8 @@ from rocinante.agents.affinity.config import Protocol, ServiceConfig
 from rocinante.flows import Backend
 
 LEASE_KEY_HEADER: Final = "X-Affinity-Lease-Key"
-"""The header with which nginx asks for a lease: `KEY_DIGITS` secret digits, followed by its host's name."""
+"""The header with which nginx asks for a lease: `KEY_DIGITS` secret digits, followed by its host's name. Envoy sends
+the session's key instead, under which it will keep the lease."""
 LEASE_HEADER: Final = "X-Affinity-Lease"
 KEY_DIGITS: Final = 32
 SERVICE_TAG_DIGITS: Final = 8

@@ -84,7 +84,7 @@ class AffinityHttpHandler:
         self.requests += 1
         router.service.request_origins.add(is_local)
         key = request.get(_LEASE_KEY_HEADER)
-        if key and request.is_from_nginx and (lease := _issue_lease(router, header, backend, key)):
+        if key and (lease := _issue_lease(router, request.proxy, header, backend, key)):
             return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
         return _serialize_route_reply(backend)
 
@@ -108,11 +108,10 @@ class AffinityHttpHandler:
             router.service.request_origins.add(is_local)
         if operation == "route" and (backend := router.find_known_in(router.find_header(request))) is not None:
             reply = _build_route_reply(backend)
-            is_from_nginx = sender is not None and sender.proxy is Proxy.NGINX and sender.fingerprint
-            if is_from_nginx and (key := request.headers.get(_LEASE_KEY_HEADER)):  # Caddy passes on a client's header
-                cookies = router.find_header(request)
-                if lease := _issue_lease(router, cookies, backend, key):
-                    return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
+            proxy = sender.proxy if sender is not None and sender.fingerprint else None
+            key = request.headers.get(_LEASE_KEY_HEADER)
+            if key and (lease := _issue_lease(router, proxy, router.find_header(request), backend, key)):
+                return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
             return reply
         if operation == "route":
             try:
@@ -180,7 +179,10 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
     decision = await router.route(request, verifies=operation == "retry")
     if router.proxy_files.awaits_observation:
         _record_unknown_key(router, request)
-    return _build_decision_reply(decision)
+    reply = _build_decision_reply(decision)
+    if operation == "route" and decision.set_cookie:
+        return _add_envoy_lease(reply, router, request, decision.backend)
+    return reply
 
 
 def _build_decision_reply(decision: RoutingDecision) -> HttpReply:
@@ -189,7 +191,31 @@ def _build_decision_reply(decision: RoutingDecision) -> HttpReply:
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
 
 
-def _issue_lease(router: RequestRouter, cookies: bytes, backend: Backend, key: bytes) -> str:
+def _add_envoy_lease(reply: HttpReply, router: RequestRouter, request: HttpRequest, backend: Backend) -> HttpReply:
+    """Adds a lease to a reply with a cookie, if the session is stored. Such a session can get a cookie with each page,
+    whose parallel requests would otherwise all call the agent."""
+    key = request.headers.get(_LEASE_KEY_HEADER)
+    if not key or (sender := identify_proxy(request)) is None or sender.proxy is not Proxy.ENVOY:
+        return reply
+    header = router.find_header(request)
+    if router.find_known(key) == backend and (lease := _issue_lease(router, sender.proxy, header, backend, key)):
+        return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
+    return reply
+
+
+def _issue_lease(router: RequestRouter, proxy: Proxy | None, header: bytes, backend: Backend, key: bytes) -> str:
+    """Returns a lease in the proxy's format, or "". Envoy's is its length in milliseconds. Caddy cannot use one, and
+    forwards a client's request for it."""
+    if proxy is Proxy.NGINX:
+        return _issue_lease_cookie(router, header, backend, key)
+    if proxy is not Proxy.ENVOY or key != router.find_key_in(header):
+        return ""
+    service = router.service
+    end_s = service.grant_lease(pack_session_id(service.config.name, key), backend)
+    return "" if end_s is None else str(int(1000 * (end_s - time.time())))
+
+
+def _issue_lease_cookie(router: RequestRouter, cookies: bytes, backend: Backend, key: bytes) -> str:
     """Returns the value of a lease cookie for nginx, or "". nginx verifies it with the first cookie that has the
     service's name, so that one must be the session's."""
     service = router.service

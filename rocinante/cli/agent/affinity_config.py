@@ -65,7 +65,7 @@ _KeepaliveOption = Annotated[
     bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
 ]
 _NoLeasesOption = Annotated[
-    bool, option("--no-leases", "nginx: ask the agent for every request, and do not use the module secure_link.")
+    bool, option("--no-leases", "nginx and Envoy: call the agent for every request. nginx then needs no secure_link.")
 ]
 _BindOption = Annotated[
     str, option("--bind IP:PORT", f"Envoy: the address for clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
@@ -103,8 +103,8 @@ def print_proxy_config(
             raise InvalidArgument(name, f"applies only to {kind}")
     if keepalive and proxy is not ProxyKind.CADDY:
         raise InvalidArgument("--keepalive", "applies only to caddy; the other proxies always reuse connections")
-    if no_leases and part is not NginxPart.UPSTREAMS:
-        raise InvalidArgument("--no-leases", "applies only to nginx with --part upstreams")
+    if no_leases and part is not NginxPart.UPSTREAMS and proxy is not ProxyKind.ENVOY:
+        raise InvalidArgument("--no-leases", "applies only to envoy, and to nginx with --part upstreams")
     configs = load_services(services)
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
@@ -117,7 +117,7 @@ def print_proxy_config(
             text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
         else:
             address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
-            text = envoy.render_config(selected[0], options, address)
+            text = envoy.render_config(selected[0], options, address, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())

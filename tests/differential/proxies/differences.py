@@ -65,6 +65,11 @@ def uncached_cookie_response(native: Exchange, ours: Exchange) -> tuple[Exchange
     return native, _edit_response(ours, "x-cache", lambda _: "HIT")._replace(received=[])
 
 
+def rejected_body(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
+    """Caddy 2.6 reports a body above the limit as 502. For a buffered one, we send the 413 of later versions."""
+    return native, ours._replace(status=502) if (native.status, ours.status) == (502, 413) else ours
+
+
 def default_host(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
     """If a location sets no Host header, nginx sends the name of the upstream, and a lease selects another upstream."""
     return native, _edit_requests(ours, "host", lambda value: re.sub(r"^rocinante__\w+$", "rocinante_web", value))

@@ -96,9 +96,9 @@ request_body /small {{
 }}
 {PROXY}
 """)
-@pytest.mark.xfail(strict=True, reason="a body above the limit gets 503")
 def test_body_limit_applies(site):
     scenarios.check_uploads(site)
+    site.permitted.append(differences.rejected_body)
     for is_chunked in (False, True):
         assert site.send("/small", "POST", body=bytes(2000), is_chunked=is_chunked).status in (413, 502)
 

@@ -1,13 +1,14 @@
 """Generates Caddyfile snippets.
 
-A site uses either the generated `reverse_proxy` (`:route`), or its own (`:choose`, `:transport` and `:backend`).
+A site uses either the generated reverse_proxy (`:route`), or its own (`:choose`, `:transport` and `:backend`).
 
 Caddy runs no handler between two attempts of a request, so a refused connection is retried from the error handler. By
 then, Caddy has closed the request's body and undone the site's rewrites. A small body is therefore buffered. For any
 other body, the agent tests the connection beforehand. It also does so for a rewritten URI, unless the site has its own
-`reverse_proxy`, because such a site runs its routes again for the retry.
+reverse_proxy, because such a site runs its routes again for the retry.
 
 All variables include the service's name, so that a request cannot reach a backend that was chosen for another one.
+Matchers have a prefix, because a nested block cannot redefine one of the site's.
 Caddy 2.6 does not recognize an `import` in the first line of a snippet that the same file imports."""
 
 from __future__ import annotations
@@ -96,8 +97,8 @@ _SERVICE: Final = ConfigTemplate(r"""
 (rocinante_%name:agent) {
     rewrite /{http.vars.rocinante.operation.%name}/%name?config=%fingerprint
     import rocinante:agent
-    @decided status 200
-    handle_response @decided {
+    @rocinante_decided status 200
+    handle_response @rocinante_decided {
         vars {
             rocinante.step.%name backend
             rocinante.backend.%name {rp.header.X-Affinity-Backend}
@@ -106,32 +107,38 @@ _SERVICE: Final = ConfigTemplate(r"""
     }
 }
 
-(rocinante_%name:ask) {
-    @has_body not {
+(rocinante_%name:lookup) {
+    @rocinante_has_body not {
         method GET HEAD OPTIONS
         header !Content-Length
     }
-    route @has_body {
+    route @rocinante_has_body {
         vars rocinante_earlier_status {rp.status_code}
         # After forward_auth or tracing, the request is a copy, which would not get the buffered body.
-        @is_bufferable {
+        @rocinante_is_bufferable {
             header_regexp Content-Length ^\d{1,5}$
             header !Traceparent
             vars rocinante_earlier_status ""
         }
-        route @is_bufferable {
+        route @rocinante_is_bufferable {
             vars rocinante_body buffered
             # Reading the placeholder buffers the body, but hides that it has exceeded the site's limit.
-            @is_cut_off expression `size(bytes({http.request.body})) < int({http.request.header.Content-Length})`
-            error @is_cut_off 413
+            @rocinante_cut_off expression `size(bytes({http.request.body})) < int({header.Content-Length})`
+            error @rocinante_cut_off 413
         }
-        @is_streamed not vars rocinante_body buffered
-        vars @is_streamed rocinante.operation.%name retry
+        @rocinante_is_streamed not vars rocinante_body buffered
+        vars @rocinante_is_streamed rocinante.operation.%name retry
     }
+    vars rocinante.step.%name agent
     reverse_proxy {
         import rocinante_%name:agent
-        @too_large status 431
-        handle_response @too_large {
+        @rocinante_no_backend status 503
+        handle_response @rocinante_no_backend {
+            vars rocinante.step.%name refused
+            error "the affinity agent has no backend that accepts connections" 502
+        }
+        @rocinante_too_large status 431
+        handle_response @rocinante_too_large {
             vars rocinante.step.%name refused
             error "the request's headers are too large for the affinity agent" 431
         }
@@ -142,13 +149,13 @@ _SERVICE: Final = ConfigTemplate(r"""
 }
 
 (rocinante_%name:cookie) {
-    @sets_cookie not vars rocinante.cookie.%name ""
-    route @sets_cookie {
+    @rocinante_sets_cookie not vars rocinante.cookie.%name ""
+    route @rocinante_sets_cookie {
         # Caddy 2.6 omits deferred headers from a 101 response, and later versions lose the others after a 100.
-        @is_upgrade header Upgrade *
-        header @is_upgrade +Set-Cookie {http.vars.rocinante.cookie.%name}
-        @is_no_upgrade header !Upgrade
-        header @is_no_upgrade {
+        @rocinante_is_upgrade header Upgrade *
+        header @rocinante_is_upgrade +Set-Cookie {http.vars.rocinante.cookie.%name}
+        @rocinante_is_no_upgrade header !Upgrade
+        header @rocinante_is_no_upgrade {
             +Set-Cookie {http.vars.rocinante.cookie.%name}
             defer
         }
@@ -162,14 +169,13 @@ _SERVICE: Final = ConfigTemplate(r"""
 
 (rocinante_%name:choose) {
     route {
-        @is_first_attempt not vars rocinante.attempt.%name second
-        route @is_first_attempt {
+        @rocinante_is_first_attempt not vars rocinante.attempt.%name second
+        route @rocinante_is_first_attempt {
             vars {
-                rocinante.step.%name agent
                 rocinante.operation.%name route
                 rocinante.proxy.%name own
             }
-            import rocinante_%name:ask
+            import rocinante_%name:lookup
         }
         import rocinante_%name:cookie
     }
@@ -187,16 +193,15 @@ _SERVICE: Final = ConfigTemplate(r"""
 (rocinante_%name:route) {
     route {
         vars {
-            rocinante.step.%name agent
             rocinante.operation.%name route
             rocinante.proxy.%name generated
         }
-        @is_rewritten not vars {http.request.uri} {http.request.orig_uri}
-        vars @is_rewritten {
+        @rocinante_is_rewritten not vars {http.request.uri} {http.request.orig_uri}
+        vars @rocinante_is_rewritten {
             rocinante.operation.%name retry
             rocinante.uri.%name {http.request.uri}
         }
-        import rocinante_%name:ask
+        import rocinante_%name:lookup
         import rocinante_%name:cookie
         import rocinante_%name:proxy
     }
@@ -204,14 +209,14 @@ _SERVICE: Final = ConfigTemplate(r"""
 
 (rocinante_%name:recover) {
     route {
-%fallback        @is_repeatable {
+%fallback        @rocinante_is_repeatable {
             vars rocinante.step.%name backend
             vars rocinante.operation.%name route
         }
-        route @is_repeatable {
+        route @rocinante_is_repeatable {
             vars rocinante_refusal "dial tcp {http.vars.rocinante.backend.%name}:"
-            @not_connected expression `{http.error.message}.startsWith({http.vars.rocinante_refusal})`
-            route @not_connected {
+            @rocinante_not_connected expression `{http.error.message}.startsWith({http.vars.rocinante_refusal})`
+            route @rocinante_not_connected {
                 vars {
                     rocinante.step.%name retry
                     rocinante.operation.%name retry
@@ -222,16 +227,16 @@ _SERVICE: Final = ConfigTemplate(r"""
                         vars rocinante.step.%name refused
                     }
                 }
-                @has_backend vars rocinante.step.%name backend
-                vars @has_backend rocinante.attempt.%name second
+                @rocinante_has_backend vars rocinante.step.%name backend
+                vars @rocinante_has_backend rocinante.attempt.%name second
             }
         }
-        @is_retry vars rocinante.attempt.%name second
-        route @is_retry {
-            @has_own_proxy vars rocinante.proxy.%name own
-            vars @has_own_proxy rocinante_retry true
-            @has_generated_proxy vars rocinante.proxy.%name generated
-            route @has_generated_proxy {
+        @rocinante_is_retry vars rocinante.attempt.%name second
+        route @rocinante_is_retry {
+            @rocinante_has_own_proxy vars rocinante.proxy.%name own
+            vars @rocinante_has_own_proxy rocinante_retry true
+            @rocinante_has_generated_proxy vars rocinante.proxy.%name generated
+            route @rocinante_has_generated_proxy {
                 import rocinante_%name:cookie
                 import rocinante_%name:proxy
             }
@@ -243,8 +248,8 @@ _SERVICE: Final = ConfigTemplate(r"""
     handle_errors {
         route {
             import rocinante_%name:recover
-            @no_agent vars rocinante.step.%name agent
-            respond @no_agent 503
+            @rocinante_no_agent vars rocinante.step.%name agent
+            respond @rocinante_no_agent 503
         }
     }
 }
@@ -266,11 +271,11 @@ _LEARN: Final = ConfigTemplate("""\
             rocinante.step.%name response
             rocinante_issued {rp.header.%header}
         }
-%condition        @has_session {
+%condition        @rocinante_has_session {
             not vars %observed ""
             not vars rocinante.backend.%name ""
         }
-        route @has_session {
+        route @rocinante_has_session {
             # Replaces the agent's response with the backend's. Requires Caddy 2.8 or later.
             intercept {
                 handle_response {
@@ -290,22 +295,22 @@ _LEARN: Final = ConfigTemplate("""\
 """)
 
 _NOTE_DELETE: Final = """\
-        @is_delete method DELETE
-        vars @is_delete rocinante_delete {rp.status_code}
+        @rocinante_is_delete method DELETE
+        vars @rocinante_is_delete rocinante_delete {rp.status_code}
         vars rocinante_observed {vars.rocinante_issued}{vars.rocinante_delete}
 """
 
 _FALLBACK: Final = ConfigTemplate("""\
-        @needs_fallback vars rocinante.step.%name agent
-        route @needs_fallback {
+        @rocinante_needs_fallback vars rocinante.step.%name agent
+        route @rocinante_needs_fallback {
             vars {
                 rocinante.step.%name fallback
                 rocinante.attempt.%name second
                 rocinante.backend.%name ""
                 rocinante.cookie.%name ""
 %addresses            }
-            @was_rewritten vars_regexp rocinante.uri.%name /
-            rewrite @was_rewritten {http.vars.rocinante.uri.%name}
+            @rocinante_was_rewritten vars_regexp rocinante.uri.%name /
+            rewrite @rocinante_was_rewritten {http.vars.rocinante.uri.%name}
         }
 """)
 

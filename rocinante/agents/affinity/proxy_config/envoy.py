@@ -1,7 +1,10 @@
 """Generates a complete Envoy configuration for one service.
 
 Envoy runs no filter between two attempts of a request. The second attempt therefore goes to an internal listener, which
-runs the same script with `/retry`."""
+runs the same script with `/retry`.
+
+Each worker keeps its leases (leases.py) in a Lua table, by the session's key. The agent grants one only if it finds
+the same key as the script. A lease begins before the call to the agent, so it ends before the agent expects it to."""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
+from rocinante.agents.affinity.leases import LEASE_HEADER, LEASE_KEY_HEADER
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     FINGERPRINT_HEADER,
@@ -24,10 +28,14 @@ from rocinante.agents.affinity.proxy_config.options import (
     get_response_header,
     list_fallback_backends,
 )
+from rocinante.limits import MIB
 
 _TYPES: Final = "type.googleapis.com/envoy.extensions"
 
 _SCRIPT: Final = ConfigTemplate("""\
+local leases, leased_bytes = {}, 0
+local is_retry    -- the same for all requests of a listener
+
 local function call_agent(handle, operation, headers, query)
   headers[":method"], headers[":authority"] = "GET", "agent"
   headers[":path"] = "/" .. operation .. "/%name" .. (query or "")
@@ -55,18 +63,36 @@ local function set_cookie(headers, cookie)
   headers:add("set-cookie", cookie)
 end
 
+local function find_key(headers)
+%find_key
+end
+
+local function store_lease(key, lease)
+  leased_bytes = leased_bytes + #key + 200
+  if leased_bytes > %leased_bytes_max then leases, leased_bytes = {}, 0 end
+  leases[key] = lease
+end
+
+local function forward(handle, backend, cookie)
+  local headers = handle:headers()
+  headers:replace("x-affinity-backend", backend)
+%remember
+end
+
 function envoy_on_request(handle)
   local headers = handle:headers()
-  local is_retry = handle:metadata():get("is_retry")
+  local key, now_ms = find_key(headers), handle:timestamp()
   -- Envoy cannot retry a body that exceeds its buffer, so the agent tests the connection beforehand.
-  local size = tonumber(headers:get("content-length") or "") or (headers:get(":method") == "GET" and 0 or math.huge)
-  local decision = call_agent(handle, (is_retry or size > 1000000) and "retry" or "route", describe_request(headers))
-  local backend = decision["x-affinity-backend"]
+  local is_repeatable = (tonumber(headers:get("content-length") or "") or %unknown_size) <= 1000000
+  local lease = is_repeatable and leases[key]
+  if lease and lease.start_ms <= now_ms and now_ms < lease.end_ms then return forward(handle, lease.backend) end
+  is_retry = handle:metadata():get("is_retry")
+  local request = describe_request(headers)
+%lease_request  local decision = call_agent(handle, (is_retry or not is_repeatable) and "retry" or "route", request)
+  local backend, lease_ms = decision["x-affinity-backend"], tonumber(decision["%lease_header"] or "")
   if backend then
-    headers = handle:headers()
-    headers:replace("x-affinity-backend", backend)
-    handle:streamInfo():dynamicMetadata():set("affinity", "request",
-      {backend = backend, cookie = decision["x-affinity-cookie"]%observed})
+    if lease_ms then store_lease(key, {backend = backend, start_ms = now_ms, end_ms = now_ms + lease_ms}) end
+    forward(handle, backend, decision["x-affinity-cookie"])
   %without_agent
     handle:respond({[":status"] = "503"}, "no backend from the affinity agent\\n")
   end
@@ -74,16 +100,32 @@ end
 
 function envoy_on_response(handle)
   local headers = handle:headers()
-  local request = (handle:streamInfo():dynamicMetadata():get("affinity") or {}).request
-  if handle:metadata():get("is_retry") then
+  if is_retry then
     headers:replace("x-affinity-retried", "1")
   elseif headers:get("x-affinity-retried") then
+    leases, leased_bytes = {}, 0    -- a backend has failed, so its sessions may have moved
     return headers:remove("x-affinity-retried")
   end
+  local request = (handle:streamInfo():dynamicMetadata():get("affinity") or {}).request
   if not request then return end
 %learn  if request.cookie then set_cookie(headers, request.cookie) end
 end
 """)
+
+_FIND_COOKIE: Final = ConfigTemplate("""\
+  local cookies = "; " .. (headers:get("cookie") or "")
+  local _, last = cookies:find(%prefix, 1, true)
+  return last and cookies:match("[^;]*", last + 1)""")
+_REMEMBER_COOKIE: Final = """\
+  if cookie then handle:streamInfo():dynamicMetadata():set("affinity", "request", {cookie = cookie}) end"""
+_REMEMBER_REQUEST: Final = ConfigTemplate("""\
+  handle:streamInfo():dynamicMetadata():set("affinity", "request",
+    {backend = backend, cookie = cookie, headers = describe_request(headers)%method})""")
+_UNLESS_FALLBACK: Final = 'elseif is_retry or (decision[":status"] == "503" and decision["date"]) then'
+"""Only the agent's own 503 has a date. It means that no other backend may get the request."""
+_UNKNOWN_SIZE: Final = '(headers:get(":method") == "GET" and 0 or math.huge)'
+_LEASED_BYTES_MAX: Final = 8 * MIB
+"""Size of a worker's table of leases, at which it starts a new one."""
 
 _LEARN: Final = ConfigTemplate("""\
   local issued = headers:get("%response_header")
@@ -135,6 +177,7 @@ static_resources:
             name: affinity
             typed_config:
               "@type": %types.filters.http.lua.v3.Lua
+              clear_route_cache: %has_fallback    # only a fallback route depends on the script's decision
               default_source_code:
                 inline_string: |
 %script          - &router
@@ -226,7 +269,9 @@ _FALLBACK_CLUSTER: Final = ConfigTemplate("""\
 """)
 
 
-def render_config(service: ServiceConfig, options: ProxyOptions, listen: tuple[str, int]) -> str:
+def render_config(
+    service: ServiceConfig, options: ProxyOptions, listen: tuple[str, int], *, has_leases: bool = True
+) -> str:
     """Returns a bootstrap configuration in YAML. Raises InvalidArgument."""
     protocol = service.protocol
     text = _CONFIG.substitute(
@@ -235,7 +280,8 @@ def render_config(service: ServiceConfig, options: ProxyOptions, listen: tuple[s
         pooled_s=POOLED_CONNECTION_S,
         listen=_format_address(listen),
         agent=_format_address(options.agent),
-        script=indent(_render_script(service, options), " " * 18),
+        script=indent(_render_script(service, options, has_leases=has_leases), " " * 18),
+        has_fallback=json.dumps(options.has_fallback),
         fallback_route=_FALLBACK_ROUTE if options.has_fallback else "",
         http_options="http2_protocol_options: {allow_connect: true}"
         if protocol.uses_http2
@@ -250,9 +296,12 @@ def render_config(service: ServiceConfig, options: ProxyOptions, listen: tuple[s
     return text
 
 
-def _render_script(service: ServiceConfig, options: ProxyOptions) -> str:
+def _render_script(service: ServiceConfig, options: ProxyOptions, *, has_leases: bool) -> str:
     request_headers = (get_request_header(service), "x-forwarded-proto", *(_BROWSER_HEADERS if service.cookie else ()))
-    observed = ", headers = describe_request(headers)" if service.is_learned else ""
+    find_key = f'  return headers:get("{get_request_header(service)}")'
+    if service.cookie:
+        find_key = _FIND_COOKIE.substitute(prefix=json.dumps(f"; {service.cookie.decode()}="))
+    method = ', method = headers:get(":method")' if ends_by_delete(service) else ""
     return _SCRIPT.substitute(
         name=service.name,
         fingerprint=compute_fingerprint(service),
@@ -260,8 +309,14 @@ def _render_script(service: ServiceConfig, options: ProxyOptions) -> str:
         request_headers=_format_strings(request_headers),
         cache_headers=_format_strings(SHARED_CACHE_HEADERS),
         wait_s=options.wait_s,
-        without_agent="elseif is_retry then" if options.has_fallback else "else",
-        observed=observed + (', method = headers:get(":method")' if ends_by_delete(service) else ""),
+        without_agent=_UNLESS_FALLBACK if options.has_fallback else "else",
+        remember=_REMEMBER_REQUEST.substitute(method=method) if service.is_learned else _REMEMBER_COOKIE,
+        find_key=find_key,
+        # No gRPC call states its size, and a test for each one would cost more than the call.
+        unknown_size="0" if service.protocol.is_grpc else _UNKNOWN_SIZE,
+        lease_request=f'  request["{LEASE_KEY_HEADER.lower()}"] = key\n' if has_leases else "",
+        lease_header=LEASE_HEADER.lower(),
+        leased_bytes_max=_LEASED_BYTES_MAX,
         learn=_LEARN.substitute(response_header=get_response_header(service)) if service.is_learned else "",
     )
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import gzip
 import http.client
+import socket
 from contextlib import closing
 from unittest.mock import patch
 
 import pytest
 
 from rocinante.agents.affinity.server import AffinityHttpHandler
+from rocinante.cli.main import run
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import find_current, generate, needs_proxies, start_generated
 from tests.integration.agents.affinity.harness import Agent, load_recipe, run_agent, send, web_service
-from tests.support.polling import TIMEOUT_S
+from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.slow, needs_proxies]
@@ -22,12 +24,12 @@ ERROR_PAGE = (500, "Please try again later.")
 each_caddy = pytest.mark.parametrize("kind", ["caddy", "current-caddy"])
 
 
-def start_agent_with_spare(site, client, **options):
+def start_agent_with_spare(site, client, *, is_managed=False, **options):
     """Returns an agent that sends all new sessions to the first backend while that runs, and both backends."""
     first, spare = site.start_apps(2)
     backends = [first.address, {"address": spare.address, "draining": True}]
     services = web_service([], backends=backends, check=RARE_CHECKS, **options)
-    return site.start_agent(client.endpoints, services), first, spare
+    return site.start_agent(client.endpoints, services, is_managed=is_managed), first, spare
 
 
 def start_caddy(site, kind, agent, text, *options):
@@ -149,3 +151,82 @@ def test_known_session_takes_the_fast_path_from_every_proxy(site, client, tmp_pa
             handler.reset_mock()
             assert send(port, "/?a=b", user.headers | {"User-Agent": "test", "X-Affinity-Config": "0"}).status == 200
             assert not handler.called, kind
+
+
+@each_caddy
+def test_caddy_with_keepalive_reuses_connections_except_for_websockets(site, client, kind):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], check=False, issued=True))
+    port = start_generated(site, kind, agent, options=["--keepalive"]).port
+
+    def reuses_connection():
+        send(port)
+        connections = set(app.connections)
+        send(port)
+        return connections and connections == app.connections
+
+    wait_until(reuses_connection)
+    pooled = set(app.connections)
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
+        connection.sendall(b"GET /socket HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n")
+        assert b" 101 " in connection.recv(1000)
+        assert app.connections - pooled
+
+
+@pytest.mark.parametrize(("kind", "status"), [("caddy", 502), ("envoy", 503)])
+def test_fallback_does_not_override_the_agent(site, client, tmp_path, kind, status):
+    (other,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([], backends=[f"127.0.0.1:{free_port()}"], issued=True))
+    site_files = Agent(tmp_path, agent.port, "agent", [])
+    site_files.write_services(web_service([other], issued=True))
+    port = start_generated(site, kind, site_files, options=["--fallback"]).port
+    assert send(port, "/", {"Transfer-Encoding": "chunked"}, "POST", "0\r\n\r\n").status == status
+    assert other.paths == []
+
+
+def wait_for_lease(agent, user, port):
+    """Sends requests until one of them does not reach the agent."""
+
+    def is_leased():
+        requests = agent.status()["requests"]
+        assert user.open(port).status == 200
+        return agent.status()["requests"] == requests
+
+    wait_until(is_leased)
+
+
+def test_envoy_lease_ends_with_a_refused_connection(site, client):
+    agent, first, spare = start_agent_with_spare(site, client, is_managed=True, issued=True)
+    port = start_generated(site, "envoy", agent).port
+    first.extra_headers = [("Connection", "close")]
+    user = Browser()
+    wait_for_lease(agent, user, port)
+    headers = user.headers
+    first.stop()
+    assert send(port, "/", headers, "POST", "x").headers["X-Served-By"] == spare.address
+    first.start()
+    response = send(port, "/", headers)
+    assert response.headers["X-Served-By"] == spare.address
+    assert not [name for name in response.headers if name.lower().startswith("x-affinity")]
+
+
+def test_envoy_lease_is_for_one_session_and_ends_before_a_state_is_confirmed(site, client):
+    apps = site.start_apps(2)
+    agent = site.start_agent(client.endpoints, web_service(apps, learned=True), is_managed=True)
+    port = start_generated(site, "envoy", agent).port
+    users = [Browser(), Browser()]
+    for user, app in zip(users, apps, strict=True):
+        user.cookies["sid"] = user.name
+        agent.call("learn", user.name, app.address)
+        wait_for_lease(agent, user, port)
+    assert [user.open(port).headers["X-Served-By"] for user in users] == [app.address for app in apps]
+    # Only the agent recognizes the first cookie, so the script must not keep its backend for the second.
+    cookies = f"sid ={users[0].name}; sid=unleased"
+    assert send(port, "/", {"Cookie": cookies}).headers["X-Served-By"] == apps[0].address
+    agent.call("learn", "unleased", apps[1].address)
+    assert send(port, "/", {"Cookie": "sid=unleased"}).headers["X-Served-By"] == apps[1].address
+    users[1].open(port, "/login")
+    assert agent.call("lookup", users[1].cookies["sid"]).text == f"{apps[1].address}\n"
+    command = ["backend", "drain", apps[0].address, "--deadline=1s", f"--wait={TIMEOUT_S}s"]
+    assert run(["-c", ",".join(client.endpoints), *command]) == 0
+    assert users[0].open(port).headers["X-Served-By"] == apps[1].address

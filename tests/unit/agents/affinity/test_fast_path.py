@@ -7,7 +7,7 @@ import random
 import pytest
 
 from rocinante.agents.affinity.fast_path import parse_route_request
-from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
+from rocinante.agents.affinity.proxy_identity import identify_proxy
 from rocinante.net.http1 import HEAD_BYTES_MAX, HttpRequestParser
 
 TARGETS = (b"/route/web", b"/route/a.b-c?config=0a1b", b"/route/web?config=0a&x", b"/route/web/a", b"/retry/web")
@@ -40,7 +40,7 @@ def test_fast_path_agrees_with_the_parser():
         assert request.path == f"/route/{fast.service}"
         sender = identify_proxy(request)
         assert fast.fingerprint == (sender.fingerprint if sender else b""), data
-        assert fast.is_from_nginx == bool(sender and sender.proxy is Proxy.NGINX and sender.fingerprint), data
+        assert fast.proxy == (sender.proxy if sender and sender.fingerprint else None), data
         for name in (b"cookie", b"x-tenant", b"host"):
             assert fast.get(name) == (None if name in request.repeated else request.headers.get(name, b"")), data
     assert accepted > 500
