@@ -4,7 +4,7 @@ A session is stored only when its cookie returns, so that clients without cookie
 itself identifies the backend that served the first request, in every datacenter and also while the cluster is down.
 Its value is 45 bytes in URL-safe Base64:
 
-     3  a marker, which also says whether the browser needs a recent copy (issued_cookies.py)
+     3  a marker, which also records whether the browser needs a recent copy (issued_cookies.py)
      3  a hash of the service's name
     10  random bytes, which a reissued cookie keeps
      4  the time of issue, in seconds since 1970

@@ -38,7 +38,6 @@ class Service:
         self.substitute = None
         self.is_reachable = True
         self.refusing = set()
-        self.seeds = []
         self.counts = Counter(dict.fromkeys((A, B, C), 0))
         self.first_visits = {}
         self.store = mock.Mock(find_known=self._find_known, find=self._find)
@@ -72,8 +71,7 @@ class Service:
     def choose(self, seed):
         return choose_backend(self.pool, seed)
 
-    def choose_for_new_session(self, seed):
-        self.seeds.append(seed)
+    def choose_for_new_session(self, _seed):
         backend = min(self.host.list_choices(), key=self.counts.get)
         self.count_new_session(backend)
         return backend

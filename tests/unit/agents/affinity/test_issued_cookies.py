@@ -223,6 +223,17 @@ async def test_moved_session_stays_after_its_record_expires(clock):
 
 
 @on_event_loop
+async def test_expired_session_leaves_a_draining_backend_as_a_new_session(clock):
+    service, jar = Service(), Jar()
+    assert await jar.visit(service) == A
+    clock.now_s += TTL_S
+    service.host.check("d++")
+    service.counts[B] = 9
+    assert await jar.visit(service) == C
+    assert jar.set_cookie.startswith("route=")
+
+
+@on_event_loop
 async def test_session_that_moves_back_at_once_gets_a_third_key():
     service, jar = Service(), Jar()
     assert await jar.log_in(service) == A
