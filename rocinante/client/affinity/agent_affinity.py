@@ -121,7 +121,9 @@ class AgentAffinity(FlowAffinity):
             if future is not None and not await await_future(future, self._timeout_s):
                 table.enter_degraded_mode()
             backend = assignment.backend or self._reconciler.finish_call(assignment)
-        return backend or await run_in_greenlet(self.get_or_assign, flow, lambda: choice)
+        if backend is not None:
+            return backend
+        return await run_in_greenlet(self.get_or_assign, flow, lambda: choice)
 
     def read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
         """Reads flows from the cluster without keeping them alive. Raises RocinanteError."""
