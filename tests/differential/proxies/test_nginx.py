@@ -161,8 +161,6 @@ def test_cache_with_its_own_lifetime_stores_no_cookie(site, prefix):
 def test_location_that_removes_cookies_keeps_the_session(site):
     """The router cannot see the session of such a request, so any backend may serve it."""
     site.ours.backends.update(site.lab.list_addresses(site.variant.service))
-    if site.variant[1:] == ("web", Visit.SESSION):
-        pytest.xfail("the response replaces the route cookie")
     assert site.send("/assets/app.js", headers=[("Cookie", "theme=dark")]).request.header("Cookie") is None
 
 

@@ -72,7 +72,7 @@ _BROWSER_HEADERS: Final = ("User-Agent", "Origin", "Sec-Fetch-Site", "Sec-Fetch-
 
 
 def render_agent_upstreams(name: str, options: ProxyOptions) -> str:
-    """Returns the upstreams `name` and `name_again`. Raises InvalidArgument."""
+    """Returns the upstream `name`, and one for a second attempt. Raises InvalidArgument."""
     return _AGENT_UPSTREAMS.substitute(name=name, agent=format_local_address(options.agent, "unix:"))
 
 

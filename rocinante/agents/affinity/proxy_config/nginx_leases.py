@@ -25,16 +25,10 @@ from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.leases import BACKEND_TAG_DIGITS, KEY_DIGITS, SERVICE_TAG_DIGITS, compute_tag
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import POOL_SETTINGS
-from rocinante.agents.affinity.proxy_config.nginx_names import (
-    derive_listener,
-    format_public_name,
-    format_server_address,
-)
+from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.agents.affinity.proxy_config.options import SHARED_CACHE_HEADERS, ConfigTemplate
 from rocinante.flows import Backend
 
-LEASE_ROLES: Final = ("lease", "lease-tls")
-"""The listeners at which a router asks for a lease. Only a request that could have used one is sent there."""
 LEASE_LOOKUP: Final = "    auth_request_set $rocinante__grant $upstream_http_x_affinity_lease;\n"
 _MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 _MACHINE_ID_DIGITS: Final = 32
@@ -84,31 +78,19 @@ map $rocinante__scheme $rocinante__set_lease {
 """)
 
 _TARGET: Final = ConfigTemplate("""\
-upstream %{name}__lease { server %listener; keepalive 64; }
-upstream %{name}__tls_lease { server %tls_listener; keepalive 64; }
 # Only a plain GET or HEAD uses a lease, since nginx may repeat it, and nothing delays it after the verification.
 map $request_method:$http_upgrade$content_length$http_transfer_encoding$1$2$3$4$5$6$7$8$9 $%name {
     GET:    $%{name}__read;
     HEAD:   $%{name}__read;
-    default $%{name}__router;
+    default %name$rocinante__tls;
 }
-map $https $%{name}__router { on %{name}__tls; default %name; }
-map $https $%{name}__renewal { on %{name}__tls_lease; default %{name}__lease; }
-map $cookie_rocinante_lease $%{name}__read { "" $%{name}__renewal; default $%{name}__leased; }
+map $cookie_rocinante_lease $%{name}__read { "" $%{name}__reader; default $%{name}__leased; }
 map $secure_link:$rocinante__leased $%{name}__leased {
-    default $%{name}__renewal;
+    default $%{name}__reader;
 %entries}
 %upstreams
 # If the site sets no Host header, nginx sends the upstream's name. That must not vary, so the request gets no lease.
-map $http_host $%{name}__host { %{name}__lease %name; %{name}__tls_lease %{name}__tls; default $http_host; }
-map $http_host $%{name}__key { %{name}__lease ""; %{name}__tls_lease ""; default %key$hostname; }
-""")
-
-_LISTENERS: Final = ConfigTemplate("""\
-    listen %listener%options;
-    listen %tls_listener%options;
-    if ($server_addr = %address) { set $rocinante__ask $%{name}__key; }
-    if ($server_addr = %tls_address) { set $rocinante__ask $%{name}__key; set $rocinante__scheme https; }
+map $http_host $%{name}__key { %{name}__read ""; %{name}__read__tls ""; default %key$hostname; }
 """)
 
 
@@ -145,15 +127,12 @@ def render_lease_maps(services: Sequence[ServiceConfig], key: str) -> str:
     return text + cookie_maps
 
 
-def render_lease_target(service: ServiceConfig, key: str, base: LocalAddress) -> str:
-    """Returns the variable of a service, and the upstreams that it can name. Raises InvalidArgument."""
-    listener, tls_listener = (derive_listener(service.name, role, base) for role in LEASE_ROLES)
+def render_lease_target(service: ServiceConfig, key: str, listener: str) -> str:
+    """Returns the variable of a service, and the upstreams of its backends, whose backup is the router's `listener`."""
     backends = _tag_backends(service, key)
     router = f"server {listener} max_fails=0 backup;"
     return _TARGET.substitute(
         name=format_public_name(service.name),
-        listener=listener,
-        tls_listener=tls_listener,
         key=key,
         entries="".join(f"    :{tag} rocinante__{tag};\n" for tag in backends),
         upstreams="".join(
@@ -163,17 +142,9 @@ def render_lease_target(service: ServiceConfig, key: str, base: LocalAddress) ->
     )
 
 
-def render_lease_listeners(service: ServiceConfig, base: LocalAddress, options: str) -> str:
-    """Returns the lines for the router's server block. Raises InvalidArgument."""
-    listener, tls_listener = (derive_listener(service.name, role, base) for role in LEASE_ROLES)
-    return _LISTENERS.substitute(
-        name=format_public_name(service.name),
-        listener=listener,
-        tls_listener=tls_listener,
-        address=format_server_address(listener),
-        tls_address=format_server_address(tls_listener),
-        options=options,
-    )
+def render_lease_request(service: ServiceConfig) -> str:
+    """Returns the line with which a router asks for a lease, for a request that could have used one."""
+    return f"if ($rocinante__get) {{ set $rocinante__ask ${format_public_name(service.name)}__key; }}\n"
 
 
 def _tag_backends(service: ServiceConfig, key: str) -> dict[str, Backend]:

@@ -16,7 +16,7 @@ from rocinante.agents.affinity.proxy_config.options import format_local_address
 from rocinante.errors import InvalidArgument
 
 _NAME_CHARACTERS_MAX: Final = 24
-"""With the prefix and an internal suffix, a variable must fit into nginx's default `variables_hash_bucket_size`."""
+"""With the prefix and an internal suffix, a variable must fit into nginx's default hash bucket of 64 bytes."""
 _HASH_DIGITS: Final = 6
 _PLAIN_NAME: Final = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
 _RESERVED_NAMES: Final = ("agent", "agent_again", "backend", "connection", "cookie", "upstream")

@@ -215,6 +215,7 @@ def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
     assert len(set(targets)) == 7
     server += "".join(f"location /{number} {{ {target} }}" for number, target in enumerate(targets))
     modules = "".join(f"load_module /usr/lib/nginx/modules/{name}_module.so;" for name in ("ndk_http", "ngx_http_lua"))
+    http = f"variables_hash_bucket_size 128; {http}"  # as the manual advises for several services
     http = f"access_log off; {http} {upstreams} server {{ listen unix:{tmp_path}/s; {server} }}"
     (tmp_path / "nginx.conf").write_text(f"{modules} pid {tmp_path}/pid; events {{}} http {{ {http} }}")
     result = subprocess.run(["nginx", "-qt", "-c", tmp_path / "nginx.conf"], capture_output=True, text=True)

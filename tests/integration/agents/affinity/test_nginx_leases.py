@@ -133,6 +133,7 @@ def start_site(agent, program: str) -> tuple[Proxy, bytes]:
     directory, port = site.allocate()
     generated = agent.generate("--agent-timeout=60", f"--relay=127.0.0.1:{free_port()}")
     key = re.findall(r"(\w+)\$hostname", generated)[0] + socket.gethostname().lower()
+    generated = f"variables_hash_bucket_size 128; {generated}"  # as the manual advises for several services
     proxy = site.start_nginx(directory, port, http=generated + SITE.replace("PORT", str(port)), program=program)
     return proxy, key.encode()
 

@@ -292,7 +292,7 @@ def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, 
 def test_tls_listener_and_fallback_work_with_unix_sockets(site):
     relay = Relay(site)
     options = [f"--relay={relay.directory}/relay", "--fallback"]
-    relay.start(options=options, edit=lambda text: text.replace("map $https $rocinante_web ", "map on $rocinante_web "))
+    relay.start(options=options, edit=lambda text: text.replace("map $https ", "map on "))
     assert relay.get(0) == "0"
     assert relay.agent.requests[0].headers["X-Forwarded-Proto"] == "https"
     relay.agent.respond = lambda request: request.connection.shutdown(socket.SHUT_RDWR)

@@ -51,13 +51,16 @@ def start_agent(site, client, services):
     return Agent(directory, site.enter_context(run_agent(client, directory, services)), "", [])
 
 
+def find_nginx(kind):
+    return "nginx" if kind == "nginx" else find_current("nginx")
+
+
 def start_nginx(site, agent, server, *options, kind="nginx", http=""):
     directory, port = site.allocate()
     arguments = ["nginx", "--part=upstreams", f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", *options]
     text = generate(agent.directory / "services.yaml", *arguments)
     text += f"{http} server {{ listen 127.0.0.1:{port}; {server} }}"
-    program = "nginx" if kind == "nginx" else find_current("nginx")
-    return site.start_nginx(directory, port, http=text, program=program, access_log=f"{directory}/access")
+    return site.start_nginx(directory, port, http=text, program=find_nginx(kind), access_log=f"{directory}/access")
 
 
 def read_until(connection, end):
@@ -120,7 +123,7 @@ def test_site_handles_a_failed_backend_as_its_own_error(site, client, kind):
     backends = [first.address, {"address": spare.address, "draining": True}]
     agent = start_agent(site, client, web_service([], backends=backends, check=RARE_CHECKS, issued=True))
     server = f"{POOLED} error_page 502 @sorry; location @sorry {{ return 200 sorry; }}"
-    port = start_nginx(site, agent, f"{server} location / {{ proxy_pass http://rocinante_web; }}", kind=kind).port
+    port = start_nginx(site, agent, f"{server} location / {{ proxy_pass http://$rocinante_web; }}", kind=kind).port
     user = Browser()
     for _ in range(2):  # the second failure is on a reused connection to the router
         assert user.open(port, "/crash")[:2] == (502, "sorry")
@@ -136,6 +139,20 @@ def test_site_handles_a_failed_backend_as_its_own_error(site, client, kind):
     spare.stop()
     for body in (None, "x", "x" * 100_000):
         assert user.open(port, "/", body)[:2] == (502, "sorry")
+
+
+@each_nginx
+def test_request_that_nginx_cannot_repeat_gets_a_new_connection_to_the_router(site, client, kind):
+    """A reload closes idle connections at any moment. The router copies its count of requests into the response."""
+    agent = start_agent(site, client, web_service(site.start_apps(1), issued=True))
+    text = generate(agent.directory / "services.yaml", "nginx", "--part=upstreams", f"--agent=127.0.0.1:{agent.port}")
+    text = text.replace("access_log off;", "add_header X-Count $connection_requests;")
+    directory, port = site.allocate()
+    locations = "location / { proxy_pass http://$rocinante_web; } location /plain { proxy_pass http://rocinante_web; }"
+    text += f"server {{ listen 127.0.0.1:{port}; {POOLED} {locations} }}"
+    site.start_nginx(directory, port, http=text, program=find_nginx(kind))
+    for method, path, counts in [("GET", "/", "12"), ("POST", "/", "11"), ("GET", "/plain", "11")]:
+        assert "".join(send(port, path, {"Cookie": "a=1"}, method).headers["X-Count"] for _ in counts) == counts
 
 
 def test_fallback_does_not_replace_a_running_agent(site, client):

@@ -54,8 +54,10 @@ def test_listener_depends_on_the_service_the_role_and_the_base():
 
 def test_parts_with_different_services_agree_on_a_relay():
     admin, web = (ServiceConfig(name, (), cookie=b"sid", is_learned=True) for name in ("admin", "web"))
-    listeners = re.findall(r"listen (127[\d.:]+)", render_http_part([admin, web], OPTIONS, BASE))
-    assert re.findall(r"proxy_pass http://(127[\d.:]+)", render_server_part([web], OPTIONS, BASE)) == listeners[1:]
+    (target,) = re.findall(r"proxy_pass http://(\S+);", render_server_part([web], OPTIONS, BASE))
+    listener = derive_listener("web", "relay", BASE)
+    assert f"upstream {target} {{ server {listener};" in render_http_part([admin, web], OPTIONS, BASE)
+    assert target not in render_http_part([admin], OPTIONS, BASE)
 
 
 def test_services_with_the_same_public_name_are_rejected():
