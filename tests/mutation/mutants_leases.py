@@ -91,7 +91,7 @@ _DRAINS: Final = _define(
         "download_under_lease_of_crashed_agent_keeps_its_session",
     ),
     (
-        "nobody scans for connections under an inherited lease",
+        "the scans skip connections under an inherited lease",
         _HOLDS,
         "self._scanned_s >= self._unseen_until_s and ",
         "",

@@ -1,7 +1,7 @@
 """Grants and signs leases. Performs no I/O, and takes the Unix time as an argument, because a proxy compares with it.
 
-A *lease* lets a proxy send a session's requests to its backend for a few seconds without asking the agent. It cannot be
-revoked, and the agent does not see those requests. The rules are therefore:
+A *lease* lets a proxy send a session's requests to its backend for a few seconds without calling the agent. It cannot
+be revoked, and the agent does not see those requests. The rules are therefore:
 
 1. It ends before the session's record has less than one TTL left, so no renewal is owed for it, even after a crash.
 2. It is shorter than the time by which a request may follow its lookup (`REQUEST_LEAD_TTLS`), so a connection that is
@@ -28,7 +28,7 @@ from rocinante.agents.affinity.config import Protocol, ServiceConfig
 from rocinante.flows import Backend
 
 LEASE_KEY_HEADER: Final = "X-Affinity-Lease-Key"
-"""The header with which nginx asks for a lease: `KEY_DIGITS` secret digits, followed by its host's name. Envoy sends
+"""The header with which nginx requests a lease: `KEY_DIGITS` secret digits, followed by its host's name. Envoy sends
 the session's key instead, under which it will keep the lease."""
 LEASE_HEADER: Final = "X-Affinity-Lease"
 KEY_DIGITS: Final = 32

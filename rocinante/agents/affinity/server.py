@@ -13,7 +13,7 @@
 
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
 so those decide nothing (see `proxy_identity.py` for the fingerprint).
-nginx can ask for a lease with X-Affinity-Lease-Key (`leases.py`).
+A proxy can request a lease with X-Affinity-Lease-Key (`leases.py`).
 Keys never appear in a URL, which proxies log, or in a response.
 
 A known session is served in the event loop iteration in which its request arrives."""
@@ -181,7 +181,7 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         _record_unknown_key(router, request)
     reply = _build_decision_reply(decision)
     if operation == "route" and decision.set_cookie:
-        return _add_envoy_lease(reply, router, request, decision.backend)
+        return _add_lease(reply, router, request, decision.backend)
     return reply
 
 
@@ -191,14 +191,15 @@ def _build_decision_reply(decision: RoutingDecision) -> HttpReply:
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
 
 
-def _add_envoy_lease(reply: HttpReply, router: RequestRouter, request: HttpRequest, backend: Backend) -> HttpReply:
+def _add_lease(reply: HttpReply, router: RequestRouter, request: HttpRequest, backend: Backend) -> HttpReply:
     """Adds a lease to a reply with a cookie, if the session is stored. Such a session can get a cookie with each page,
     whose parallel requests would otherwise all call the agent."""
     key = request.headers.get(_LEASE_KEY_HEADER)
-    if not key or (sender := identify_proxy(request)) is None or sender.proxy is not Proxy.ENVOY:
+    if not key or (sender := identify_proxy(request)) is None or not sender.fingerprint:
         return reply
     header = router.find_header(request)
-    if router.find_known(key) == backend and (lease := _issue_lease(router, sender.proxy, header, backend, key)):
+    is_stored = router.find_known(router.find_key_in(header)) == backend
+    if is_stored and (lease := _issue_lease(router, sender.proxy, header, backend, key)):
         return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
     return reply
 

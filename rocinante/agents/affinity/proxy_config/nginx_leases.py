@@ -32,7 +32,8 @@ from rocinante.flows import Backend
 LEASE_LOOKUP: Final = "    auth_request_set $rocinante__grant $upstream_http_x_affinity_lease;\n"
 _MACHINE_ID_FILE: Final = Path("/etc/machine-id")
 _MACHINE_ID_DIGITS: Final = 32
-_EMPTY_GROUPS: Final = "()" * 9
+_EMPTY_GROUPS: Final = f"(?(DEFINE){'()' * 9})"
+"""They take the numbers 1 to 9, and cost no time, because they are only defined."""
 _LEASE_PATTERN: Final = (
     rf"^{_EMPTY_GROUPS}(?<rocinante__terms>(?<rocinante__service>\w{{{SERVICE_TAG_DIGITS}}})"
     rf"\.(?<rocinante__tag>\w{{{BACKEND_TAG_DIGITS}}})\.(?<rocinante__end>\d{{10}}))\.(?<rocinante__md5>[-\w]{{22}})$"
@@ -49,16 +50,16 @@ map $cookie_rocinante_lease $rocinante__parsed {
 map $rocinante__service $rocinante__route {
 %route_cookies}
 map $rocinante__tag $rocinante__key {
-    "~%empty_groups(?<rocinante__signed>.+)" %key$hostname;
+    "~^%empty_groups(?<rocinante__signed>.+)" %key$hostname;
     default %key;
 }
 # The lease is verified in a nested evaluation, so that $secure_link stays empty for the site.
-map $rocinante__md5 $rocinante__link { volatile; "" $rocinante__parsed; default $rocinante__md5,$rocinante__end; }
+map $rocinante__end $rocinante__link { volatile; "" $rocinante__parsed; default $rocinante__md5,$rocinante__end; }
 map $rocinante__leased $rocinante__nested { default ""; }
 map $secure_link $rocinante__leased { 1 $rocinante__signed; }
 
 # A router passes on a lease only for a backend in this file, and only with a response that is not meant for caches.
-map "" $rocinante__ask { default ""; }
+map "" $rocinante__lookup { default ""; }
 map "" $rocinante__grant { default ""; }
 map $rocinante__grant $rocinante__lease {
     hostnames;
@@ -143,8 +144,11 @@ def render_lease_target(service: ServiceConfig, key: str, listener: str) -> str:
 
 
 def render_lease_request(service: ServiceConfig) -> str:
-    """Returns the line with which a router asks for a lease, for a request that could have used one."""
-    return f"if ($rocinante__get) {{ set $rocinante__ask ${format_public_name(service.name)}__key; }}\n"
+    """Returns the lines with which a router obtains a lease for a request that could have used one, and sets it."""
+    return (
+        f"if ($rocinante__get) {{ set $rocinante__lookup ${format_public_name(service.name)}__key; }}\n"
+        "add_header Set-Cookie $rocinante__lease always;\n"
+    )
 
 
 def _tag_backends(service: ServiceConfig, key: str) -> dict[str, Backend]:

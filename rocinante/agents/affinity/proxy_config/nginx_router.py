@@ -72,9 +72,9 @@ map %cache_headers $rocinante__shared {
 }
 # Such a response stays cacheable, unless it starts a session. Any response with the agent's cookie is private.
 map "" $rocinante__offer { default ""; }
-map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; default $rocinante__offer%lease; }
-map $rocinante__cookie $rocinante__private { "" ""; default private; }
-map $rocinante__cookie $rocinante__expires { "" ""; default 0; }
+map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; default $rocinante__offer; }
+map $rocinante__cookie%lease $rocinante__private { "" ""; default private; }
+map $rocinante__cookie%lease $rocinante__expires { "" ""; default 0; }
 """)
 
 _CACHE_HEADERS: Final = (
@@ -293,7 +293,7 @@ def _render_lookup_locations(service: ServiceConfig, options: ProxyOptions, name
         text += _STREAMED_LOCATION.substitute(path="@streamed", retry=retry)
     headers = list_agent_headers(service, "$rocinante__scheme", "$rocinante__client")
     if has_leases:
-        headers[LEASE_KEY_HEADER] = "$rocinante__ask"
+        headers[LEASE_KEY_HEADER] = "$rocinante__lookup"
     text += "# nginx resolves `..` in a client's URI, so these locations hide no path of the application.\n"
     return text + render_agent_locations(service, options, "/../{}", f"{name}__agent", headers)
 

@@ -175,6 +175,17 @@ def test_agent_grants_short_lease_for_the_backend_of_the_session(web) -> None:
     assert find_lease(web.open(headers={"X-Forwarded-Proto": "https"})).endswith("; SameSite=None; Secure")
 
 
+def test_response_with_a_spare_cookie_also_gets_a_lease(web) -> None:
+    chromium = {"User-Agent": "Mozilla/5.0 Chrome/140.0"}
+    route = send(web.proxy.port, "/", chromium).headers["Set-Cookie"].partition(";")[0].partition("=")[2]
+    session = web._replace(route=route)
+    wait_until(lambda: find_lease(session.open(headers=chromium)), web.proxy.process.log.read_text)
+    response = session.open(headers=chromium, cookies=f"route-web~spare={route}.1; ")
+    names = sorted(line.partition("=")[0] for line in response.headers.get_all("Set-Cookie"))
+    assert names == ["rocinante_lease", "route-web~spare"]
+    assert response.headers.get_all("Cache-Control") == ["private"]
+
+
 def test_valid_lease_skips_the_router(web, sessions) -> None:
     assert web.uses(web.sign())
     assert "Set-Cookie" not in web.open("/", web.sign()).headers

@@ -1,4 +1,4 @@
-"""Scripts what happens while a proxy routes a session without asking its agent."""
+"""Scripts what happens while a proxy routes a session without calling its agent."""
 
 from __future__ import annotations
 
