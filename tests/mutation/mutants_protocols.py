@@ -56,7 +56,7 @@ PROTOCOLS: Final = (
         ),
     ),
     *_define(
-        "protocol_checks::grpc_check_asks_the_health_service_if_there_is_one",
+        "protocol_checks::grpc_check_calls_the_health_service_if_there_is_one",
         ("a gRPC server needs a health service", _HTTP2, "if code in _WITHOUT_OPINION", "if False"),
     ),
     *_define(

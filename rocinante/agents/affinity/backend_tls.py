@@ -1,6 +1,6 @@
 """Provides the TLS settings for the health checks of one service, and explains failed handshakes.
 
-A CA file that cannot be used says nothing about the backends. The checks then continue with its previous content. If
+An unusable CA file is no evidence against the backends. The checks then continue with its previous content. If
 there is none, they run without verification, so that this host still notices failures and recoveries."""
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from rocinante.net.codes import GrpcStatus
 
 _HEALTH_METHOD: Final = "/grpc.health.v1.Health/Check"
 _EMPTY_MESSAGE: Final = bytes(5)
-"""A gRPC frame whose request names no service, which asks about the whole server."""
+"""A gRPC frame whose request names no service, which selects the whole server."""
 _FRAME_HEADER_BYTES: Final = 9
 _GOAWAY_FRAME: Final = 7
 _WITHOUT_OPINION: Final = (

@@ -96,7 +96,7 @@ class _Channel:
                     self._tls.do_handshake()
                     return self._tls.selected_alpn_protocol()
             finally:
-                if self._outgoing.pending:  # the backend's turn begins, or it is told why the handshake failed
+                if self._outgoing.pending:  # the backend's turn begins, or an alert ends the handshake
                     self._flush()
                     deadline_s = time.monotonic() + check.timeout_s
             await self._fill(deadline_s)

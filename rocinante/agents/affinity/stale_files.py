@@ -49,7 +49,7 @@ class ProxyFiles:
         self.problem = ""
         """Other threads may read it."""
         self.awaits_observation = False
-        """Whether the service is learned, and this process has been told of no response."""
+        """Whether the service is learned, and no response has been reported to this process."""
         self._learning = saved
         self._save = save
         self._fingerprint = b""
@@ -59,7 +59,7 @@ class ProxyFiles:
         self.configure(config)
 
     def configure(self, config: ServiceConfig) -> None:
-        """Applies the service's settings. The earlier requests say nothing about files for other settings."""
+        """Applies the service's settings. A new fingerprint discards the evidence of earlier requests."""
         self._config = config
         if (fingerprint := compute_fingerprint(config).encode()) == self._fingerprint:
             return
@@ -148,7 +148,7 @@ class ProxyFiles:
 
 
 class MissingServices:
-    """The services for which generated files ask, and which the agent does not have."""
+    """The services that generated files request, and which the agent does not have."""
 
     def __init__(self) -> None:
         self.problem = ""
@@ -164,14 +164,14 @@ class MissingServices:
         is_new = name not in self._requests
         if not is_valid_name(name) or (is_new and len(self._requests) >= constants.SERVICES_MAX):
             return
-        problem = f"{sender.proxy} asks for the unknown service {name}: add it, or {_format_remedy(sender.proxy)}"
+        problem = f"{sender.proxy} requests the unknown service {name}: add it, or {_format_remedy(sender.proxy)}"
         self._requests[name] = problem, now_s
         if is_new:
             log.warning("%s", problem)
         self.problem = self.problem or problem
 
     def advance(self, services: Container[str], now_s: float) -> None:
-        """Forgets the services that exist now, or for which no proxy has asked recently."""
+        """Forgets the services that exist now, or that no proxy has requested recently."""
         for name, (_, seen_s) in list(self._requests.items()):
             if name in services or now_s - seen_s >= constants.MISSING_SERVICE_MEMORY_S:
                 del self._requests[name]

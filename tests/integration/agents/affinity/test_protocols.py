@@ -131,4 +131,4 @@ def test_stale_files_are_reported_until_they_are_replaced(site, client):
 
     agent.reload({"shop": web_service(apps)["web"]})
     assert send(proxies["envoy"].port).status == 503
-    assert "envoy asks for the unknown service web" in send(agent.port, "/ready").text
+    assert "envoy requests the unknown service web" in send(agent.port, "/ready").text

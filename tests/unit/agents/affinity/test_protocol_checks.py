@@ -130,7 +130,7 @@ async def test_silent_backend_fails(protocol, ca):
     ],
 )
 @on_event_loop
-async def test_grpc_check_asks_the_health_service_if_there_is_one(reply, cause, ca, start):
+async def test_grpc_check_calls_the_health_service_if_there_is_one(reply, cause, ca, start):
     def health(_request, context):
         if isinstance(reply, grpc.StatusCode):
             context.abort(reply, "")

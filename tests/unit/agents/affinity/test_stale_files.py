@@ -9,7 +9,9 @@ import pytest
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import BackendConfig, BackendTls, Protocol, ServiceConfig
-from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
+from rocinante.agents.affinity.leases import KEY_DIGITS
+from rocinante.agents.affinity.proxy_config import caddy, envoy, nginx_router
+from rocinante.agents.affinity.proxy_config.options import ProxyOptions, compute_fingerprint
 from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity, identify_proxy
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.stale_files import MissingServices, ProxyFiles
@@ -75,6 +77,27 @@ def test_fingerprint_changes_only_with_settings_that_need_new_files():
     assert len(set(map(compute_fingerprint, different))) == len(different)
 
 
+@pytest.mark.parametrize("config", [ISSUED, LEARNED, SECURE, replace(ISSUED, is_issued=False)])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"cookie": b"other"},
+        {"cookie_attributes": "Path=/app; Secure"},
+        {"ttl_s": 5, "check": None, "has_failover": True, "has_mirror": False, "move_after_s": 9},
+    ],
+)
+def test_fingerprint_changes_exactly_if_the_generated_files_do(config, change):
+    def render(service):
+        options = ProxyOptions(("127.0.0.1", 8082))
+        files = nginx_router.render_upstreams_part([service], options, options.agent, "0" * KEY_DIGITS)
+        files += caddy.render_snippets([service], options) + envoy.render_config(service, options, ("::1", 80))
+        return files.replace(compute_fingerprint(service), "")
+
+    config = replace(config, backends=(BackendConfig(A),))
+    changed = replace(config, **change)
+    assert (compute_fingerprint(changed) == compute_fingerprint(config)) == (render(changed) == render(config))
+
+
 def test_mismatch_is_reported_until_current_files_replace_the_stale_ones(caplog):
     files = ProxyFiles(LEARNED)
     files.record_request(generated_for(LEARNED), 0)
@@ -101,7 +124,7 @@ def test_current_proxy_does_not_hide_a_stale_one():
     assert all(reported[30:])
 
 
-def test_mismatch_ends_when_the_service_is_changed_back_or_the_proxy_is_gone():
+def test_mismatch_ends_when_the_service_is_changed_back_or_the_proxy_has_stopped():
     files = ProxyFiles(LEARNED)
     files.record_request(generated_for(ISSUED), 0)
     files.configure(replace(LEARNED, ttl_s=5))
@@ -180,7 +203,7 @@ def test_missing_service_is_reported_until_it_is_added_or_no_longer_requested():
         missing.record_request(name, OLD_CADDY, 0)
     assert missing.names == ["shop", "blog"]
     missing.advance(["shop"], 1)
-    assert "caddy asks for the unknown service blog" in missing.problem
+    assert "caddy requests the unknown service blog" in missing.problem
     missing.advance([], constants.MISSING_SERVICE_MEMORY_S)
     assert not missing.problem
     for number in range(1000):
