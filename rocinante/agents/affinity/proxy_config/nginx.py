@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import sha256
+from pathlib import Path
 from typing import Final
 
 from rocinante.agents.affinity.config import Protocol, ServiceConfig
@@ -21,7 +22,7 @@ from rocinante.agents.affinity.proxy_config.nginx_blocks import (
 )
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, require_distinct
 from rocinante.agents.affinity.proxy_config.nginx_relay import format_relay_upstream, render_relay
-from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions
+from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions, format_local_address
 from rocinante.errors import InvalidArgument
 
 _HTTP: Final = ConfigTemplate("""\
@@ -95,6 +96,7 @@ def render_http_part(services: Sequence[ServiceConfig], options: ProxyOptions, r
     """Returns the upstreams, maps and relays. Raises InvalidArgument."""
     _check_services(services, relay)
     routed = [service for service in services if not service.is_learned]
+    learned = [service for service in services if service.is_learned]
     text = _HTTP.substitute(
         agent_upstreams=render_agent_upstreams("rocinante_agent", options),
         connection_map=CONNECTION_MAP,
@@ -104,9 +106,15 @@ def render_http_part(services: Sequence[ServiceConfig], options: ProxyOptions, r
         if options.has_fallback:
             text += render_fallback_upstream(service, _get_fallback_name(service), "$remote_addr")
         if service.is_learned:
-            listener = derive_listener(service.name, "relay", relay)
-            text += render_relay(service, options, listener, _get_location_without_agent(service, options))
+            listeners = derive_listener(service.name, "relay", relay), _number_listener(relay, learned.index(service))
+            text += render_relay(service, options, listeners, _get_location_without_agent(service, options))
     return text
+
+
+def _number_listener(first: LocalAddress, number: int) -> str:
+    """Returns the address at which a server part from 0.7.0 expects the relay of a learned service."""
+    address = Path(f"{first}.{number}") if isinstance(first, Path) else (first[0], first[1] + number)
+    return format_local_address(address, "unix:")
 
 
 def render_server_part(services: Sequence[ServiceConfig], options: ProxyOptions, relay: LocalAddress) -> str:

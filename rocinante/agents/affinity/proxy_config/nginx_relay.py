@@ -38,6 +38,7 @@ _SERVER: Final = ConfigTemplate("""
 upstream %upstream { server %listener; keepalive 64; }
 server {
     listen %listener backlog=4096;
+    listen %numbered_listener backlog=4096;    # for a server part from 0.7.0
     access_log off;
     client_max_body_size 0; client_header_timeout 24d; large_client_header_buffers 4 256k;
     underscores_in_headers on; ignore_invalid_headers off; merge_slashes off;
@@ -77,12 +78,14 @@ def format_relay_upstream(service_name: str) -> str:
     return "-".join(["rocinante-relay", *words, sha256(service_name.encode()).hexdigest()[:12]])
 
 
-def render_relay(service: ServiceConfig, options: ProxyOptions, listener: str, without_agent: str) -> str:
-    """Returns the upstream and the server of a relay, for a site that has the named location `without_agent`. Raises
-    InvalidArgument."""
+def render_relay(service: ServiceConfig, options: ProxyOptions, listeners: tuple[str, str], without_agent: str) -> str:
+    """Returns the upstream and the server of a relay, for a site that has the named location `without_agent`. The
+    first listener is derived from the service's name, and the second from its position. Raises InvalidArgument."""
     location = _render_location(service, options, {"redirect_without_agent": without_agent})
     upstream = format_relay_upstream(service.name)
-    return _SERVER.substitute(upstream=upstream, listener=listener, location=indent(location, "    "))
+    return _SERVER.substitute(
+        upstream=upstream, listener=listeners[0], numbered_listener=listeners[1], location=indent(location, "    ")
+    )
 
 
 def render_relay_location(

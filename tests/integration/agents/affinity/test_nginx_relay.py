@@ -115,7 +115,9 @@ class Relay:
         self.services = self.directory / "services.yaml"
         service = {"cookie": "sid", "learned": True, "backends": self.addresses}
         self.services.write_text(json.dumps({"services": {"admin": service, "web": service | settings}}))
-        self._options = ["nginx", f"--agent={self.agent.address}", f"--relay=127.0.0.1:{free_port()}"]
+        self.relay_port = free_port()
+        """The named form also opens the next port, which is free only at an address that no other test uses."""
+        self._options = ["nginx", f"--agent={self.agent.address}", f"--relay=127.0.83.1:{self.relay_port}"]
 
     def generate(self, *options):
         return generate(self.services, *self._options, "--agent-timeout=60", *options)
@@ -287,6 +289,15 @@ def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, 
 
     relay.addresses.reverse()  # as after a disable
     assert relay.get(0) == "1"
+
+
+def test_server_part_of_0_7_0_reaches_its_relay_by_position(site):
+    relay = Relay(site)
+    location = f"location / {{ proxy_pass http://127.0.83.1:{relay.relay_port + 1}; proxy_http_version 1.1; }}"
+    text = relay.generate() + SITE % (relay.port, location)
+    site.start_nginx(relay.directory, relay.port, http=text, modules=["ndk_http", "ngx_http_lua"])
+    assert relay.get(0) == "0"
+    assert relay.agent.requests[0].path.startswith("/route/web")
 
 
 def test_tls_listener_and_fallback_work_with_unix_sockets(site):
