@@ -90,7 +90,6 @@ class FlowAffinity(ClosingContext):
       parent knew."""
 
     _state_store: AffinityStateStore | None = None
-    _counts_sessions = False
 
     def __init__(
         self,
@@ -164,7 +163,6 @@ class FlowAffinity(ClosingContext):
                     self._bytes_max,
                     self._reconciler,
                     is_mirroring=self._wants_mirror,
-                    counts_sessions=self._counts_sessions,
                 )
                 workers = AffinityWorkers(
                     AffinityRequests(self._connection, self._table, self._now_s),

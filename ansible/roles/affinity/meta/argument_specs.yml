@@ -4,8 +4,7 @@ argument_specs:
     short_description: Deploys the affinity agent for nginx, Envoy or Caddy
     description:
       - Does not manage the proxy or its configuration. See docs/sessions.md for the required lines.
-      - Does not copy the CA file of a service with TLS.
-      - Fails unless the host's agents are connected and ready afterwards, which an unreadable CA or stale proxy files prevent.
+      - Fails unless the host's agents are connected and ready afterwards.
     options:
       affinity_services:
         type: str
