@@ -285,10 +285,13 @@ bench-connections: setup-dev ## Measure the cost of counting 50,000 open connect
 	@$(BOOTSTRAP) apt wrk
 	$(PY) -m tests.benchmarks.connections $(ARGS)
 
-bench-sessions: setup-dev ## Compare nginx with its own hash, with Lua and Redis, and with the affinity agent
+bench-sessions: setup-dev current-proxies ## Compare the affinity agent with each proxy's own stickiness, and with Redis (4 minutes; ARGS="--row nginx")
 	@$(BOOTSTRAP) apt-test
-	@$(BOOTSTRAP) apt lua-nginx-redis wrk
 	$(PY) -m tests.benchmarks.sessions $(ARGS)
+ifeq ($(ARGS),)
+	@$(BOOTSTRAP) apt lua-nginx-redis wrk
+	$(PY) -m tests.benchmarks.session_stores
+endif
 
 bench-keys: setup-dev ## Compare one node with etcd at 5,000,000 keys of 1 KiB (ARGS="--keys 500000")
 	@$(BOOTSTRAP) apt-test

@@ -10,7 +10,8 @@ socket table form a *cohort*. A connection *holds* these cohorts of its backend:
 3. All cohorts between its opening and its last data, while it may still be in a pool. A WebSocket or an upload that
    reuses a connection keeps sending, so rule 2 would lose it. This ends after about one TTL, or when the connection
    sends data without any request, which a pooled one never does.
-4. If it is older than the agent's knowledge, as after a crash, all sessions that its backend had at that time.
+4. If it is older than the agent's knowledge, as after a crash, all sessions that its backend had at that time. The same
+   applies if it may have been opened under a lease of the crashed process.
 
 While the scans fail, any request may have opened a connection. The cohorts since the last successful scan are then
 held, each for up to `UNSCANNED_HOLD_S_MAX`. Until the first scan succeeds, rule 4 applies to every backend, for
@@ -204,10 +205,12 @@ def _merge(older: _Cohort, newer: _Cohort) -> _Cohort:
 
 
 class SessionHolds:
-    """The cohorts and connections of one service. Not thread-safe."""
+    """The cohorts and connections of one service. Not thread-safe. Until `unseen_until_s`, the proxy can send requests
+    that only the previous process knew of."""
 
-    def __init__(self, name: str, now_s: float) -> None:
+    def __init__(self, name: str, now_s: float, unseen_until_s: float = -math.inf) -> None:
         self._name = name
+        self._unseen_until_s = unseen_until_s
         self._backends: dict[Backend, _BackendHolds] = {}
         self._scanned_s = now_s
         self._failing_since_s = math.inf
@@ -218,7 +221,7 @@ class SessionHolds:
 
     def needs_scan(self, backends: Collection[Backend]) -> bool:
         """Returns whether a scan of these backends can have an effect although no request has arrived."""
-        is_known = all(backend in self._backends for backend in backends)
+        is_known = self._scanned_s >= self._unseen_until_s and all(backend in self._backends for backend in backends)
         return not is_known or any(holds.cohorts or holds.lacks_older_sessions for holds in self._backends.values())
 
     def skip_scan(self, now_s: float) -> None:
@@ -242,7 +245,7 @@ class SessionHolds:
         for backend, connections in scan.connections.items():
             holds = self._backends.setdefault(backend, _BackendHolds())
             are_older = not holds.is_scanned and (self._is_first_scan or not holds.cohorts)
-            holds.update_groups(connections, interval, are_older=are_older)
+            holds.update_groups(connections, interval, are_older=are_older or known_s < self._unseen_until_s)
         is_starting = self._is_first_scan and scan.started_s - self._started_s < constants.UNSCANNED_HOLD_S_MAX
         unscanned = dict.fromkeys(scan.unscanned if is_starting else ())
         for backend in unscanned:
@@ -304,6 +307,7 @@ class SessionHolds:
     def restore(self, document: Mapping[str, Any]) -> None:
         """Continues from the result of `to_document` in the previous process."""
         self._scanned_s = document["scanned_s"]
+        self._unseen_until_s = -math.inf
         self._is_first_scan = document["is_first_scan"]
         for address, saved in document["backends"].items():
             holds = self._backends[parse_backend_address(address)] = _BackendHolds()

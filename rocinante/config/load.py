@@ -10,6 +10,7 @@ depth are limited, and YAML tags never construct objects. Strings are taken lite
 from __future__ import annotations
 
 import dataclasses
+import re
 import unicodedata
 from contextlib import suppress
 from pathlib import Path
@@ -42,6 +43,8 @@ _CLUSTER_KEYS: Final = ("name", "datacenter", "controllers", *_SECTIONS, "datace
 _NODE_KEYS: Final = ("name", "address", "port", "rest", "wwwroot", "listen")
 _DATACENTER_KEYS: Final = ("name", "controllers")
 _ENDPOINT_KEYS: Final = ("address", "port")
+UNQUOTED_IPV6_HINT: Final = 'put an IPv6 address and its port in quotes, such as "[2001:db8::5]:8000"'
+_UNQUOTED_IPV6_PATTERN: Final = re.compile(r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d")
 _OFF: Final = "off"
 _MERGE_TAG: Final = "tag:yaml.org,2002:merge"
 
@@ -195,7 +198,8 @@ def compose_yaml_file(
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 0
-        problems.add_error(line, "", f"invalid YAML: {_format_yaml_error(error)}{_whitespace_hint(text, line)}")
+        hint = _whitespace_hint(text, line) or _ipv6_hint(text, line)
+        problems.add_error(line, "", f"invalid YAML: {_format_yaml_error(error)}{hint}")
     except yaml.YAMLError as error:  # from the reader: a character that YAML does not allow
         line = text.count("\n", 0, getattr(error, "position", 0)) + 1
         problems.add_error(line, "", f"invalid YAML: {' '.join(str(error).split())}")
@@ -218,6 +222,12 @@ def _whitespace_hint(text: str, line: int) -> str:
         if bad_char is not None:
             return f" (found {unicodedata.name(bad_char, f'U+{ord(bad_char):04X}')} instead of a space)"
     return ""
+
+
+def _ipv6_hint(text: str, line: int) -> str:
+    """Returns a hint if the given line has an IPv6 endpoint whose brackets YAML reads as a list, or ""."""
+    lines = text.split("\n")[line - 1 : line]
+    return f" ({UNQUOTED_IPV6_HINT})" if any(map(_UNQUOTED_IPV6_PATTERN.search, lines)) else ""
 
 
 def option_location(path: Path, *keys: str) -> str:

@@ -84,7 +84,7 @@ class FlowTuple(NamedTuple):
     def plain(self) -> FlowTuple:
         """Returns the tuple with IPv4-mapped addresses converted to IPv4, provided that both addresses are IPv4 or
         IPv4-mapped."""
-        if len(self.source) == 4 == len(self.destination):
+        if len(self.source) == 4 == len(self.destination) or (len(self.source) == 16 and self.source[0]):
             return self
         source, destination = unmap_address(self.source), unmap_address(self.destination)
         if len(source) == 4 == len(destination):

@@ -143,7 +143,7 @@ class Backend(_BackendFields):
         return format_address(self.address)
 
     def __str__(self) -> str:
-        return format_endpoint(self.address, self.port)
+        return _format_backend(self.address, self.port)
 
     def __eq__(self, other: object) -> bool:
         if (is_equal := tuple.__eq__(self, other)) is True:
@@ -189,6 +189,9 @@ def _pack_address(text: str) -> bytes | str:
         return parse_address(text, "backend")
     except FlowError:
         return text
+
+
+_format_backend: Final = lru_cache(maxsize=4096, typed=True)(format_endpoint)
 
 
 @lru_cache(maxsize=4096)  # formatting an address takes over a microsecond

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
+
+if TYPE_CHECKING:
+    from rocinante.flows import Backend
 
 
 class BackendState(StrEnum):
@@ -153,3 +157,13 @@ def describe_failures(backend: BackendStatus) -> str:
     return (
         f"{backend.failing} of {backend.observers} observers report a failure ({first.balancer}{others}: {first.cause})"
     )
+
+
+@dataclass(frozen=True, slots=True)
+class SessionCounts:
+    """A recent number of each backend's stored sessions, by which a balancer spreads new ones."""
+
+    counts: Mapping[Backend, int] | None
+    """None if the node has not counted them yet. A backend without sessions is omitted."""
+    refresh_after_s: float
+    """The time after which the balancer may repeat its request."""

@@ -347,6 +347,7 @@ class HttpSession(asyncio.Protocol):
         pending."""
         self._is_closing = False
         """Whether the final response was sent. Further data from the client is ignored."""
+        self._has_eof = False
         self._idle_timer: asyncio.TimerHandle | None = None
         self._last_request_s = time.monotonic()
 
@@ -388,8 +389,11 @@ class HttpSession(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._pause_count -= 1
         if self._transport is not None and not self._pause_count:
-            self._transport.resume_reading()
+            if not self._has_eof:
+                self._transport.resume_reading()
             self._process_requests()
+            if self._has_eof and not self._pause_count:
+                self.close()
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing or self._transport is None:
@@ -400,7 +404,14 @@ class HttpSession(asyncio.Protocol):
             self._transport.write(response)
         else:
             self._parser.feed(data)
+            if self._pause_count:  # few clients send more before their response, and pausing takes two system calls
+                self._transport.pause_reading()
             self._process_requests()
+
+    def eof_received(self) -> bool:
+        """Keeps the connection open if a client that has finished sending still waits for a response."""
+        self._has_eof = True
+        return self._pause_count > 0
 
     def _process_requests(self) -> None:
         """Handles the buffered requests until none is complete or processing is paused."""
@@ -418,7 +429,7 @@ class HttpSession(asyncio.Protocol):
                 if isinstance(reply, HttpReply):
                     self._send_reply(request, reply)
                 else:
-                    self.pause_writing()
+                    self._pause_count += 1
                     reply.add_done_callback(partial(self._on_reply_ready, request))
         except HttpRequestError as error:
             self._send_reply(UNPARSED_REQUEST, HttpReply(error.status, f"{error}\n"))

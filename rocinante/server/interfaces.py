@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backends import BackendStatus, ServiceStatus
+from rocinante.formats.backends import BackendStatus, ServiceStatus, SessionCounts
 from rocinante.formats.datacenter_links import KeyConflicts as KeyConflicts
 from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
@@ -354,8 +354,21 @@ class AgentRegistryInterface(Protocol):
     def list_reports(self) -> tuple[AgentView, ...]: ...
 
 
+class SessionCountCacheInterface(Protocol):
+    """Recent session counts for balancers. Services are given by their stored names."""
+
+    def get_fresh(self, service: str) -> SessionCounts | None:
+        """Returns the counts unless a scan is due. Never blocks."""
+
+    def count(self, service: str) -> SessionCounts:
+        """Returns the counts, after a scan of the flows if that is due."""
+
+
 class BackendDirectoryInterface(Protocol):
     """The status of the application's backends, derived from this node's flows."""
+
+    @property
+    def session_counts(self) -> SessionCountCacheInterface: ...
 
     @property
     def latest(self) -> Sequence[ServiceStatus]:

@@ -26,6 +26,7 @@ PYTHON_FILE_NAME_PATTERN: Final = re.compile(r"(?<![\w/.])\w+\.py\b")
 CODE_SPAN_PATTERN: Final = re.compile(r"^(```|~~~).*?^\1|`[^`\n]*`", re.M | re.S)
 COMMENT_PATTERN: Final = re.compile(r'"""(?s:.*?)"""|(?:^| )# .*', re.M)
 FOREIGN_NAMES: Final = {
+    "secure_link_md5",
     "HTTPStatusFromCode", "SSLSocket.getpeercert", "V16", "V74", "WRITER", "_created", "api_key",
     "apply_on_stream_done", "auth_request", "bypass", "execve", "kvHasher", "masquerade", "maybe_commit_by_vote",
     "message_type_marketing.to_number", "out_", "pandas.NA", "recvfrom", "repair_db", "tune.bufsize", "u64", "vlan",

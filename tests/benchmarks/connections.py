@@ -8,11 +8,13 @@ kernel walks twice as many sockets as on a real proxy. These cases receive wrk's
     drain most   it also counts the connections to the backend that has most of them
     drain few    the same for the other backend
 
-The agent's whole CPU time is then measured in each case, with one request per second."""
+Each case runs with two loads: a steady one that leaves CPU time to spare, as in production, and the most that the
+machine can serve. The agent's whole CPU time is then measured in each case, with one request per second."""
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import statistics
 import subprocess
 import sys
@@ -25,7 +27,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rocinante.client import Client
-from tests.benchmarks.sessions import LOAD_SCRIPT, measure, store_sessions, use_all_sessions
+from tests.benchmarks.session_stores import LOAD_SCRIPT, measure, store_sessions, use_all_sessions
 from tests.integration.agents.affinity.generated import start_generated
 from tests.integration.agents.affinity.harness import Agent, Proxy, Site, web_service
 from tests.support.cluster import Cluster
@@ -35,6 +37,8 @@ from tests.support.ports import free_port
 CONNECTIONS_PER_PROCESS = 10_000
 DESCRIPTORS = CONNECTIONS_PER_PROCESS + 2000
 LOAD_SESSIONS = 5000
+LOADS = {"steady": "function delay() return math.random(20) end", "peak": ""}
+"""Additions to wrk's script. The delay is in milliseconds."""
 HOLD_CONNECTIONS = f"""
 import resource, socket, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, ({DESCRIPTORS}, {DESCRIPTORS}))
@@ -145,8 +149,8 @@ def main() -> None:
         for port, count in zip(ports, connections.values(), strict=True):
             open_connections(site, port, count)
         Path(root, "keys").write_text("\n".join(list(sessions)[:LOAD_SESSIONS]))
-        script = Path(root, "load.lua")
-        script.write_text(LOAD_SCRIPT % Path(root, "keys"))
+        for load, addition in LOADS.items():
+            Path(root, f"{load}.lua").write_text(LOAD_SCRIPT % Path(root, "keys") + addition)
         proxy = start_generated(site, "nginx", agent)
         cases = {
             "no scans": Case(baseline, start_generated(site, "nginx", baseline)),
@@ -156,19 +160,17 @@ def main() -> None:
         }
         p99s_ms = defaultdict(list)
         for number in range(1, arguments.rounds + 1):
-            for name, case in cases.items():
+            for load, (name, case) in itertools.product(LOADS, cases.items()):
                 with drain(client, case.drained, connections):
-                    sample = measure(case.proxy, case.agent, script, arguments.seconds)
-                p99s_ms[name].append(sample.p99_ms)
-                print(
-                    f"round {number}  {name:10} {sample.rate:7,.0f} requests/s, p99 {sample.p99_ms:.2f} ms", flush=True
-                )
+                    sample = measure(case.proxy, case.agent, Path(root, f"{load}.lua"), arguments.seconds)
+                p99s_ms[name, load].append(sample.p99_ms)
+                result = f"{sample.rate:7,.0f} requests/s, p99 {sample.p99_ms:.2f} ms"
+                print(f"round {number}  {load:6} {name:10} {result}", flush=True)
         for name, case in cases.items():
             with drain(client, case.drained, connections):
                 percent = measure_cpu_percent(case.agent, sessions, arguments.cpu_seconds)
-            print(
-                f"{name:10} median p99 {statistics.median(p99s_ms[name]):.2f} ms, agent CPU {percent:.1f} % of a core"
-            )
+            medians = ", ".join(f"{statistics.median(p99s_ms[name, load]):.2f} ms {load}" for load in LOADS)
+            print(f"{name:10} median p99 {medians}, agent CPU {percent:.1f} % of a core")
 
 
 if __name__ == "__main__":

@@ -1,207 +1,282 @@
-"""Measures nginx with known sessions three ways: with its own hash, with Lua and a local Redis, and with the agent.
+"""Compares the CPU time per request of a proxy and the affinity agent with that of the proxy's own stickiness.
 
-Each way has its own nginx process, and they receive wrk's load in turn. The agent's nginx runs the generated
-configuration, with issued cookies. All ways reuse their connections to the backends.
+    nginx     an issued cookie: with leases, without them, and in the form with `try_files`
+    learned   stored sessions whose ID nginx has learned
+    envoy     an issued cookie
+    caddy     an issued cookie, with and without the reuse of connections
+    new       the agent's CPU time per new session, with 100 backends
 
-The agent is then restarted with many sessions, while clients measure their slowest request."""
+Each setup has its own proxy process, and they receive the load in turn. docs/internals/benchmarks.md has the method."""
 
 from __future__ import annotations
 
 import argparse
-import random
-import re
-import socket
+import os
+import secrets
 import statistics
-import subprocess
 import tempfile
-import threading
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.cookies import RouteCookie
-from rocinante.client import Client
-from rocinante.flows import Backend, FlowRecord, session_flow
-from tests.integration.agents.affinity.generated import start_generated
-from tests.integration.agents.affinity.harness import Agent, Proxy, Server, Site, load_recipe, web_service
+from tests.benchmarks.browsers import CHROMIUM, FIREFOX, Browser, load_pages
+from tests.integration.agents.affinity.generated import find_current, start_generated
+from tests.integration.agents.affinity.harness import Agent, Proxy, Site
 from tests.support.cluster import Cluster
-from tests.support.ports import free_port
+from tests.support.ports import free_ports
 
-CONNECTIONS = 32
-RESTART_CLIENTS = 4
-LOAD_SCRIPT = """
-local requests = {}
-function init()
-  for key in io.lines("%s") do requests[#requests + 1] = wrk.format("GET", "/", {Cookie = "sid=" .. key}) end
-end
-function request() return requests[math.random(#requests)] end
-"""
-REDIS_LOOKUP = """
-set $affinity_backend "";
-access_by_lua_block {
-    local redis = require("nginx.redis"):new()
-    assert(redis:connect("127.0.0.1", %d))
-    ngx.var.affinity_backend = assert(redis:getex(ngx.var.cookie_sid, "EX", 3600))
-    redis:set_keepalive(60000, 64)
+BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "new": 800}
+"""The browsers of one round in each row, which keep a proxy busy for up to about two seconds."""
+WARM_UP_BROWSERS: Final = 100
+PAGE_BACKENDS: Final = 3
+NEW_SESSION_BACKENDS: Final = 100
+BODY_BYTES: Final = 1000
+APPLICATION: Final = """
+map $cookie_app $login { "" "app=$request_id; Path=/; HttpOnly"; }
+map $uri $caching { / "private, no-cache"; ~^/api/ no-store; default "public, max-age=31536000, immutable"; }
+server {
+    %s
+    keepalive_requests 1000000;
+    add_header X-Served-By $server_port;
+    add_header Cache-Control $caching;
+    add_header Set-Cookie $login;
+    return 200 %s;
 }
-proxy_pass http://$affinity_backend;
 """
+NGINX_SITE: Final = """
+upstream web { %s sticky cookie route httponly samesite=lax path=/; keepalive 64; }
+map $http_upgrade $connection_upgrade { "" ""; default upgrade; }
+server {
+    listen 127.0.0.1:%d;
+    proxy_http_version 1.1;
+    proxy_set_header Host $http_host;
+    proxy_set_header Upgrade $http_upgrade;
+    proxy_set_header Connection $connection_upgrade;
+    proxy_set_header X-Forwarded-For $remote_addr;
+    proxy_set_header X-Forwarded-Proto $scheme;
+    location / { proxy_pass http://web; }
+}
+"""
+ENVOY_SITE: Final = """
+static_resources:
+  listeners:
+  - address: {socket_address: {address: 127.0.0.1, port_value: %d}}
+    filter_chains:
+    - filters:
+      - name: http
+        typed_config:
+          "@type": TYPES.filters.network.http_connection_manager.v3.HttpConnectionManager
+          stat_prefix: web
+          use_remote_address: true
+          upgrade_configs: [{upgrade_type: websocket}]
+          route_config:
+            virtual_hosts: [{name: site, domains: ["*"], routes: [{match: {prefix: /}, route: {cluster: web}}]}]
+          http_filters:
+          - name: session
+            typed_config:
+              "@type": TYPES.filters.http.stateful_session.v3.StatefulSession
+              session_state:
+                name: envoy.http.stateful_session.cookie
+                typed_config:
+                  "@type": TYPES.http.stateful_session.cookie.v3.CookieBasedSessionState
+                  cookie: {name: route, path: /}
+          - name: router
+            typed_config: {"@type": TYPES.filters.http.router.v3.Router}
+  clusters:
+  - {name: web, type: STATIC, load_assignment: {cluster_name: web, endpoints: [{lb_endpoints: [%s]}]}}
+""".replace("TYPES", "type.googleapis.com/envoy.extensions")
+SERVICES: Final = {
+    "issued": {"cookie": "route", "issued": True},
+    "learned": {"cookie": "app", "learned": True},
+    "known": {"header": "X-Tenant"},
+}
+
+
+class Setup(NamedTuple):
+    row: str
+    name: str
+    proxy: Proxy
+    agent: Agent | None = None
+    """None for the proxy's own stickiness, with which the other setups of the row are compared."""
+    user_agent: bytes = FIREFOX
 
 
 class Sample(NamedTuple):
+    """The costs per request, or per session in the row `new`."""
+
+    proxy_us: float
+    agent_us: float
+    generator_us: float
+    agent_requests: float
     rate: float
-    p99_ms: float
-    nginx_us: float
-    store_us: float
+
+    @property
+    def total_us(self) -> float:
+        return self.proxy_us + self.agent_us
 
 
-def start_nginx(site: Site, store: Server | None, backends: Sequence[str]) -> Proxy:
-    if isinstance(store, Agent):
-        return start_generated(site, "nginx", store)
+def start_backends(site: Site) -> list[str]:
     directory, port = site.allocate()
-    servers = "".join(f"server {backend}; " for backend in backends)
-    text = f"upstream hashed {{ hash $cookie_sid consistent; {servers} keepalive 64; }}\n"
-    for backend in backends:
-        text += f"upstream {name_upstream(backend)} {{ server {backend}; keepalive 64; }}\n"
-    headers = "".join(re.findall("proxy_set_header .*", load_recipe("site.conf"))).replace(
-        "$rocinante_connection", '""'
-    )
-    lookup = REDIS_LOOKUP % store.port if store else "proxy_pass http://hashed;"
-    text += f"server {{ listen 127.0.0.1:{port}; proxy_http_version 1.1; {headers} location / {{ {lookup} }} }}"
-    return site.start_nginx(directory, port, http=text, modules=["ndk_http", "ngx_http_lua"] if store else [])
+    backends = [f"127.0.0.1:{port}" for port in (port, *free_ports(NEW_SESSION_BACKENDS - 1))]
+    text = APPLICATION % ("".join(f"listen {backend};" for backend in backends), "x" * BODY_BYTES)
+    site.start_nginx(directory, port, http=text, events="worker_connections 4096;")
+    return backends
 
 
-def name_upstream(backend: str) -> str:
-    return "web" + backend.rpartition(":")[2]
-
-
-def start_redis(site: Site, sessions: Mapping[str, str]) -> Server:
+def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
     directory, port = site.allocate()
-    redis = Server(directory, port, "redis-server", ["--bind", "127.0.0.1", "--port", port, "--save", ""])
-    site.run(redis)
-    commands = "".join(f"SET {key} {name_upstream(backend)}\r\n" for key, backend in sessions.items())
-    subprocess.run(["redis-cli", "-p", str(port), "--pipe"], input=commands.encode(), check=True, capture_output=True)
-    return redis
+    if row == "envoy":
+        endpoint = "{endpoint: {address: {socket_address: {address: %s, port_value: %s}}}}"
+        text = ENVOY_SITE % (port, ", ".join(endpoint % tuple(backend.split(":")) for backend in backends))
+        return Setup(row, "stateful_session", site.start_envoy(directory, port, text))
+    if row == "caddy":
+        text = f"http://:{port} {{\nreverse_proxy {' '.join(backends)} {{\nlb_policy cookie route\n}}\n}}"
+        return Setup(row, "lb_policy cookie", site.start_caddy(directory, port, text, find_current("caddy")))
+    text = NGINX_SITE % ("".join(f"server {backend}; " for backend in backends), port)
+    return Setup(row, "sticky cookie", site.start_nginx(directory, port, http=text, program=find_current("nginx")))
 
 
-def measure(proxy: Proxy, store: Server | None, script: Path, seconds: int) -> Sample:
-    nginx_s = proxy.process.cpu_s
-    store_s = store.process.cpu_s if store else 0.0
-    lookups = store.status()["requests"] if isinstance(store, Agent) else 0
-    command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}", "--latency", f"-s{script}"]
-    output = subprocess.check_output([*command, f"http://127.0.0.1:{proxy.port}/"], text=True)
-    match = re.search(r"99% +([\d.]+)(\w+)\s+(\d+) requests.*\nRequests/sec: +([\d.]+)", output)
-    assert match, f"some requests failed: {output}"
-    p99, unit, count, rate = match.groups()
-    if isinstance(store, Agent):
-        assert store.status()["requests"] - lookups >= int(count), "some requests bypassed the agent"
-    return Sample(
-        rate=float(rate),
-        p99_ms=float(p99) * {"us": 0.001, "ms": 1, "s": 1000}[unit],
-        nginx_us=1e6 * (proxy.process.cpu_s - nginx_s) / int(count),
-        store_us=1e6 * (store.process.cpu_s - store_s) / int(count) if store else 0.0,
+def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) -> Iterator[Setup]:
+    def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = ()) -> Setup:
+        return Setup(row, name, start_generated(site, kind, agent, service, options=options), agent)
+
+    yield start_native(site, row, backends)
+    if row == "nginx":
+        yield start("issued cookie", "current-nginx")
+        yield start("Chromium, no TLS", "current-nginx")._replace(user_agent=CHROMIUM)
+        yield start("without leases", "current-nginx", options=["--no-leases"])
+        yield start("with try_files", "current-named-nginx")
+    elif row == "learned":
+        yield start("stored learned ID", "nginx", "learned")
+    elif row == "envoy":
+        yield start("issued cookie", "envoy")
+    else:
+        yield start("issued cookie", "current-caddy")
+        yield start("with --keepalive", "current-caddy", options=["--keepalive"])
+
+
+def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> Iterator[Setup]:
+    def start_agent(names: Sequence[str], **settings: object) -> Agent:
+        services = {name: SERVICES[name] | settings for name in names}
+        agent = site.start_agent(endpoints, services, is_managed=True)
+        agent.wait_status(ready=True)
+        return agent
+
+    backends = start_backends(site)
+    if page_rows := [row for row in rows if row != "new"]:
+        agent = start_agent(["issued", "learned"], backends=backends[:PAGE_BACKENDS])
+        for row in page_rows:
+            yield from start_page_row(site, row, agent, backends[:PAGE_BACKENDS])
+    if "new" in rows:
+        # Health checks cost the same per second at any rate of sessions, so they are no part of a session's cost.
+        agent = start_agent(list(SERVICES), backends=backends, check=False)
+        for name in SERVICES:
+            yield Setup("new", name, start_generated(site, "nginx", agent, name), agent)
+
+
+def create_browsers(setup: Setup, count: int) -> list[Browser]:
+    """Returns browsers that have a stored session, except in the row `new`."""
+    if setup.name == "known":
+        return [Browser(extra_headers=f"X-Tenant: {secrets.token_hex()}\r\n".encode()) for _ in range(count)]
+    browsers = [Browser(setup.user_agent) for _ in range(count)]
+    if setup.row != "new":
+        for _ in range(2):  # an issued cookie is stored when it returns
+            load_pages(setup.proxy.port, browsers)
+    return browsers
+
+
+def list_resources(count: int) -> list[bytes]:
+    """Returns the paths of a page's resources. One in ten is an API call, and the others are cacheable."""
+    return [b"/%s/%d" % (b"api" if number % 10 == 9 else b"static", number) for number in range(count)]
+
+
+def measure(setup: Setup, browsers: Sequence[Browser], resources: Sequence[bytes]) -> Sample:
+    def read_counters() -> tuple[float, ...]:
+        agent_s = setup.agent.process.cpu_s if setup.agent else 0.0
+        return setup.proxy.process.cpu_s, agent_s, time.process_time(), time.monotonic()
+
+    def read_status() -> tuple[int, int]:
+        status = setup.agent.status() if setup.agent else defaultdict(int)
+        return status["requests"], status["claims"]
+
+    requests_before, claims_before = read_status()
+    before = read_counters()
+    if setup.row == "new":
+        for _ in range(2 if setup.name == "issued" else 1):
+            count = load_pages(setup.proxy.port, browsers)
+    else:
+        count = load_pages(setup.proxy.port, browsers, resources)
+    proxy_s, agent_s, generator_s, elapsed_s = (new - old for old, new in zip(before, read_counters(), strict=True))
+    requests, claims = read_status()
+    expected = len(browsers) if setup.row == "new" else 0
+    assert claims - claims_before == expected, f"{setup.name} stored {claims - claims_before} sessions, not {expected}"
+    microseconds = (1e6 * seconds / count for seconds in (proxy_s, agent_s, generator_s))
+    return Sample(*microseconds, (requests - requests_before) / count, count / elapsed_s)
+
+
+def format_sample(setup: Setup, sample: Sample) -> str:
+    unit = "session" if setup.row == "new" else "request"
+    return (
+        f"{setup.row:8}{setup.name:20} proxy {sample.proxy_us:6.1f} µs, agent {sample.agent_us:6.1f} µs, "
+        f"generator {sample.generator_us:4.0f} µs, {sample.agent_requests:.3f} agent calls per {unit}, "
+        f"{sample.rate:6,.0f} {unit}s/s"
     )
 
 
-def store_sessions(client: Client, ports: Sequence[int], count: int) -> dict[str, str]:
-    """Stores sessions whose cookies name the first backend, so that only the stored record routes them correctly."""
-    backends = [Backend("127.0.0.1", port) for port in ports]
-    sessions = {RouteCookie.issue("web", backends[0]).encode(): str(random.choice(backends)) for _ in range(count)}
-    records = [FlowRecord(session_flow("web", key), backend=backend) for key, backend in sessions.items()]
-    for start in range(0, count, 5000):
-        client.flows.put(records[start : start + 5000], ttl="90m")
-    return sessions
+def print_results(samples: dict[Setup, list[Sample]]) -> None:
+    """Prints the medians. A ratio compares the samples of one round, which are close in time."""
+    print(f"\nmedians, and each round in parentheses; load average {os.getloadavg()[0]:.1f}")
+    native = {setup.row: rounds for setup, rounds in samples.items() if setup.agent is None}
+    for setup, rounds in samples.items():
+        proxy_us, agent_us, *_ = map(statistics.median, zip(*rounds, strict=True))
+        if setup.row == "new":
+            values = ", ".join(f"{sample.agent_us:.0f}" for sample in rounds)
+            result = f"{agent_us:6.0f} µs of the agent per session ({values})"
+        else:
+            result = f"{proxy_us:6.1f} + {agent_us:5.1f} µs per request"
+            if setup.agent:
+                ratios = [ours.total_us / own.total_us for ours, own in zip(rounds, native[setup.row], strict=True)]
+                result += f"  {statistics.median(ratios):5.2f} × ({', '.join(f'{ratio:.2f}' for ratio in ratios)})"
+        print(f"{setup.row:8}{setup.name:20}{result}")
 
 
-def use_all_sessions(agent: Agent, sessions: Mapping[str, str]) -> None:
-    items = list(sessions.items())
-    with socket.create_connection(("127.0.0.1", agent.port)) as connection, connection.makefile() as responses:
-        backends = (line.split()[1] for line in responses if line.startswith("X-Affinity-Backend"))
-        for start in range(0, len(items), 100):
-            keys, expected = zip(*items[start : start + 100], strict=True)
-            connection.sendall(
-                "".join(f"GET /route/web HTTP/1.1\r\nCookie: sid={key}\r\n\r\n" for key in keys).encode()
-            )
-            assert tuple(islice(backends, len(keys))) == expected
-
-
-def measure_restart(proxy: Proxy, agent: Agent, sessions: Mapping[str, str]) -> float:
-    """Returns the duration of the slowest request, from before a restart until 3 s after the agent is ready."""
-    keys = list(sessions)
-    is_done = threading.Event()
-
-    def browse() -> float:
-        slowest_s = 0.0
-        while not is_done.wait(0.01):
-            key = random.choice(keys)
-            started_s = time.monotonic()
-            assert proxy.route([key]) == {key: sessions[key]}
-            slowest_s = max(slowest_s, time.monotonic() - started_s)
-        return slowest_s
-
-    use_all_sessions(agent, sessions)
-    with ThreadPoolExecutor(RESTART_CLIENTS) as pool:
-        clients = [pool.submit(browse) for _ in range(RESTART_CLIENTS)]
-        try:
-            agent.stop()
-            agent.start()
-            agent.wait_status(ready=True)
-            is_done.wait(3)
-        finally:
-            is_done.set()
-    return max(client.result() for client in clients)
-
-
-def print_rates(samples: Mapping[str, list[Sample]]) -> None:
-    medians = {way: Sample(*map(statistics.median, zip(*rounds, strict=True))) for way, rounds in samples.items()}
-    for way, median in medians.items():
-        rates = ", ".join(f"{sample.rate:.0f}" for sample in samples[way])
-        print(
-            f"{way:6} {median.rate:7,.0f} requests/s ({rates}), {median.rate / medians['Redis'].rate:.2f} of Redis, "
-            f"p99 {median.p99_ms:.1f} ms, "
-            f"CPU per request: nginx {median.nginx_us:.0f} µs, store {median.store_us:.0f} µs"
-        )
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--row", action="append", choices=list(BROWSERS), help="only this row; may be repeated")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--browsers", type=int, help="browsers per setup and round (default: depends on the row)")
+    parser.add_argument("--resources", type=int, default=39, help="requests per page, besides the document")
+    parser.add_argument("--pause", type=float, default=20, help="least time in seconds since a browser's last page")
+    parser.add_argument("--nodes", type=int, default=3)
+    return parser.parse_args()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=3)
-    parser.add_argument("--sessions", type=int, default=5000)
-    parser.add_argument("--restart-sessions", type=int, default=100_000)
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as root, Cluster(Path(root, "cluster"), 3) as cluster, Site(Path(root)) as site:
+    arguments = parse_arguments()
+    resources = list_resources(arguments.resources)
+    with (
+        tempfile.TemporaryDirectory() as root,
+        Cluster(Path(root, "cluster"), arguments.nodes) as cluster,
+        Site(Path(root)) as site,
+    ):
         cluster.start()
-        client = site.enter_context(Client(cluster.endpoints()))
-        directory, port = site.allocate()
-        ports = [port, free_port()]
-        backends = [f"127.0.0.1:{port}" for port in ports]
-        servers = (f"server {{ listen {name}; add_header X-Served-By {name}; return 200 ok; }}" for name in backends)
-        site.start_nginx(directory, port, http="".join(servers))
-        sessions = store_sessions(client, ports, arguments.sessions)
-        services = web_service([], backends=backends, issued=True)
-        agent = site.start_agent(cluster.endpoints(), services, "--timeout=0.25", "--wait=5", is_managed=True)
-        use_all_sessions(agent, sessions)
-        Path(root, "keys").write_text("\n".join(sessions))
-        script = Path(root, "load.lua")
-        script.write_text(LOAD_SCRIPT % Path(root, "keys"))
-        stores = {"hash": None, "Redis": start_redis(site, sessions), "agent": agent}
-        proxies = {way: start_nginx(site, store, backends) for way, store in stores.items()}
-        claims = agent.status()["claims"]
+        setups = list(start_setups(site, cluster.endpoints(), arguments.row or list(BROWSERS)))
+        rounds = [
+            {setup: create_browsers(setup, arguments.browsers or BROWSERS[setup.row]) for setup in setups}
+            for _ in range(arguments.rounds)
+        ]
+        for setup in setups:
+            measure(setup, create_browsers(setup, min(len(rounds[0][setup]), WARM_UP_BROWSERS)), resources[:3])
+        if any(setup.row != "new" for setup in setups):
+            time.sleep(arguments.pause)
         samples = defaultdict(list)
-        for _ in range(arguments.rounds):
-            for way, proxy in proxies.items():
-                assert way == "hash" or proxy.route(list(sessions)[:20]).items() <= sessions.items()
-                samples[way].append(measure(proxy, stores[way], script, arguments.seconds))
-        print_rates(samples)
-        print(f"during the load: {agent.status()['claims'] - claims} claims, {agent.status()['renewals']} renewals")
-        sessions |= store_sessions(client, ports, arguments.restart_sessions - len(sessions))
-        delays = [f"{measure_restart(proxies['agent'], agent, sessions):.2f} s" for _ in range(arguments.rounds)]
-        print(f"slowest request during a restart with {len(sessions):,} sessions in use: {', '.join(delays)}")
+        for number, browsers in enumerate(rounds, 1):
+            for setup in setups if number % 2 else reversed(setups):
+                samples[setup].append(sample := measure(setup, browsers[setup], resources))
+                print(f"round {number}  {format_sample(setup, sample)}", flush=True)
+        print_results(samples)
 
 
 if __name__ == "__main__":

@@ -13,11 +13,13 @@ from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
+from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
+from tests.mutation.mutants_leases import LEASES
 from tests.mutation.mutants_link_decisions import LINK_DECISIONS
 from tests.mutation.mutants_link_flows import LINK_FLOWS
 from tests.mutation.mutants_link_keys import LINK_KEYS
@@ -25,7 +27,12 @@ from tests.mutation.mutants_link_streams import LINK_STREAMS
 from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_lost_proxies import LOST_PROXIES
+from tests.mutation.mutants_nginx_relay import NGINX_RELAY
+from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_protocols import PROTOCOLS
+from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
+from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
 
@@ -38,6 +45,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *MEMBERSHIP,
         *READS_AND_TRANSFER,
         *NODE,
+        *NGINX_RELAY,
+        *NGINX_ROUTER,
         *BACKEND_CHANGES,
         *BACKEND_NODES,
         *DRAIN_EVIDENCE,
@@ -47,8 +56,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_DECISIONS,
         *LINK_KEYS,
         *STATUS_RECORDS,
+        *PROTOCOLS,
+        *SESSION_BALANCING,
         *SESSION_ENDS,
+        *COOKIES,
         *TAKE_OVERS,
+        *PROXY_REQUESTS,
         *ENDS,
         *BALANCERS,
         *LOST_PROXIES,
@@ -56,6 +69,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *AFFINITY,
         *BACKEND_AGENTS,
         *BACKEND_SIMULATION,
+        *LEASES,
         *CONNECTIONS,
         *AGENT_FILES,
     )

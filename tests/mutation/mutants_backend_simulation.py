@@ -63,7 +63,7 @@ BACKEND_SIMULATION: Final = (
     # safe to stop
     _mutant("a backend with sessions is safe to stop", _JUDGE, " or (keeps_sessions and sessions.total)", "", seed=11),
     _mutant(
-        "a backend with connections is safe to stop", _JUDGE, "waiting_for or connections or", "waiting_for or", seed=6
+        "a backend with connections is safe to stop", _JUDGE, "waiting_for or connections or", "waiting_for or", seed=14
     ),
     _mutant(
         "a drain needs no confirmation",
@@ -154,7 +154,7 @@ BACKEND_SIMULATION: Final = (
         "False",
         test="test_drains.py::test_drain_ignores_an_unreachable_datacenter_that_never_had_the_service",
     ),
-    _mutant("a deadline has no effect", _DEADLINES, "0 < intent.deadline_ms <= now_ms", "False", seed=6),
+    _mutant("a deadline has no effect", _DEADLINES, "0 < intent.deadline_ms <= now_ms", "False", seed=14),
     _mutant(
         "a deadline overrides a later enable",
         _DEADLINES,
@@ -162,6 +162,6 @@ BACKEND_SIMULATION: Final = (
         "now_ms",
         test="test_drains.py::test_enable_wins_over_a_deadline_that_passes_in_a_partitioned_datacenter",
     ),
-    _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=6),
-    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=6),
+    _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=14),
+    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=14),
 )

@@ -190,7 +190,7 @@ SESSION_ENDS: Final = (
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_needs_one_valid_cookie_in_the_request",
-        ("a deletion ends the first of two cookies", _ROUTING, "config.cookie) == 1", "config.cookie) > 0"),
+        ("a deletion ends the first of two cookies", _ROUTING, "count == 1", "count > 0"),
     ),
     *_define(
         "agents/affinity/test_logouts::only_the_sessions_own_backend_ends_it",

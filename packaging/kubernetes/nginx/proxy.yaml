@@ -34,7 +34,7 @@ spec:
           command:
             - sh
             - -ec
-            - for part in http server; do rocinante agent affinity config nginx --part $part >/generated/$part.conf; done
+            - rocinante agent affinity config nginx --part upstreams >/generated/rocinante.conf
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -2,6 +2,7 @@
 
 agent                options, reloads and process lifecycle
 config               loads the services from a YAML file
+config_hints         explains the backends and protocols that it rejects
 listeners            the listening sockets, which outlive the process under systemd
 server               the HTTP interface
 routing              finds the session of a proxied request, and learns it from a response
@@ -11,7 +12,8 @@ session_store        a service's affinity, and its replacement after a reload
 saved_state          the copy of the sessions in the state directory
 backend_record       the states of one backend
 backends             the state machine that changes them, and decides whether sessions move
-selection            chooses among the backends
+selection            ranks the backends, and chooses one for a known key
+balancing            spreads the clients without a key, by the counts that `session_counts` supplies
 observer_report      describes them to the cluster
 backend_monitor      keeps the states current, with the next four modules
 discovery            resolves the host names in the file
@@ -22,7 +24,11 @@ connection_scanner   reads the kernel's socket table for all services
 service_connections  applies each scan to one service, with the next two modules and agents/session_holds.py
 connection_report    counts the connections for its report
 callers              notices a proxy in another network namespace
-health_check         one TCP or HTTP check
+health_check         one check, with the next two modules
+backend_tls          follows the CA file, and explains failed handshakes
+check_http2          the messages of an HTTP/2 or gRPC check
+stale_files          notices generated files that no longer match a service
+proxy_identity       finds out which files have sent a request
 proxy_config         generates the configurations of nginx, Caddy and Envoy
 metrics              the agent's metrics
 """

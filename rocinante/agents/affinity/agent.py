@@ -12,7 +12,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.config import ServiceConfig, load_services
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
+from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
 from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
@@ -33,6 +34,7 @@ from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.service_connections import ServiceConnections
 from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
+from rocinante.agents.affinity.stale_files import ProxyFiles
 from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.instance import derive_instance
 from rocinante.agents.runner import Agent
@@ -81,16 +83,17 @@ class AffinityAgent(Agent[Client]):
             self._watcher.close()
             raise
         self._config_error = ""
+        self._warnings: list[str] = []
         self._database = StateDatabase()
         self._resolver = HostResolver()
         self._pacer = CheckPacer()
         self._instance = derive_instance(client, options.listen)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
-        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_nginx_request)
+        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_known_session)
         self._foreign_http = HttpServer(
             partial(self._handler.handle_request, is_local=False),
-            fast_path=partial(self._handler.handle_nginx_request, is_local=False),
+            fast_path=partial(self._handler.handle_known_session, is_local=False),
         )
         """Serves the callers in other network namespaces."""
         self._scanner = ConnectionScanner()
@@ -118,6 +121,7 @@ class AffinityAgent(Agent[Client]):
 
     async def start(self) -> None:
         """Serves at once if all services have a saved state, and otherwise after loading the sessions."""
+        self._log_warnings()
         if self._options.state_directory is not None:
             self._database.open(self._options.state_directory, self._client.endpoints)
         self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
@@ -144,6 +148,9 @@ class AffinityAgent(Agent[Client]):
         if self._watcher.should_load(time.monotonic()):
             await self._reload()
         self._scanner.raise_if_failed()
+        self._handler.missing_services.advance(self._routers, time.monotonic())
+        for router in self._routers.values():
+            router.proxy_files.advance(time.monotonic())
         services = self._services
         for service in services:
             service.monitor.raise_if_failed()
@@ -183,10 +190,18 @@ class AffinityAgent(Agent[Client]):
         if not self._watcher.is_load_valid(time.monotonic()):
             return
         self.configs = configs
+        self._log_warnings()
         await self._apply_configs()
         self._config_error = ""
         self._reloads += 1
         self._report(f"reloaded the services {', '.join(self.configs)}")
+
+    def _log_warnings(self) -> None:
+        """Logs each warning once, because a script may rewrite the file for every change of a backend."""
+        previous, self._warnings = self._warnings, list_cookie_warnings(self.configs)
+        for warning in self._warnings:
+            if warning not in previous:
+                log.warning("%s", warning)
 
     async def _apply_configs(self) -> None:
         added = {
@@ -195,6 +210,7 @@ class AffinityAgent(Agent[Client]):
         kept = [service for service in self._services if service.config.name in self.configs]
         for service in kept:
             service.config = self.configs[service.config.name]
+            self._routers[service.config.name].proxy_files.configure(service.config)
         await asyncio.gather(
             *(self._start_service(router.service) for router in added.values()),
             *(service.monitor.start(service.config) for service in kept),
@@ -213,14 +229,20 @@ class AffinityAgent(Agent[Client]):
     def _create_router(self, config: ServiceConfig) -> RequestRouter:
         def get_problem() -> str:
             router = self._routers.get(config.name)
-            return self._config_problem or self._database.problem or (router.service.monitor.problem if router else "")
+            own = (self._describe_stale_files([router]) or router.service.monitor.problem) if router else ""
+            return self._config_problem or self._database.problem or own
 
         state = ServiceState(self._database, config.name)
         store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
         monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self._instance)
         service = SessionService(config, store, monitor)
         self._scanner.services[config.name] = ServiceConnections(service, state)
-        return RequestRouter(service)
+        return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
+
+    def _describe_stale_files(self, routers: Iterable[RequestRouter]) -> str:
+        """A service that the agent lacks has no report of its own, so all others carry its problem."""
+        problems = (router.proxy_files.problem for router in routers)
+        return next(filter(None, problems), self._handler.missing_services.problem)
 
     async def _close_service(self, service: SessionService) -> None:
         is_serving = await self._scanner.remove(service.config.name)
@@ -239,6 +261,9 @@ class AffinityAgent(Agent[Client]):
         services = self._services
         problems = (f"{service.config.name}: {problem}" for service in services if (problem := service.problem))
         why = self._config_problem or self._database.problem or next(problems, "")
+        why = why or self._describe_stale_files(self._routers.values())
+        stale = [name for name, router in self._routers.items() if router.proxy_files.problem]
+        stale += self._handler.missing_services.names
         counts = sum((service.store.count_operations() for service in services), self._retired_counts)
         stats = [service.store.affinity.stats for service in services]
         listed = [
@@ -257,6 +282,8 @@ class AffinityAgent(Agent[Client]):
             out_of_service=tuple(
                 sorted(f"{service.config.name}/{backend}" for service in services for backend in service.pool.states)
             ),
+            stale=tuple(stale),
+            stale_services=len(stale),
             backends=len(listed),
             backends_up=len(listed) - len(down),
             sessions=max(0, sum(item.flows for item in stats) - listings),

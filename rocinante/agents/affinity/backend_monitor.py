@@ -11,14 +11,24 @@ from contextlib import suppress
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.balancing import SessionBalancer
 from rocinante.agents.affinity.callers import CallerHistory
 from rocinante.agents.affinity.checker import BackendChecker
-from rocinante.agents.affinity.config import TCP_CHECK, BackendConfig, BackendName, ServiceConfig, parse_file_address
+from rocinante.agents.affinity.config import (
+    TCP_CHECK,
+    BackendConfig,
+    BackendName,
+    Protocol,
+    ServiceConfig,
+    parse_file_address,
+)
 from rocinante.agents.affinity.connection_report import ConnectionReport
 from rocinante.agents.affinity.discovery import BackendDiscovery
 from rocinante.agents.affinity.health_check import CheckPacer
+from rocinante.agents.affinity.leases import LeaseLedger
 from rocinante.agents.affinity.listings import ServiceListings
 from rocinante.agents.affinity.saved_state import SavedBackends, ServiceState
+from rocinante.agents.affinity.session_counts import SessionCountUpdater
 from rocinante.agents.affinity.session_store import SessionStore
 from rocinante.agents.affinity.shared_status import SharedStatus
 from rocinante.client.aio.bridge import run_in_greenlet
@@ -52,12 +62,17 @@ class BackendMonitor:
         self._tasks: list[asyncio.Task[None]] = []
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
         self.pool = BackendPool(config)
+        self.balancer = SessionBalancer(self.pool)
+        self._counts = SessionCountUpdater(self.balancer, store, instance)
         self.listings = ServiceListings(self.pool, store)
         self.checker = BackendChecker(self.pool, pacer, self._publish)
         previous = map(parse_backend_address, self._saved.up if self._saved else ())
         callers = CallerHistory(has_foreign_proxy=state.load_foreign_proxy())
         self.connections = ConnectionReport(self.pool, previous, callers)
-        self.status = SharedStatus(self.pool, self.connections, instance, self.checker.check_reported, self._save)
+        self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end)
+        self.status = SharedStatus(
+            self.pool, self.connections, self.leases, instance, self.checker.check_reported, self._save
+        )
         self._restore(self._saved or SavedBackends({}, []), time.monotonic())
         self.listings.update_index()
 
@@ -103,11 +118,16 @@ class BackendMonitor:
 
     @property
     def problem(self) -> str:
+        if self.checker.trust.problem:
+            return self.checker.trust.problem
         if not self._is_checked or any(record.health is Health.UP for record in self.pool.records.values()):
             return ""
         if not self.pool.list_records(Membership.LISTED):
             return min(self._discovery.errors.values(), default="no host name has been resolved yet")
         check = self._config.check
+        if check and check.protocol is not Protocol.HTTP:
+            causes = (record.failure.cause for record in list(self.pool.records.values()) if record.failure)
+            return f"no backend passes its {check.protocol} check: {next(causes, 'none has been checked yet')}"
         return "no backend passes its HTTP check" if check and check.path else "no backend accepts connections"
 
     async def refresh_states(self) -> None:
@@ -128,6 +148,7 @@ class BackendMonitor:
             (self._update_listings, constants.LISTING_INTERVAL_S),
             (self._check_backends, (config.check or TCP_CHECK).interval_s),
             (self._find_standbys, constants.STANDBY_INTERVAL_S),
+            (self._update_counts, constants.COUNT_INTERVAL_S),
         )
         for activity, interval_s in activities:
             await activity()
@@ -190,6 +211,9 @@ class BackendMonitor:
         )
         self._is_checked = True
         self._save()
+
+    async def _update_counts(self) -> None:
+        await self._counts.update(time.monotonic())
 
     async def _find_standbys(self) -> None:
         """Makes guests of the backends that other hosts list, so that they are checked before they are needed."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from rocinante.agents.affinity.config import BackendConfig
@@ -80,6 +80,8 @@ class BackendRecord:
     backend: Backend
     address: str
     """The backend as IP:PORT."""
+    packed: bytes = field(init=False)
+    """The binary address and port."""
     membership: Membership
     config: BackendConfig | None = None
     """The entry of the file from which it came. None for a guest."""
@@ -113,6 +115,13 @@ class BackendRecord:
     verdict: BackendVerdict = NO_FAILURE
     has_responded: bool = False
     """Whether it has passed a check since another observer reported its failure."""
+
+    def __post_init__(self) -> None:
+        self.packed = self.backend.address + self.backend.port.to_bytes(2)
+
+    @property
+    def weight(self) -> int:
+        return self.config.weight if self.config else 1
 
     @property
     def is_guest(self) -> bool:

@@ -21,13 +21,13 @@ Each backend has one `BackendRecord`, with two states that change independently:
 
 A backend that responds with the `drainStatus` passes its check, and *drains itself*.
 
-`selection.py` chooses among the backends, and `observer_report.py` describes them to the cluster."""
+`selection.py` and `balancing.py` choose among the backends, and `observer_report.py` describes them to the cluster."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from types import MappingProxyType
 from typing import NamedTuple
@@ -91,6 +91,8 @@ class BackendPool:
         self.config = config
         self._records: dict[Backend, BackendRecord] = {}
         self.records: Mapping[Backend, BackendRecord] = MappingProxyType(self._records)
+        self.listed: Sequence[BackendRecord] = ()
+        """The backends in the file or in DNS. It is replaced whenever they or their weights may have changed."""
         self.states: Mapping[Backend, BackendState] = {}
         """The operator's states other than `enabled`, also of backends that are not in the pool."""
         self.verdicts: Mapping[Backend, BackendVerdict] = {}
@@ -99,6 +101,8 @@ class BackendPool:
         """The backends that drain themselves according to the current verdict."""
         self.is_connected = False
         """Whether the verdicts are current."""
+        self.ca_digest = ""
+        """Identifies the CA with which the checks verify certificates, if they do."""
         self._is_alone = False
         self._withdrawn: dict[Backend, BackendConfig | None] = {}
         self.withdrawn: Mapping[Backend, BackendConfig | None] = MappingProxyType(self._withdrawn)
@@ -193,6 +197,7 @@ class BackendPool:
             record.config = item
             record.kept_until_s = -math.inf
             self._withdrawn.pop(backend, None)
+        self.listed = self.list_records(Membership.LISTED)
 
     def _forget_history(self, record: BackendRecord) -> None:
         """Treats a reused address like a new one. A current failure stays until a check passes, because the sessions of
@@ -343,6 +348,9 @@ class BackendPool:
         self.self_drained = frozenset()
 
     # --- health
+
+    def record_ca(self, digest: str) -> None:
+        self.ca_digest = digest
 
     def needs_check(self, record: BackendRecord) -> bool:
         """Returns whether a backend must be checked even in a round that this host may leave to its group's checkers.

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 
 from rocinante.agents.affinity.backend_record import BackendRecord
+from rocinante.agents.affinity.backend_tls import TrustLoader
 from rocinante.agents.affinity.backends import BackendPool, CheckKind, Instant
 from rocinante.agents.affinity.config import TCP_CHECK, HealthCheckConfig
 from rocinante.agents.affinity.health_check import PASSED, CheckPacer, CheckResult, check_backend
@@ -20,12 +21,15 @@ class BackendChecker:
         self._pool = pool
         self._pacer = pacer
         self._on_results = on_results
+        self.trust = TrustLoader(pool.config.name)
         self._running: dict[tuple[Backend, CheckKind], asyncio.Task[CheckResult]] = {}
         """The checks outside the rounds. Concurrent callers share one."""
 
     async def run_round(self, records: Collection[BackendRecord]) -> None:
         """Runs the regular checks of these backends, and records them together."""
         config = self._pool.config
+        trust = await self.trust.load(config.check or TCP_CHECK)
+        self._pool.record_ca(trust.ca_digest if trust else "")
         if config.check is None:
             # Only a connection attempt shows when a failure ends, and `moveAfter` counts from its beginning.
             assumed = {record.backend: PASSED for record in records if not (config.move_after_s and record.failure)}
@@ -71,8 +75,10 @@ class BackendChecker:
         return self._running[backend, kind]
 
     async def _check(self, backend: Backend, check: HealthCheckConfig) -> CheckResult:
-        record = self._pool.records.get(backend) if check.path else None
-        return await check_backend(backend, check, str(record.config.address) if record and record.config else "")
+        record = self._pool.records.get(backend) if not check.only_connects else None
+        host = str(record.config.address) if record and record.config else ""
+        trust = await self.trust.get(check) if check.protocol.uses_tls else None
+        return await check_backend(backend, check, host, trust.context if trust else None)
 
 
 def _read_clocks() -> Instant:

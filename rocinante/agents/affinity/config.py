@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -12,8 +13,9 @@ from typing import Final, NamedTuple
 import yaml
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.config_hints import explain_backend, explain_protocol
 from rocinante.client.constants import AFFINITY_TTL_S_MIN
-from rocinante.config.load import compose_yaml_file
+from rocinante.config.load import UNQUOTED_IPV6_HINT, compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
 from rocinante.flows import Backend, FlowError, session_flow
 from rocinante.formats.backend_records import parse_backend_address
@@ -22,15 +24,19 @@ from rocinante.identity import is_ip, normalize_address
 from rocinante.limits import FLOW_TTL_MS_MAX
 
 KEY_HEADER: Final = b"x-affinity-key"
+SYSTEM_CA_BUNDLE: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 _TOKEN_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 _PATH_PATTERN: Final = re.compile(r"/[!-~]{0,1023}")
 _HOST_HEADER_PATTERN: Final = re.compile(r"[-\w.:\[\]]{1,260}", re.ASCII)
 _ATTRIBUTES_PATTERN: Final = re.compile(r"[A-Za-z][-\w =;/.~%]{0,511}", re.ASCII)
 _STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
+_SERVER_NAME_PATTERN: Final = re.compile(r"(?=.{1,253}$)(?:\w[-\w]{0,62}\.)*(?!\d+$)\w[-\w]{0,62}", re.ASCII)
+_CA_PATH_PATTERN: Final = re.compile(r"/[-\w./@+]{1,1023}", re.ASCII)
+"""The paths that need no quoting in the configuration of any proxy."""
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
 _SERVICE_KEYS: Final = [
     *("backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes"),
-    *("check", "failover", "mirror", "moveAfter", "removal"),
+    *("check", "failover", "mirror", "moveAfter", "removal", "protocol", "tls"),
 ]
 
 
@@ -51,10 +57,42 @@ class BackendConfig:
     is_draining: bool = False
 
 
+class Protocol(StrEnum):
+    """What the proxy and the health check speak to the backends."""
+
+    HTTP = "http"
+    HTTPS = "https"
+    H2C = "h2c"
+    H2 = "h2"
+    GRPC = "grpc"
+    GRPCS = "grpcs"
+
+    @property
+    def uses_tls(self) -> bool:
+        return self in (Protocol.HTTPS, Protocol.H2, Protocol.GRPCS)
+
+    @property
+    def uses_http2(self) -> bool:
+        return self in (Protocol.H2C, Protocol.H2, Protocol.GRPC, Protocol.GRPCS)
+
+    @property
+    def is_grpc(self) -> bool:
+        return self in (Protocol.GRPC, Protocol.GRPCS)
+
+
+@dataclass(frozen=True, slots=True)
+class BackendTls:
+    """How the certificates of a service's backends are verified."""
+
+    ca: Path = SYSTEM_CA_BUNDLE
+    server_name: str = ""
+    """The DNS name that every backend's certificate must have. It is empty only if the protocol has no TLS."""
+
+
 @dataclass(frozen=True, slots=True)
 class HealthCheckConfig:
     path: str = ""
-    """The target of an HTTP request. If empty, the check only connects."""
+    """The target of an HTTP request. If empty, the check only connects, or calls the health service of gRPC."""
     host: str = ""
     statuses: frozenset[int] = frozenset(range(200, 400))
     interval_s: float = constants.CHECK_INTERVAL_S
@@ -65,6 +103,12 @@ class HealthCheckConfig:
     """The port to check. 0 is the backend's own."""
     drain_statuses: frozenset[int] = frozenset()
     """The statuses with which a healthy backend asks for no new sessions."""
+    protocol: Protocol = Protocol.HTTP
+    tls: BackendTls = BackendTls()
+
+    @property
+    def only_connects(self) -> bool:
+        return self.protocol is Protocol.HTTP and not self.path
 
 
 TCP_CHECK: Final = HealthCheckConfig()
@@ -99,6 +143,8 @@ class ServiceConfig:
     move_after_s: float = 0.0
     """Time for which sessions stay on a failed backend."""
     removal: Removal = Removal.MOVE
+    protocol: Protocol = Protocol.HTTP
+    tls: BackendTls = BackendTls()
 
 
 def load_services(path: Path) -> dict[str, ServiceConfig]:
@@ -108,7 +154,8 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
     services = {}
     if isinstance(root, yaml.MappingNode):
         top = ConfigSection(root, "", diagnostics)
-        top.reject_unknown_keys(["services"])
+        keys = top.keys()
+        top.reject_unknown_keys(["services", "x-NAME", *(key for key in keys if key.startswith("x-"))])  # for anchors
         if (section := top.get_section("services", required=True)) is not None:
             names = section.keys()
             if not 1 <= len(names) <= constants.SERVICES_MAX:
@@ -155,6 +202,8 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         FLOW_TTL_MS_MAX / 1000,
         f"{AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m",
     )
+    protocol = _parse_protocol(section, Protocol.HTTP)
+    tls = _parse_tls(section, protocol, backends.values()) if protocol else BackendTls()
     return ServiceConfig(
         name=name,
         backends=tuple(backends.values()),
@@ -164,12 +213,58 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         is_learned=is_learned,
         is_issued=is_issued,
         cookie_attributes=attributes,
-        check=_parse_check(section),
+        check=_parse_check(section, protocol or Protocol.HTTP, tls),
         has_failover=section.get_bool("failover", default=False),
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
         removal=_parse_removal(section),
+        protocol=protocol or Protocol.HTTP,
+        tls=tls,
     )
+
+
+def _parse_protocol(section: ConfigSection, default: Protocol) -> Protocol | None:
+    """Returns None after reporting an error."""
+    if section.get_node("protocol") is None:
+        return default
+    expected = f"one of {', '.join(Protocol)}"
+    if (text := section.get_string("protocol", expected)) is not None:
+        with suppress(ValueError):
+            return Protocol(text.lower())
+        section.report_error(
+            "protocol", _add_hint(f"expected {expected}, got {quote_value(text)}", explain_protocol(text))
+        )
+    return None
+
+
+def _add_hint(message: str, hint: str) -> str:
+    return f"{message} ({hint})" if hint else message
+
+
+def _parse_tls(service: ConfigSection, protocol: Protocol, backends: Collection[BackendConfig]) -> BackendTls:
+    section = service.get_section("tls")
+    if not protocol.uses_tls:
+        if section is not None:
+            service.report_error("tls", f"requires the protocol https, h2 or grpcs, but the protocol is {protocol}")
+        return BackendTls()
+    ca = name = ""
+    if section is not None:
+        section.reject_unknown_keys(["ca", "serverName"])
+        ca = _parse_text(section, "ca", _CA_PATH_PATTERN, "an absolute path of letters, digits and -_./@+")
+        name = _parse_text(section, "serverName", _SERVER_NAME_PATTERN, "a DNS name such as app.example.com")
+    if backends and not (section and section.get_node("serverName")) and not (name := _find_common_name(backends)):
+        service.report_error(
+            "protocol",
+            f"{protocol} requires tls.serverName, unless all backends have the same host name: "
+            "the proxies verify one DNS name, which the certificate of every backend must have",
+        )
+    return BackendTls(Path(ca) if ca else SYSTEM_CA_BUNDLE, name.lower())
+
+
+def _find_common_name(backends: Collection[BackendConfig]) -> str:
+    """Returns the host name of all backends, or "" if they have several, or one has none."""
+    names = {item.address.host.rstrip(".") if isinstance(item.address, BackendName) else "" for item in backends}
+    return names.pop() if len(names) == 1 else ""
 
 
 def _parse_removal(section: ConfigSection) -> Removal:
@@ -186,9 +281,13 @@ def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:
     node = item.get_node("address") or item.node
     weight = item.get_int("weight", 1, 1, constants.WEIGHT_MAX, "a weight") or 1
     is_draining = item.get_bool("draining", default=False)
-    if (address := parse_file_address(node.value if isinstance(node, yaml.ScalarNode) else "")) is None:
+    text = node.value if isinstance(node, yaml.ScalarNode) else ""
+    if (address := parse_file_address(text)) is None:
+        # Inside a list in brackets, YAML reads [::1]:80 as a mapping whose key is a list.
+        is_unquoted = isinstance(node, yaml.MappingNode) and any(key.id == "sequence" for key, _ in node.value)
         message = f"expected a host name or {_BACKEND_FORMAT}, got {describe_yaml_node(node)}"
-        item.problems.add_error(item.line, item.path, message)
+        hint = UNQUOTED_IPV6_HINT if is_unquoted else explain_backend(text)
+        item.problems.add_error(item.line, item.path, _add_hint(message, hint))
         return None
     return BackendConfig(address, weight, is_draining)
 
@@ -204,15 +303,27 @@ def parse_file_address(text: str) -> Backend | BackendName | None:
     return None
 
 
-def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
+def _make_default_check(protocol: Protocol, tls: BackendTls, path: str = "") -> HealthCheckConfig:
+    check = HealthCheckConfig(path, protocol=protocol, tls=tls if protocol.uses_tls else BackendTls())
+    if check.only_connects:
+        return check
+    return replace(check, timeout_s=constants.HTTP_CHECK_TIMEOUT_S, fall=constants.DEAD_AFTER_HTTP_CHECKS)
+
+
+def _parse_check(service: ConfigSection, service_protocol: Protocol, tls: BackendTls) -> HealthCheckConfig | None:
     is_mapping = isinstance(service.get_node("check"), yaml.MappingNode)
     if not is_mapping or (section := service.get_section("check")) is None:
-        return TCP_CHECK if service.get_bool("check", default=True) else None
+        return _make_default_check(service_protocol, tls) if service.get_bool("check", default=True) else None
     section.reject_unknown_keys(
-        ["path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port"]
+        ["path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port", "protocol"]
     )
+    protocol = _parse_protocol(section, service_protocol) or service_protocol
+    if protocol.uses_tls and not service_protocol.uses_tls:
+        section.report_error("protocol", f"{protocol} requires a service with TLS, whose settings it uses")
+    if protocol.is_grpc and section.get_node("path"):
+        section.report_error("path", "the check calls gRPC's health service; for a GET request, set check.protocol")
     for key in ("host", "status", "drainStatus"):
-        if section.get_node(key) and not section.get_node("path"):
+        if section.get_node(key) and not section.get_node("path") and not (key == "host" and protocol.is_grpc):
             section.report_error(key, "requires path")
     path = _parse_text(section, "path", _PATH_PATTERN, "a percent-encoded path such as /health")
     statuses = _parse_status_list(section, "status") or TCP_CHECK.statuses
@@ -220,14 +331,14 @@ def _parse_check(service: ConfigSection) -> HealthCheckConfig | None:
     if conflicts := statuses & drain_statuses:
         section.report_error("drainStatus", f"{min(conflicts)} also passes the check; set status to a list without it")
     bounds = constants.CHECK_DURATION_S_MIN, constants.CHECK_DURATION_S_MAX, "100ms to 1h, such as 2s"
-    timeout_s = constants.HTTP_CHECK_TIMEOUT_S if path else TCP_CHECK.timeout_s
-    fall = constants.DEAD_AFTER_HTTP_CHECKS if path else TCP_CHECK.fall
-    return HealthCheckConfig(
-        path=path,
+    default = _make_default_check(protocol, tls, path)
+    fall = default.fall
+    return replace(
+        default,
         host=_parse_text(section, "host", _HOST_HEADER_PATTERN, "a host name such as www.example.com"),
         statuses=statuses,
         interval_s=_parse_duration(section, "interval", *bounds) or TCP_CHECK.interval_s,
-        timeout_s=_parse_duration(section, "timeout", *bounds) or timeout_s,
+        timeout_s=_parse_duration(section, "timeout", *bounds) or default.timeout_s,
         fall=section.get_int("fall", fall, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or fall,
         rise=section.get_int("rise", 1, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or 1,
         port=section.get_int("port", 0, 1, 65535, "a port") or 0,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final
 
 from rocinante.agents.affinity import constants
@@ -51,10 +51,12 @@ class ConnectionReport:
         records = self._pool.records.values()
         return {item.backend for item in records if item.is_used or now_s - item.used_s < constants.RECENT_USE_S}
 
-    def add_counts(self, entries: dict[str, BackendEntry], now_s: float) -> None:
-        """Sets `connections` in the entries. A backend without an entry gets one unless it has no connection."""
-        self._counter.watch(find_out_of_service(self._pool) | (self.list_backends() - self._pool.records.keys()), now_s)
-        for backend in sorted(self._counter.backends, key=str):
+    def add_counts(self, entries: dict[str, BackendEntry], now_s: float, leased: Container[Backend] = ()) -> None:
+        """Sets `connections` in the entries. A backend without an entry gets one unless it has no connection. The
+        count of a `leased` backend is unknown, because the proxy can connect to it without a request to the agent."""
+        unused = find_out_of_service(self._pool) | (self.list_backends() - self._pool.records.keys())
+        self._counter.watch((backend for backend in unused if backend not in leased), now_s)
+        for backend in sorted(unused, key=str):
             count = None if self.problem else self._counter.get_count(backend)
             if (entry := entries.get(str(backend))) is not None or count != 0:
                 entries[str(backend)] = (entry or BackendEntry(is_guest=True))._replace(connections=count)

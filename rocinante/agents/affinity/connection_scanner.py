@@ -91,14 +91,18 @@ class ConnectionScanner:
     async def stop(self) -> None:
         """Takes the last scan, and saves the holds. Call it while the agent still serves requests."""
         self._stopped.set()
+        for service in self.services.values():
+            service.end_leases()
         if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
         now_s = time.monotonic()
         for service in self.services.values():
             service.record_callers(now_s)
         await self._scan_all()
-        if any(item.was_used_recently(now_s) and not item.may_have_connections for item in self.services.values()):
-            await asyncio.sleep(CONNECTION_SETTLE_S)  # the proxy may be about to connect
+        idle = [item for item in self.services.values() if not item.may_have_connections]
+        leased_s = min(max((item.leased_s for item in idle), default=0.0), constants.LEASE_S_MAX)
+        if leased_s or any(item.was_used_recently(now_s) for item in idle):
+            await asyncio.sleep(leased_s + CONNECTION_SETTLE_S)  # the proxy may be about to connect
             await self._scan_all()
         for service in self.services.values():
             await asyncio.to_thread(service.save_holds)
@@ -114,4 +118,5 @@ class ConnectionScanner:
         service = self.services.pop(name)
         is_stopping = self._stopped.is_set()
         await service.close(saves=is_stopping)
-        return is_stopping and (service.record_callers(time.monotonic()) or service.may_have_connections)
+        may_connect = service.may_have_connections or service.leased_s > 0
+        return is_stopping and (service.record_callers(time.monotonic()) or may_connect)

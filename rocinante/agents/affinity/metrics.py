@@ -13,13 +13,18 @@ from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 class AffinityMetrics(AgentMetrics):
     agent: ClassVar[str] = "affinity"
 
-    ready: Annotated[bool, Gauge("1 if the file is valid, and each service has the cluster and a working backend.")]
+    ready: Annotated[
+        bool, Gauge("1 if the files are valid and current, and each service has the cluster and a backend.")
+    ]
     why: str
     services: tuple[str, ...]
     down: tuple[str, ...]
     """The backends that have not passed their last check, as SERVICE/IP:PORT."""
     out_of_service: tuple[str, ...]
     """The backends that this agent treats as drained or disabled, in the same form."""
+    stale: tuple[str, ...]
+    """The services for which a proxy has stale files, including those that the agent lacks."""
+    stale_services: Annotated[int, Gauge("Services for which a proxy's generated files do not match the agent's file.")]
     backends: Annotated[int, Gauge("Backends in the file.")]
     backends_up: Annotated[int, Gauge("Backends in the file that passed their last check.")]
     sessions: Annotated[int, Gauge("Sessions in use on this host.")]

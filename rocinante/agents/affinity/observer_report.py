@@ -6,7 +6,7 @@ import zlib
 
 from rocinante.agents.affinity.backend_record import BackendRecord, Health, Membership
 from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.config import Removal
+from rocinante.agents.affinity.config import Protocol, Removal
 from rocinante.agents.affinity.selection import find_out_of_service
 from rocinante.formats.backend_votes import BackendEntry, Vote
 
@@ -49,7 +49,7 @@ def _build_entry(
     elif record.has_responded:
         vote = Vote.PASSING
     else:
-        vote = Vote.UP if pool.config.check and record.health is Health.UP else Vote.UNCHECKED
+        vote = Vote.UP if _runs_full_check(pool) and record.health is Health.UP else Vote.UNCHECKED
     return BackendEntry(
         vote=vote,
         is_guest=record.is_guest,
@@ -64,11 +64,19 @@ def _build_entry(
     )
 
 
+def _runs_full_check(pool: BackendPool) -> bool:
+    """Without its CA, this host must neither vouch for a backend nor check on behalf of others."""
+    check = pool.config.check
+    return check is not None and (bool(pool.ca_digest) or not check.protocol.uses_tls)
+
+
 def compute_check_group(pool: BackendPool) -> int:
     """Returns the number that observers share if they run the same checks, or 0 if this one runs none."""
-    if (check := pool.config.check) is None:
+    if (check := pool.config.check) is None or not _runs_full_check(pool):
         return 0
     statuses = sorted(check.statuses), sorted(check.drain_statuses)
-    settings = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s
+    settings: tuple[object, ...] = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s
+    if check.protocol is not Protocol.HTTP:
+        settings += check.protocol.value, check.tls.server_name, pool.ca_digest
     addresses = sorted(record.address for record in pool.list_own())
     return zlib.crc32(repr((settings, addresses)).encode()) or 1

@@ -7,6 +7,8 @@
     SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
     SERVICE/foreign        exists while the service's proxy is in another network namespace
+    SERVICE/learning       JSON: `Learning`, by which the agent notices that a proxy's files are older than the service
+    SERVICE/leases         the Unix time at which the last lease ends
     SERVICE/holds          JSON: the sessions that connections hold, from a clean stop until the next start
     SERVICE/requests       JSON: the requests after that, which are saved last
 
@@ -33,6 +35,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import plyvel
 
+from rocinante.agents.affinity.stale_files import Learning
 from rocinante.agents.errors import AgentError
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.flows.value import times_ms
@@ -221,6 +224,21 @@ class ServiceState:
 
     def save_foreign_proxy(self, exists: bool) -> None:
         self._database.write([(self._prefix + b"foreign", b"" if exists else None)])
+
+    def load_learning(self) -> Learning | None:
+        data = self._database.get(self._prefix + b"learning")
+        return Learning(*json.loads(data)) if data else None
+
+    def save_learning(self, learning: Learning) -> None:
+        self._database.write([(self._prefix + b"learning", json.dumps(learning).encode())])
+
+    def load_lease_end(self) -> int:
+        return int(self._database.get(self._prefix + b"leases") or 0)
+
+    def save_lease_end(self, end_s: int) -> bool:
+        """Returns whether the next process will find it."""
+        self._database.write([(self._prefix + b"leases", b"%d" % end_s)])
+        return self.is_enabled
 
     def save_holds(self, document: Mapping[str, Any]) -> None:
         self._database.write([(self._prefix + b"holds", json.dumps(document).encode())])

@@ -74,9 +74,18 @@ def _is_avoided(pool: BackendPool, record: BackendRecord) -> bool:
 
 
 def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
-    """Returns the backend for a new session. Raises Unavailable if the service has none."""
+    """Returns the backend for the new session of a known key. Raises Unavailable if the service has none.
+
+    The winner among all listed backends usually has the highest rank, which saves ranking the others."""
+    if pool.listed and rank_backend(pool, winner := _rendezvous(seed, pool.listed)) is Rank.BEST:
+        return winner.backend
+    return _rendezvous(seed, list_candidates(pool)).backend
+
+
+def list_candidates(pool: BackendPool) -> list[BackendRecord]:
+    """Returns the backends that get new sessions. Raises Unavailable if there are none."""
     if candidates := _list_best(pool, ()) or _list_last_resorts(pool):
-        return _rendezvous(seed, candidates)
+        return candidates
     if not pool.list_records(Membership.LISTED):
         raise Unavailable(f"no host name of {pool.config.name} has been resolved yet")
     raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
@@ -84,7 +93,7 @@ def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
 
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:
     """Returns a backend that is up and not among `failed`, if there is one."""
-    return _rendezvous(seed, candidates) if (candidates := _list_best(pool, failed)) else None
+    return _rendezvous(seed, candidates).backend if (candidates := _list_best(pool, failed)) else None
 
 
 def _list_best(pool: BackendPool, failed: Container[Backend]) -> list[BackendRecord]:
@@ -99,13 +108,20 @@ def _list_last_resorts(pool: BackendPool) -> list[BackendRecord]:
     return [record for record in enabled if not (record.config and record.config.is_draining)] or enabled
 
 
-def _rendezvous(seed: bytes, candidates: Iterable[BackendRecord]) -> Backend:
-    """Chooses by weighted rendezvous hashing, so that agents with the same backends agree without the cluster."""
+def _rendezvous(seed: bytes, candidates: Iterable[BackendRecord]) -> BackendRecord:
+    """Chooses by weighted rendezvous hashing, so that agents with the same backends agree without the cluster. That
+    includes agents of other releases, so the result must never change."""
+    prefix = blake2s(seed, digest_size=_SCORE_BYTES)
+    digests: dict[int, bytes] = {}
+    winners: dict[int, BackendRecord] = {}
+    for record in candidates:  # among equal weights, the greatest digest has the greatest score
+        state = prefix.copy()
+        state.update(record.packed)
+        if (digest := state.digest()) > digests.get(weight := record.weight, b""):
+            digests[weight] = digest
+            winners[weight] = record
 
-    def score(record: BackendRecord) -> float:
-        backend = record.backend
-        digest = blake2s(seed + backend.address + backend.port.to_bytes(2), digest_size=_SCORE_BYTES).digest()
-        fraction = (int.from_bytes(digest) + 0.5) / (1 << 8 * _SCORE_BYTES)
-        return -(record.config.weight if record.config else 1) / math.log(fraction)
+    def score(weight: int) -> float:
+        return -weight / math.log((int.from_bytes(digests[weight]) + 0.5) / (1 << 8 * _SCORE_BYTES))
 
-    return max(candidates, key=score).backend
+    return winners[max(digests, key=score)]

@@ -12,7 +12,9 @@
     GET  /ready, /metrics
 
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
-so all of those are ignored. Keys never appear in a URL, which proxies log, or in a response.
+so those decide nothing (see `proxy_identity.py` for the fingerprint).
+A proxy can request a lease with X-Affinity-Lease-Key (`leases.py`).
+Keys never appear in a URL, which proxies log, or in a response.
 
 A known session is served in the event loop iteration in which its request arrives."""
 
@@ -20,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from typing import Final
@@ -27,26 +30,33 @@ from typing import Final
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.cookies import find_cookie
-from rocinante.agents.affinity.routing import RequestRouter
+from rocinante.agents.affinity.fast_path import parse_route_request
+from rocinante.agents.affinity.leases import (
+    KEY_DIGITS,
+    LEASE_HEADER,
+    LEASE_KEY_HEADER,
+    sign_lease,
+    supports_lease_cookie,
+)
+from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
+from rocinante.agents.affinity.routing import RequestRouter, RoutingDecision
 from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
-from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.errors import InvalidArgument, RocinanteError, Unavailable
 from rocinante.flows import Backend, session_flow
+from rocinante.flows.session import pack_session_id
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
+_LEASE_KEY_HEADER: Final = LEASE_KEY_HEADER.lower().encode()
 _METHODS: Final = {"lookup": "GET", "assign": "POST", "move": "POST", "learn": "POST", "release": "POST"}
 _PROXY_OPERATIONS: Final = ("route", "retry", "observe")
 _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
 )
 _DELETE_QUERY: Final = re.compile(rb"delete=(\d{3})")
-_NGINX_REQUEST: Final = re.compile(
-    rb"GET /route/([-.\w]++) HTTP/1\.1\r\nHost: agent\r\nX-Forwarded-Proto: https?\r\n"
-    rb"([-\w]++): ([ -~]{1,8192}+)\r\n\r\n"
-)
-"""The request that the generated nginx configuration sends."""
 
 
 class AffinityHttpHandler:
@@ -59,23 +69,23 @@ class AffinityHttpHandler:
         """The responses that are waiting, at most one per connection."""
         self.requests = 0
         self.errors = 0
+        self.missing_services = MissingServices()
 
-    def handle_nginx_request(self, data: bytes, is_local: bool = True) -> bytes | None:
-        """Serves nginx's request for a known session without the general parser. Returns None for anything else."""
-        if not (match := _NGINX_REQUEST.fullmatch(data)):
-            return None
-        name, header, value = match.groups()
-        if (router := self._routers.get(name.decode())) is None:
+    def handle_known_session(self, data: bytes, is_local: bool = True) -> bytes | None:
+        """Serves a proxy's request for a known session without the general parser. Returns None for anything else."""
+        if (request := parse_route_request(data)) is None or (router := self._routers.get(request.service)) is None:
             return None
         config = router.service.config
-        if header != (b"cookie" if config.cookie else config.header):
+        header = request.get(b"cookie" if config.cookie else config.header)
+        if not header or not router.proxy_files.is_current(request.fingerprint):
             return None
-        if (
-            backend := router.find_known(find_cookie(value, config.cookie) if config.cookie else value.strip())
-        ) is None:
+        if (backend := router.find_known_in(header)) is None:
             return None
         self.requests += 1
         router.service.request_origins.add(is_local)
+        key = request.get(_LEASE_KEY_HEADER)
+        if key and (lease := _issue_lease(router, request.proxy, header, backend, key)):
+            return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
         return _serialize_route_reply(backend)
 
     def handle_request(self, request: HttpRequest, is_local: bool = True) -> HttpReply | asyncio.Future[HttpReply]:
@@ -85,12 +95,30 @@ class AffinityHttpHandler:
             return self._handle_status_request(request.path)
         self.requests += 1
         router = self._routers.get(rest.partition("/")[0] if operation == "route" else rest)
+        sender = identify_proxy(request) if operation in ("route", "retry") else None
         if router is None:
+            if sender is not None:
+                self.missing_services.record_request(rest, sender, time.monotonic())
             return self._reject(400, "unknown service; `rocinante agent affinity status` lists the services")
+        if sender is not None:
+            router.proxy_files.record_request(sender, time.monotonic())
+        elif operation in ("observe", "learn"):
+            router.proxy_files.record_observation()
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
-        if operation == "route" and (backend := router.find_known(router.find_key(request))) is not None:
-            return _build_route_reply(backend)
+        if operation == "route" and (backend := router.find_known_in(router.find_header(request))) is not None:
+            reply = _build_route_reply(backend)
+            proxy = sender.proxy if sender is not None and sender.fingerprint else None
+            key = request.headers.get(_LEASE_KEY_HEADER)
+            if key and (lease := _issue_lease(router, proxy, router.find_header(request), backend, key)):
+                return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
+            return reply
+        if operation == "route":
+            try:
+                if (decision := router.route_without_key(request)) is not None:
+                    return _build_decision_reply(decision)
+            except Unavailable as error:
+                return self._reject(503, error.message)
         if operation in _PROXY_OPERATIONS:
             return self._defer(_run_proxy_operation(router, operation, request))
         if request.method != (method := _METHODS[operation]):
@@ -148,11 +176,61 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         issued = request.headers.get(b"x-affinity-issued", b"")
         await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
-    backend, set_cookie = await router.route(request, verifies=operation == "retry")
-    if set_cookie and router.service.config.is_issued:
-        router.service.record_first_visit(set_cookie.partition(";")[0].partition("=")[2], backend)
+    decision = await router.route(request, verifies=operation == "retry")
+    if router.proxy_files.awaits_observation:
+        _record_unknown_key(router, request)
+    reply = _build_decision_reply(decision)
+    if operation == "route" and decision.set_cookie:
+        return _add_lease(reply, router, request, decision.backend)
+    return reply
+
+
+def _build_decision_reply(decision: RoutingDecision) -> HttpReply:
+    backend, set_cookie = decision
     reply = _build_route_reply(backend)
     return reply._replace(headers=(*reply.headers, ("X-Affinity-Cookie", set_cookie))) if set_cookie else reply
+
+
+def _add_lease(reply: HttpReply, router: RequestRouter, request: HttpRequest, backend: Backend) -> HttpReply:
+    """Adds a lease to a reply with a cookie, if the session is stored. Such a session can get a cookie with each page,
+    whose parallel requests would otherwise all call the agent."""
+    key = request.headers.get(_LEASE_KEY_HEADER)
+    if not key or (sender := identify_proxy(request)) is None or not sender.fingerprint:
+        return reply
+    header = router.find_header(request)
+    is_stored = router.find_known(router.find_key_in(header)) == backend
+    if is_stored and (lease := _issue_lease(router, sender.proxy, header, backend, key)):
+        return reply._replace(headers=(*reply.headers, (LEASE_HEADER, lease)))
+    return reply
+
+
+def _issue_lease(router: RequestRouter, proxy: Proxy | None, header: bytes, backend: Backend, key: bytes) -> str:
+    """Returns a lease in the proxy's format, or "". Envoy's is its length in milliseconds. Caddy cannot use one, and
+    forwards a client's request for it."""
+    if proxy is Proxy.NGINX:
+        return _issue_lease_cookie(router, header, backend, key)
+    if proxy is not Proxy.ENVOY or key != router.find_key_in(header):
+        return ""
+    service = router.service
+    end_s = service.grant_lease(pack_session_id(service.config.name, key), backend)
+    return "" if end_s is None else str(int(1000 * (end_s - time.time())))
+
+
+def _issue_lease_cookie(router: RequestRouter, cookies: bytes, backend: Backend, key: bytes) -> str:
+    """Returns the value of a lease cookie for nginx, or "". nginx verifies it with the first cookie that has the
+    service's name, so that one must be the session's."""
+    service = router.service
+    config = service.config
+    route_cookie = find_cookie(cookies, config.cookie)
+    if not (supports_lease_cookie(config) and len(key) >= KEY_DIGITS and route_cookie == router.find_key_in(cookies)):
+        return ""
+    end_s = service.grant_lease(pack_session_id(config.name, route_cookie), backend)
+    return "" if end_s is None else sign_lease(key, config.name, backend, end_s, route_cookie)
+
+
+def _record_unknown_key(router: RequestRouter, request: HttpRequest) -> None:
+    if (key := router.find_key(request)) and router.find_known(key) is None and (sender := identify_proxy(request)):
+        router.proxy_files.record_unknown_key(sender, time.monotonic())
 
 
 @lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)

@@ -9,7 +9,7 @@ from typing import Final
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.backends import Decision
 from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.affinity.selection import choose_backend, choose_replacement
+from rocinante.agents.affinity.selection import choose_backend, choose_replacement, gets_new_sessions
 from rocinante.agents.affinity.session_store import SessionStore
 from rocinante.agents.constants import HELD_FIRST_VISITS_MAX
 from rocinante.agents.session_holds import RequestLog
@@ -62,11 +62,29 @@ class SessionService:
         self.requests.sessions[flow_id] = backend
         return backend
 
+    def grant_lease(self, flow_id: bytes, backend: Backend) -> int | None:
+        """Returns the Unix time until which a proxy may send a session to the backend that `find_usable` has just
+        returned, or None if it must ask again."""
+        lifetime_s = self.store.affinity.get_stored_lifetime_s(flow_id, backend)
+        if lifetime_s is None or not gets_new_sessions(self.pool, backend):
+            return None
+        return self.monitor.leases.grant(backend, time.time(), self.config.ttl_s, lifetime_s)
+
     def choose(self, seed: bytes) -> Backend:
-        """Returns the backend for a new session. Raises Unavailable if the service has none."""
+        """Returns the backend for a known key, on which all agents agree. Raises Unavailable if there is none."""
         backend = choose_backend(self.pool, seed)
         self.pool.admit_request(backend)
         return backend
+
+    def choose_for_new_session(self, seed: int) -> Backend:
+        """Returns the backend for a client without a key, given 64 random bits. Raises Unavailable."""
+        backend = self.monitor.balancer.choose(seed)
+        self.pool.record_use(backend)
+        return backend
+
+    def count_new_session(self, backend: Backend) -> None:
+        """Records a new client that was sent to a backend without `choose_for_new_session`."""
+        self.monitor.balancer.count_session(backend)
 
     async def look_up(self, flow: FlowTuple) -> Backend | None:
         """Returns a session's backend, dead or alive, or None. Raises Unavailable if only the cluster could tell."""

@@ -20,6 +20,7 @@ from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.saved_state import ServiceState
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.constants import (
+    CONNECTION_SETTLE_S,
     HELD_SESSIONS_MAX,
     HOLD_SCAN_DELAY_TTLS_MAX,
     HOLD_SCAN_INTERVAL_S_MAX,
@@ -50,7 +51,10 @@ class ServiceConnections:
         self._service = service
         self._state = state
         self._report = service.monitor.connections
-        self._holds = SessionHolds(service.config.name, time.monotonic())
+        self._leases = service.monitor.leases
+        now_s = time.monotonic()
+        unseen_until_s = now_s + self._leases.inherited_end_s - time.time() + CONNECTION_SETTLE_S
+        self._holds = SessionHolds(service.config.name, now_s, unseen_until_s)
         self._holds_scanned_s = -math.inf
         self._is_restored = False
         self._older_sessions: dict[Backend, Collection[bytes]] = {}
@@ -143,6 +147,14 @@ class ServiceConnections:
 
     def was_used_recently(self, now_s: float) -> bool:
         return bool(self._report.list_recently_used(now_s))
+
+    def end_leases(self) -> None:
+        self._leases.close()
+
+    @property
+    def leased_s(self) -> float:
+        """The time for which the proxy can still send requests without asking."""
+        return max(0.0, self._leases.end_s - time.time())
 
     # --- the held sessions
 

@@ -18,10 +18,12 @@ from rocinante.client import Client
 from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.aio.bridge import run_in_greenlet
+from rocinante.client.backends.session_counts import fetch_session_counts
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowTuple, service_address
 from rocinante.flows.key import unpack_key
 from rocinante.flows.session import is_status_key
+from rocinante.formats.backends import SessionCounts
 
 AFFINITY_COUNTERS: Final = ("claims", "reassignments", "releases", "renewals", "fallbacks", "conflicts")
 
@@ -59,6 +61,10 @@ class SessionStore:
     @property
     def client(self) -> Client:
         return self._settings.client
+
+    @property
+    def ttl_s(self) -> float:
+        return self._settings.ttl_s
 
     def count_operations(self) -> Counter[str]:
         stats = self.affinity.stats
@@ -107,12 +113,13 @@ class SessionStore:
         return None if stored is None else stored.backend
 
     @property
-    def _is_stale(self) -> bool:
+    def is_stale(self) -> bool:
+        """Whether the cluster counts as unreachable."""
         return self.affinity.age_s > constants.MIRROR_AGE_S_MAX + self._wait_s
 
     async def _read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
         """Reads flows from the cluster. Raises Unavailable, without waiting during an outage."""
-        if (self._is_stale and not self.is_loading) or time.monotonic() < self._next_read_s:
+        if (self.is_stale and not self.is_loading) or time.monotonic() < self._next_read_s:
             raise Unavailable("the cluster is unreachable")
         try:
             return await run_in_greenlet(self.affinity.read, flows)
@@ -122,9 +129,7 @@ class SessionStore:
             raise Unavailable(f"cannot read from the cluster: {error.message}") from None
 
     async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
-        if (backend := self.affinity.get(flow)) is not None:
-            return backend
-        return await run_in_greenlet(self.affinity.get_or_assign, flow, lambda: choice)
+        return await self.affinity.claim(flow, choice)
 
     async def replace(self, flow: FlowTuple, old: Backend, new: Backend) -> Backend:
         return await run_in_greenlet(self.affinity.reassign, flow, old, lambda: new)
@@ -153,7 +158,7 @@ class SessionStore:
         """Returns the flow IDs of up to `limit` sessions per backend. Without the cluster, these are the saved ones,
         which include all that this host has served. Raises RocinanteError if there is neither."""
         await self._startup_ended.wait()
-        if not (self._state.is_enabled and self._is_stale):
+        if not (self._state.is_enabled and self.is_stale):
             try:
                 return {backend: await self._list_stored_sessions(backend, limit) for backend in backends}
             except RocinanteError:
@@ -175,6 +180,10 @@ class SessionStore:
         )
         flow_ids = (bytes.fromhex(entry.id) for entry in islice(flows, limit))
         return await run_in_greenlet(lambda: [key for key in flow_ids if not is_status_key(key, with_listings=True)])
+
+    async def fetch_session_counts(self) -> SessionCounts:
+        """Queries a node for the number of each backend's sessions. Raises RocinanteError."""
+        return await run_in_greenlet(fetch_session_counts, self.client._connection, self._name, constants.COUNT_WAIT_S)
 
     # --- lifecycle
 
@@ -199,7 +208,7 @@ class SessionStore:
                 return
             self._pruning.result()
         now_s = time.monotonic()
-        if now_s >= self._next_pruning_s and not (self.affinity.is_mirroring or self._is_stale):
+        if now_s >= self._next_pruning_s and not (self.affinity.is_mirroring or self.is_stale):
             self._next_pruning_s = now_s + min(self._settings.ttl_s, constants.PRUNE_INTERVAL_S_MAX)
             # The affinity has heard from the cluster since this time, so an outage did not cause the expiry.
             before_ms = self.affinity.cluster_time_ms - round(1000 * (constants.MIRROR_AGE_S_MAX + self._wait_s))

@@ -14,6 +14,7 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backends import BackendPool, Decision
 from rocinante.agents.affinity.config import TCP_CHECK
 from rocinante.agents.affinity.connection_report import ConnectionReport
+from rocinante.agents.affinity.leases import LeaseLedger
 from rocinante.agents.affinity.logouts import CookieScopes
 from rocinante.agents.affinity.observer_report import build_entries, compute_check_group
 from rocinante.client import Client
@@ -36,12 +37,14 @@ class SharedStatus:
         self,
         pool: BackendPool,
         connections: ConnectionReport,
+        leases: LeaseLedger,
         instance: int,
         check: Callable[[Sequence[Backend]], None],
         on_states: Callable[[], None],
     ) -> None:
         self._pool = pool
         self._connections = connections
+        self._leases = leases
         self._instance = instance
         self._check = check
         self._on_states = on_states
@@ -119,19 +122,19 @@ class SharedStatus:
         group = self._find_group_to_rely_on(group_id)
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
-        self._connections.add_counts(entries, now_s)
-        if (
-            group is not None
-            and self._view.intents_digest != self._confirmed_digest
-            and self._connections.lacks_a_count
-        ):
+        leased = self._leases.select_leased(self._connections.list_backends(), time.time())
+        self._connections.add_counts(entries, now_s, leased)
+        digest = self._view.intents_digest
+        if not leased.isdisjoint(self._pool.states):
+            digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
+        elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members
-        self._confirmed_digest = self._view.intents_digest
+        self._confirmed_digest = digest
         has_drain = BackendState.DRAINING in self._view.states.values()
         has_drain |= any(entry.is_draining for entry in entries.values())
         self._workers[1].publish(
             entries,
-            self._view.intents_digest,
+            digest,
             disruptions=self._view.disruptions,
             check_timeout_s=(config.check or TCP_CHECK).timeout_s,
             check_group=group_id,

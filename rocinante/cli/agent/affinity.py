@@ -21,6 +21,7 @@ from rocinante.cli.agent.control import (
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
+from rocinante.cli.output import print_error
 from rocinante.gc_tuning import permanent_allocations
 
 app = typer.Typer(
@@ -133,12 +134,12 @@ def affinity(
 @subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
 def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
     """Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
-    2.
+    2. Warnings about cookie settings that lose sessions do not change the status.
 
     `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
     starts with a letter. The settings are:
 
-    `cookie` or `header`: where a request has its key, of at most 4,096 bytes (default: the header X-Affinity-Key).
+    `cookie` or `header`: where a request has its key (default: the header X-Affinity-Key).
 
     `ttl`: the lifetime of a session after its last request (default 1h).
 
@@ -146,11 +147,16 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 
     `learned`: whether the backends issue the keys (default false).
 
-    `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly; SameSite=Lax`, and `Secure`
-    with TLS).
+    `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
+    `SameSite=None; Secure` with TLS).
 
-    `check`: true to connect to each backend once a second (the default), false for no checks, or a mapping with `path`,
-    `host`, `port`, `status`, `interval`, `timeout`, `fall` and `rise`.
+    `protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc` or `grpcs`.
+
+    `tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
+    `serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
+
+    `check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
+    `host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`.
 
     `moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
     most 1h).
@@ -163,18 +169,27 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 
     `mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
 
-    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`."""
-    from rocinante.agents.affinity.config import load_services
+    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
+    an IPv6 address and its port in quotes.
 
-    names = list(load_services(file))
-    print_result(ctx, {"valid": True, "services": names}, f"valid; services: {', '.join(names)}")
+    Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
+    from rocinante.agents.affinity.config import load_services
+    from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+
+    services = load_services(file)
+    warnings = list_cookie_warnings(services)
+    if not get_settings(ctx).is_json_or_yaml:
+        for warning in warnings:
+            print_error(f"warning: {warning}")
+    document = {"valid": True, "services": list(services), "warnings": warnings}
+    print_result(ctx, document, f"valid; services: {', '.join(services)}")
 
 
 subcommand(
     app,
     "config",
-    "rocinante agent affinity config nginx > /etc/nginx/conf.d/rocinante.conf",
-    "rocinante agent affinity config nginx --part server > /etc/nginx/rocinante-server.conf",
+    "rocinante agent affinity config nginx --part upstreams > /etc/nginx/conf.d/rocinante.conf",
+    "rocinante agent affinity config caddy > /etc/caddy/rocinante.caddy",
     "rocinante agent affinity config envoy --service web --bind 192.0.2.21:80",
     cls=OfflineCliCommand,
 )(print_proxy_config)

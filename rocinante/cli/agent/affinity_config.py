@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -14,6 +14,10 @@ from rocinante.cli.agent.control import report_agent_error
 from rocinante.cli.common import print_result
 from rocinante.cli.help import argument, option
 from rocinante.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from rocinante.agents.affinity.config import ServiceConfig
+    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 
 DEFAULT_SERVICES_FILE: Final = Path("/etc/rocinante/services.yaml")
 ServicesOption = Annotated[Path, option("--services FILE", "YAML file with the services and their backends.")]
@@ -26,6 +30,7 @@ class ProxyKind(StrEnum):
 
 
 class NginxPart(StrEnum):
+    UPSTREAMS = "upstreams"
     HTTP = "http"
     SERVER = "server"
 
@@ -40,15 +45,27 @@ _FallbackOption = Annotated[
     option("--fallback", "Without the agent, choose a backend by the client's address. This can log users out."),
 ]
 _PartOption = Annotated[
-    NginxPart | None, option("--part http|server", "nginx: the block that includes the output (default http).")
+    NginxPart | None,
+    option(
+        "--part upstreams|http|server",
+        "nginx: use upstreams. The parts http (the default) and server are for sites that have `try_files` in place "
+        "of `proxy_pass`.",
+    ),
 ]
 _RelayOption = Annotated[
     str,
     option(
         "--relay IP:PORT|PATH",
-        "nginx: the internal listener for the first learned service. Further ones use the following ports "
-        f"(default {constants.DEFAULT_RELAY_ADDRESS}).",
+        "nginx: the address from which those of the internal listeners are derived. They use its port at other "
+        "loopback addresses, or its path with a suffix (default: the agent's address with --part upstreams, otherwise "
+        f"{constants.DEFAULT_RELAY_ADDRESS}).",
     ),
+]
+_KeepaliveOption = Annotated[
+    bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
+]
+_NoLeasesOption = Annotated[
+    bool, option("--no-leases", "nginx and Envoy: call the agent for every request. nginx then needs no secure_link.")
 ]
 _BindOption = Annotated[
     str, option("--bind IP:PORT", f"Envoy: the address for clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
@@ -66,22 +83,28 @@ def print_proxy_config(
     part: _PartOption = None,
     relay: _RelayOption = "",
     bind: _BindOption = "",
+    keepalive: _KeepaliveOption = False,
+    no_leases: _NoLeasesOption = False,
 ) -> None:
     """Print the configuration with which a proxy uses the agent.
 
-    For nginx and Caddy, the output is a part that your site includes, and its first lines show how. nginx needs both
-    parts, generated with the same options. For Envoy, the output is a complete configuration.
+    For nginx and Caddy, the output is a part that your site includes, and its first lines show how. For nginx, use
+    `--part upstreams`. For Envoy, the output is a complete configuration.
 
     If the agent does not respond, the proxy returns 503 by default, because a wrong backend could log the user out."""
     from rocinante.agents.affinity.config import load_services
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import caddy, envoy, nginx
+    from rocinante.agents.affinity.proxy_config import caddy, envoy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
     from rocinante.agents.control_server import parse_address_option
 
     for name, value, kind in (("--part", part, "nginx"), ("--relay", relay, "nginx"), ("--bind", bind, "envoy")):
         if value and proxy != kind:
             raise InvalidArgument(name, f"applies only to {kind}")
+    if keepalive and proxy is not ProxyKind.CADDY:
+        raise InvalidArgument("--keepalive", "applies only to caddy; the other proxies always reuse connections")
+    if no_leases and part is not NginxPart.UPSTREAMS and proxy is not ProxyKind.ENVOY:
+        raise InvalidArgument("--no-leases", "applies only to envoy, and to nginx with --part upstreams")
     configs = load_services(services)
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
@@ -89,13 +112,29 @@ def print_proxy_config(
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), agent_timeout, fallback)
         if proxy is ProxyKind.NGINX:
-            render = nginx.render_server_part if part is NginxPart.SERVER else nginx.render_http_part
-            text = render(selected, options, parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay"))
+            text = _render_nginx(selected, options, part or NginxPart.HTTP, relay, has_leases=not no_leases)
         elif proxy is ProxyKind.CADDY:
-            text = caddy.render_snippets(selected, options)
+            text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
         else:
             address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
-            text = envoy.render_config(selected[0], options, address)
+            text = envoy.render_config(selected[0], options, address, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
+
+
+def _render_nginx(
+    services: list[ServiceConfig], options: ProxyOptions, part: NginxPart, relay: str, *, has_leases: bool
+) -> str:
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config import nginx, nginx_leases, nginx_router
+
+    base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
+    if part is not NginxPart.UPSTREAMS:
+        return (nginx.render_server_part if part is NginxPart.SERVER else nginx.render_http_part)(
+            services, options, base
+        )
+    # No program listens on the agent's port at all addresses, so that port is free at the other loopback addresses.
+    uses_agent_port = not relay and not isinstance(options.agent, Path)
+    key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
+    return nginx_router.render_upstreams_part(services, options, options.agent if uses_agent_port else base, key)

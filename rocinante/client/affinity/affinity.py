@@ -90,6 +90,7 @@ class FlowAffinity(ClosingContext):
       parent knew."""
 
     _state_store: AffinityStateStore | None = None
+    _counts_sessions = False
 
     def __init__(
         self,
@@ -163,6 +164,7 @@ class FlowAffinity(ClosingContext):
                     self._bytes_max,
                     self._reconciler,
                     is_mirroring=self._wants_mirror,
+                    counts_sessions=self._counts_sessions,
                 )
                 workers = AffinityWorkers(
                     AffinityRequests(self._connection, self._table, self._now_s),

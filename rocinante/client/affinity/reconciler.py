@@ -42,6 +42,9 @@ from rocinante.flows.value import NARROW_BYTES, times_ms
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 from rocinante.runtime_env import RuntimeEnv
 
+_Outcome = tuple[QueuedWrite, StoredAssignment | None, int]
+"""A write, the flow's record after it, and whether it was applied."""
+
 
 class StreamHistory(Enum):
     """How the log from which a stream has restarted relates to the one that it followed before."""
@@ -137,7 +140,8 @@ class AssignmentReconciler:
         index = response.log_index
         with table.lock:
             self.response_history.add(response.history)
-            for (assignment, sent), stored, applied in zip(writes, response.records, response.applied, strict=True):
+            outcomes = zip(writes, response.records, response.applied, strict=True)
+            for (assignment, sent), stored, applied in self._confirm_new_flows(outcomes, index, now_s):
                 state = assignment.state
                 if stored is not None and applied:
                     self._datacenter = stored.origin
@@ -159,6 +163,46 @@ class AssignmentReconciler:
                     if event.kind is On.OLDER and (applied or stored.backend == kind.expected):
                         event = event._replace(kind=On.NEWER)  # the cluster has compared the two
                     self._complete_write(assignment, event, index)
+
+    def _confirm_new_flows(self, outcomes: Iterable[_Outcome], index: int, now_s: float) -> list[_Outcome]:
+        """Confirms the timely claims that have won, if nothing else has happened to their flows, and returns the other
+        outcomes. It saves their records in one write, and takes a third off a busy agent's write loop."""
+        table = self.table
+        won = []
+        others = []
+        for outcome in outcomes:
+            (assignment, sent), stored, applied = outcome
+            if applied and stored and stored.backend == sent.backend and self._is_new_flow(assignment, sent, now_s):
+                won.append((assignment, stored))
+            else:
+                others.append(outcome)
+        if not won:
+            return others
+        if table.store is not None and (index > table.stream_index or not table.has_mirror):
+            table.store.save_records([(assignment.key, stored) for assignment, stored in won])
+        table.counters["claims"] += len(won)
+        table.consecutive_fallbacks = 0
+        for assignment, stored in won:
+            self._datacenter = stored.origin
+            assignment.index = index
+            assignment.confirmed_s = now_s
+            state = Confirmed(stored.backend, stored.updated_ms, stored.origin)
+            table.confirm_claim(assignment, state, stored.deadline_ms, now_s)
+            table.recent_releases.discard(assignment.key)
+            if assignment.notice is not None:
+                self._process_notice(assignment)
+        return others
+
+    def _is_new_flow(self, assignment: FlowAssignment, sent: BackendWrite, now_s: float) -> bool:
+        """Returns whether a claim is unchanged, has no saved write, and is too recent to be owed a renewal."""
+        return (
+            type(sent) is Claiming
+            and assignment.state is sent
+            and assignment.saved_use_s is None
+            and not assignment.awaits_space
+            and now_s - sent.decided_s < self.table.lifetimes.lead_s
+            and self.table.is_current(assignment)
+        )
 
     def _on_obsolete_write(self, assignment: FlowAssignment, written: StoredAssignment | None, index: int) -> None:
         table = self.table

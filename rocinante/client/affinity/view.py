@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
+from rocinante.client.affinity.counting_table import SessionCountingTable
 from rocinante.client.affinity.mirror_saver import MirrorSaver
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
@@ -19,8 +20,8 @@ from rocinante.client.mirror.table import MirrorTable
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError
-from rocinante.flows import FlowFilter, iter_pairs, validate_batch
-from rocinante.flows.key import unmap_key
+from rocinante.flows import Backend, FlowFilter, iter_pairs, validate_batch
+from rocinante.flows.key import alternate_key, unmap_key
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.datacenter_links import is_recovery_origin
@@ -46,7 +47,9 @@ class AffinityMirror(LocalFlowMirror):
         reconciler: AssignmentReconciler,
         *,
         is_mirroring: bool,
+        counts_sessions: bool = False,
     ) -> None:
+        self._counts_sessions = counts_sessions
         self._reconciler = reconciler
         self._assignments = reconciler.table
         self.overflow_error: ResourceExhausted | None = None
@@ -70,6 +73,11 @@ class AffinityMirror(LocalFlowMirror):
     def is_mirroring(self) -> bool:
         return not self._reassignments_only
 
+    @property
+    def session_counts(self) -> Mapping[Backend, int] | None:
+        table = self._underlying_table
+        return table.session_counts if isinstance(table, SessionCountingTable) else None
+
     def find(self, key: bytes) -> StoredAssignment | None:
         """Returns a flow's record if the mirror is loaded and the record has a backend."""
         try:
@@ -78,7 +86,7 @@ class AffinityMirror(LocalFlowMirror):
                 origin, get_value = sole_origin
                 if (value := get_value(key)) is not None:
                     return parse_stored(origin, key, value)
-                if not table.has_ipv6_keys:
+                if not table.has_ipv6_keys or not alternate_key(key):
                     return None
             return _parse_entry(self.get(key))
         except RocinanteError:
@@ -119,7 +127,7 @@ class AffinityMirror(LocalFlowMirror):
 
     def _create_table(self) -> MirrorTable:
         if self.is_mirroring:
-            return super()._create_table()
+            return SessionCountingTable(self._flow_filter) if self._counts_sessions else super()._create_table()
         return _PositionOnlyTable(FlowFilter(), columns_only=True)
 
     def _check_memory_limit(self, size_bytes: int, item_name: str, advice: str) -> None:

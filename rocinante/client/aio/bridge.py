@@ -34,7 +34,7 @@ class ClientGreenlet(greenlet):  # type: ignore[misc]  # it has no types
         self.gr_context = self.task_greenlet.gr_context
 
     def wait_for(self, future: Any, timeout_s: float | None) -> bool:
-        return bool(self.task_greenlet.switch(_await_future(future, timeout_s)))
+        return bool(self.task_greenlet.switch(await_future(future, timeout_s)))
 
     def run_blocking(self, function: Callable[[], T]) -> T:
         return cast(T, self.task_greenlet.switch(asyncio.to_thread(function)))
@@ -76,7 +76,8 @@ def _resolve_waiter(waiter: asyncio.Future[bool], is_completed: bool) -> None:
         waiter.set_result(is_completed)
 
 
-async def _await_future(future: Any, timeout_s: float | None) -> bool:
+async def await_future(future: Any, timeout_s: float | None) -> bool:
+    """Waits for a future that another thread completes, and returns False on timeout."""
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[bool] = loop.create_future()
     batcher = _wakeup_batchers.get(loop) or _wakeup_batchers.setdefault(loop, _WakeupBatcher(loop))

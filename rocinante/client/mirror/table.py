@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -273,7 +273,7 @@ class MirrorTable(MirrorReadMixin):
             if origin_dict is None:
                 origin_dict = self._dicts_by_origin[origin] = {}
                 self._rebuild_datacenter_lookups()
-            origin_dict.update(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
+            self._update_values(origin_dict, pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
         for key_bytes, keys in nonmatching.items():
             self.delete(origin, b"".join(keys), key_bytes)
         return [key for key, did_exist in existed.items() if did_exist]
@@ -307,13 +307,20 @@ class MirrorTable(MirrorReadMixin):
             return
         if not self._columns_only:
             origin_dict = self._dicts_by_origin[origin]
-            for key in store.keys[rows].tolist():
-                origin_dict.pop(key, None)
+            self._remove_values(origin_dict, store.keys[rows].tolist())
             if not origin_dict:
                 del self._dicts_by_origin[origin]
                 self._rebuild_datacenter_lookups()
         self._tables.delete_rows(table.origin, store, rows, RowChange.DELETE, [])
         self._release_empty_stores()
+
+    def _update_values(self, values: dict[bytes, bytes], pairs: Iterable[tuple[bytes, bytes]]) -> None:
+        """Writes records into the lookup dict of an origin."""
+        values.update(pairs)
+
+    def _remove_values(self, values: dict[bytes, bytes], keys: Collection[bytes]) -> None:
+        for key in keys:
+            values.pop(key, None)
 
     def _release_empty_stores(self) -> None:
         """Releases the row stores that have become empty."""

@@ -120,6 +120,32 @@ class ForgetBalancersResponse(_message.Message):
     forgotten: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, forgotten: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class CountSessionsRequest(_message.Message):
+    __slots__ = ("service",)
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    def __init__(self, service: _Optional[str] = ...) -> None: ...
+
+class CountSessionsResponse(_message.Message):
+    __slots__ = ("is_known", "backends", "refresh_after_ms")
+    IS_KNOWN_FIELD_NUMBER: _ClassVar[int]
+    BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    REFRESH_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    is_known: bool
+    backends: _containers.RepeatedCompositeFieldContainer[BackendSessions]
+    refresh_after_ms: int
+    def __init__(self, is_known: _Optional[bool] = ..., backends: _Optional[_Iterable[_Union[BackendSessions, _Mapping]]] = ..., refresh_after_ms: _Optional[int] = ...) -> None: ...
+
+class BackendSessions(_message.Message):
+    __slots__ = ("address", "port", "sessions")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    address: bytes
+    port: int
+    sessions: int
+    def __init__(self, address: _Optional[bytes] = ..., port: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...
+
 class BackendFailure(_message.Message):
     __slots__ = ("balancer", "since_ms", "cause")
     BALANCER_FIELD_NUMBER: _ClassVar[int]

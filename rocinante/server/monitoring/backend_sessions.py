@@ -85,8 +85,12 @@ class SessionCounter:
         return count_stick_sessions(address, sources.stick_servers, self._server_names, self._read_table)
 
 
+def select_sessions(service: str) -> FlowFilter:
+    return FlowFilter.parse(address=[service_address(service)], zone=SESSION_ZONE)
+
+
 def _select_flows(service: str, sources: SessionSources) -> list[FlowFilter]:
-    sessions = FlowFilter.parse(address=[service_address(service)], zone=SESSION_ZONE)
+    sessions = select_sessions(service)
     return [sessions, _OTHER_FLOWS] if sources.has_other_flows else [sessions]
 
 

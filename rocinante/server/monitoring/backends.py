@@ -31,6 +31,7 @@ from rocinante.server.monitoring.backend_sessions import (
 )
 from rocinante.server.monitoring.backend_status import describe_backends, explain_stranding
 from rocinante.server.monitoring.backend_upkeep import list_forgettable
+from rocinante.server.monitoring.session_count_cache import SessionCountCache
 from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.tables.events import FlowChangeEvent
@@ -65,6 +66,7 @@ class BackendDirectory:
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
         self._expiries = ExpiryTracker()
         self.feed = StatusFeed(node.state, node.now_ms)
+        self.session_counts = SessionCountCache(node.state, self._count_balancers, node.now_ms, monotonic)
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
         self.alerts: list[Alert] = []
@@ -157,6 +159,10 @@ class BackendDirectory:
         for view in self._node.balancers.list_reports():
             agents.setdefault(abbreviate(view.name), []).append(view)
         return agents
+
+    def _count_balancers(self) -> dict[str, int]:
+        with self.feed.open_index() as index:
+            return {name: len(service.balancers) for name, service in index.services.items()}
 
     def find_forgettable(self, place: str) -> dict[str, list[bytes]]:
         down = [link.datacenter for link in self._node.links.link_statuses() if link.state is not LinkState.LIVE]

@@ -83,6 +83,12 @@ BACKEND_LINK_LAG_MS_MAX: Final = 5_000
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+SESSION_COUNT_TIME_SHARE: Final = 0.005
+"""Fraction of its time that a node spends on counting sessions for balancers."""
+SESSION_COUNT_INTERVAL_S_MIN: Final = 1.0
+SESSION_COUNT_PAUSE_S_MAX: Final = 300.0
+SESSION_COUNT_REQUESTS_PER_S: Final = 20
+"""The approximate rate at which all balancers together may request the counts."""
 CHECK_TIMEOUT_MS_MAX: Final = 3_600_000
 """A longer timeout in a report counts as this one, so that the wait for responses fits into a verdict."""
 VERDICT_LIFETIME_MS: Final = 60_000

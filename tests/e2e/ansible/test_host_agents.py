@@ -132,6 +132,9 @@ def test_affinity_agent_is_checked_by_newest_report_of_each_service(host: FakeHo
     [
         ("no backend accepts connections", False),
         ("no backend passes its HTTP check", False),
+        ("no backend passes its https check: TLS: certificate has expired", False),
+        ("cannot use tls.ca", True),
+        ("nginx has stale files for web", True),
         ("cannot resolve app.example.net: timeout", False),
         ("it is loading the flows", True),
     ],

@@ -67,7 +67,7 @@ METHODS: Final = (
     (READS_FLOWS, "rocinante.v1.Flow", "Get"),
     (READS_ALL_FLOWS, "rocinante.v1.Flow", "List Count Rank Watch"),
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),
-    (READS_ALL_FLOWS, "rocinante.v1.Backend", "List"),
+    (READS_ALL_FLOWS, "rocinante.v1.Backend", "List CountSessions"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "SetState"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "Change Forget"),
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),

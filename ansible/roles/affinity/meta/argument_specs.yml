@@ -4,7 +4,8 @@ argument_specs:
     short_description: Deploys the affinity agent for nginx, Envoy or Caddy
     description:
       - Does not manage the proxy or its configuration. See docs/sessions.md for the required lines.
-      - Fails unless the host's agents are connected and ready afterwards.
+      - Does not copy the CA file of a service with TLS.
+      - Fails unless the host's agents are connected and ready afterwards, which an unreadable CA or stale proxy files prevent.
     options:
       affinity_services:
         type: str

@@ -1,18 +1,29 @@
 """Generates Caddyfile snippets.
 
-When a connection attempt fails, Caddy closes the request's body and undoes the site's rewrites. A small body is
-therefore buffered for the retry. For a large body or a rewritten URI, the agent tests the connection beforehand."""
+A site uses either the generated reverse_proxy (`:route`), or its own (`:choose`, `:transport` and `:backend`).
+
+Caddy runs no handler between two attempts of a request, so a refused connection is retried from the error handler. By
+then, Caddy has closed the request's body and undone the site's rewrites. A small body is therefore buffered. For any
+other body, the agent tests the connection beforehand. It also does so for a rewritten URI, unless the site has its own
+reverse_proxy, because such a site runs its routes again for the retry.
+
+All variables include the service's name, so that a request cannot reach a backend that was chosen for another one.
+Matchers have a prefix, because a nested block cannot redefine one of the site's.
+Caddy 2.6 does not recognize an `import` in the first line of a snippet that the same file imports."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
+    SHARED_CACHE_HEADERS,
     ConfigTemplate,
     ProxyOptions,
+    compute_fingerprint,
     format_local_address,
     get_response_header,
     list_fallback_backends,
@@ -34,6 +45,16 @@ _COMMON: Final = ConfigTemplate("""\
 #     handle_errors {
 #         route {
 #             import rocinante_%name:recover
+#
+# A site can also keep its own reverse_proxy. The manual shows how it then retries a refused connection.
+#
+#     import rocinante_%name:choose
+#     reverse_proxy {
+#         transport http {
+#             import rocinante_%name:transport
+#         }
+#         import rocinante_%name:backend
+#     }
 
 (rocinante:agent) {
     to %agent
@@ -45,83 +66,191 @@ _COMMON: Final = ConfigTemplate("""\
     transport http {
         dial_timeout %{wait_s}s
         response_header_timeout %{wait_s}s
+        keepalive 1m
+        keepalive_idle_conns_per_host 256
     }
     lb_try_duration %{wait_s}s
     lb_try_interval 10ms
 }
-
-(rocinante:backend) {
-    # On a reused connection, Caddy would repeat a GET that the backend has already received.
-    transport http {
-        keepalive off
-    }
-}
 """)
 
 _SERVICE: Final = ConfigTemplate(r"""
-(rocinante_%name:attempt) {
-    vars rocinante_step %name:agent
+(rocinante_%name:transport) {
+%transport}
+
+(rocinante_%name:backend) {
+    to %upstreams
+    # The agent chooses and checks the backends. To Caddy they are one upstream, which must never count as down.
+    lb_policy %policy
+    lb_retries 0
+    lb_try_duration 0s
+    fail_duration 0s
+    max_fails 1
+%handle_response}
+
+(rocinante_%name:copy_response) {
+    route {
+%learn        copy_response
+    }
+}
+
+(rocinante_%name:agent) {
+    rewrite /{http.vars.rocinante.operation.%name}/%name?config=%fingerprint
+    import rocinante:agent
+    @rocinante_decided status 200
+    handle_response @rocinante_decided {
+        vars {
+            rocinante.step.%name backend
+            rocinante.backend.%name {rp.header.X-Affinity-Backend}
+            rocinante.cookie.%name {rp.header.X-Affinity-Cookie}
+        }
+    }
+}
+
+(rocinante_%name:lookup) {
+    @rocinante_has_body not {
+        method GET HEAD OPTIONS
+        header !Content-Length
+    }
+    route @rocinante_has_body {
+        vars rocinante_earlier_status {rp.status_code}
+        # After forward_auth or tracing, the request is a copy, which would not get the buffered body.
+        @rocinante_is_bufferable {
+            header_regexp Content-Length ^\d{1,5}$
+            header !Traceparent
+            vars rocinante_earlier_status ""
+        }
+        route @rocinante_is_bufferable {
+            vars rocinante_body buffered
+            # Reading the placeholder buffers the body, but hides that it has exceeded the site's limit.
+            @rocinante_cut_off expression `size(bytes({http.request.body})) < int({header.Content-Length})`
+            error @rocinante_cut_off 413
+        }
+        @rocinante_is_streamed not vars rocinante_body buffered
+        vars @rocinante_is_streamed rocinante.operation.%name retry
+    }
+    vars rocinante.step.%name agent
     reverse_proxy {
-        import rocinante:agent
-        rewrite /{vars.rocinante_operation}/%name?
-        @decided status 200
-        handle_response @decided {
-            vars rocinante_backend {rp.header.X-Affinity-Backend}
-            vars rocinante_cookie {rp.header.X-Affinity-Cookie}
+        import rocinante_%name:agent
+        @rocinante_no_backend status 503
+        handle_response @rocinante_no_backend {
+            vars rocinante.step.%name refused
+            error "the affinity agent has no backend that accepts connections" 502
+        }
+        @rocinante_too_large status 431
+        handle_response @rocinante_too_large {
+            vars rocinante.step.%name refused
+            error "the request's headers are too large for the affinity agent" 431
         }
         handle_response {
             error "the affinity agent responded with {rp.status_code}" 503
         }
     }
-    vars rocinante_step %name:backend
-    reverse_proxy {vars.rocinante_backend} {
-        import rocinante:backend
-        handle_response {
-            route {
-                vars rocinante_step %name:response
-                @has_cookie vars_regexp rocinante_cookie =
-                header @has_cookie +Set-Cookie {vars.rocinante_cookie}
-%learn                copy_response
-            }
+}
+
+(rocinante_%name:cookie) {
+    @rocinante_sets_cookie not vars rocinante.cookie.%name ""
+    route @rocinante_sets_cookie {
+        # Caddy 2.6 omits deferred headers from a 101 response, and later versions lose the others after a 100.
+        @rocinante_is_upgrade header Upgrade *
+        header @rocinante_is_upgrade +Set-Cookie {http.vars.rocinante.cookie.%name}
+        @rocinante_is_no_upgrade header !Upgrade
+        header @rocinante_is_no_upgrade {
+            +Set-Cookie {http.vars.rocinante.cookie.%name}
+            defer
         }
+        header {
+            Cache-Control "private, {http.response.header.Cache-Control}"
+            Cache-Control `(?i)(),\s*(?:(?:public|private|s-maxage)\b(?:="[^"]*"|[^,]*)|$)` $1
+%cache_headers            defer
+        }
+    }
+}
+
+(rocinante_%name:choose) {
+    route {
+        @rocinante_is_first_attempt not vars rocinante.attempt.%name second
+        route @rocinante_is_first_attempt {
+            vars {
+                rocinante.operation.%name route
+                rocinante.proxy.%name own
+            }
+            import rocinante_%name:lookup
+        }
+        import rocinante_%name:cookie
+    }
+}
+
+(rocinante_%name:proxy) {
+    reverse_proxy {
+%host        transport http {
+            import rocinante_%name:transport
+        }
+        import rocinante_%name:backend
     }
 }
 
 (rocinante_%name:route) {
     route {
-        vars rocinante_operation route
-        @has_body not method GET HEAD OPTIONS
-        vars @has_body rocinante_operation retry
-        @has_small_body header_regexp Content-Length ^\d{1,5}$
-        vars @has_small_body rocinante_operation route
-        vars @has_small_body rocinante_body {http.request.body}
-        @is_rewritten expression `{http.request.uri} != {http.request.orig_uri}`
-        vars @is_rewritten rocinante_operation retry
-        vars @is_rewritten rocinante_uri {uri}
-        import rocinante_%name:attempt
+        vars {
+            rocinante.operation.%name route
+            rocinante.proxy.%name generated
+        }
+        @rocinante_is_rewritten not vars {http.request.uri} {http.request.orig_uri}
+        vars @rocinante_is_rewritten {
+            rocinante.operation.%name retry
+            rocinante.uri.%name {http.request.uri}
+        }
+        import rocinante_%name:lookup
+        import rocinante_%name:cookie
+        import rocinante_%name:proxy
     }
 }
 
 (rocinante_%name:recover) {
     route {
-        @no_agent vars rocinante_step %name:agent
-        route @no_agent {
-%without_agent        }
-        @not_connected {
-            vars rocinante_step %name:backend
-            vars rocinante_operation route
-            expression `{http.error.message}.startsWith("dial tcp ")`
+%fallback        @rocinante_is_repeatable {
+            vars rocinante.step.%name backend
+            vars rocinante.operation.%name route
         }
-        route @not_connected {
-            vars rocinante_operation retry
-            import rocinante_%name:attempt
+        route @rocinante_is_repeatable {
+            vars rocinante_refusal "dial tcp {http.vars.rocinante.backend.%name}:"
+            @rocinante_not_connected expression `{http.error.message}.startsWith({http.vars.rocinante_refusal})`
+            route @rocinante_not_connected {
+                vars {
+                    rocinante.step.%name retry
+                    rocinante.operation.%name retry
+                }
+                reverse_proxy {
+                    import rocinante_%name:agent
+                    handle_response {
+                        vars rocinante.step.%name refused
+                    }
+                }
+                @rocinante_has_backend vars rocinante.step.%name backend
+                vars @rocinante_has_backend rocinante.attempt.%name second
+            }
+        }
+        @rocinante_is_retry vars rocinante.attempt.%name second
+        route @rocinante_is_retry {
+            @rocinante_has_own_proxy vars rocinante.proxy.%name own
+            vars @rocinante_has_own_proxy rocinante_retry true
+            @rocinante_has_generated_proxy vars rocinante.proxy.%name generated
+            route @rocinante_has_generated_proxy {
+                import rocinante_%name:cookie
+                import rocinante_%name:proxy
+            }
         }
     }
 }
 
 (rocinante_%name:errors) {
     handle_errors {
-        import rocinante_%name:recover
+        route {
+            import rocinante_%name:recover
+            @rocinante_no_agent vars rocinante.step.%name agent
+            respond @rocinante_no_agent 503
+        }
     }
 }
 
@@ -131,63 +260,121 @@ _SERVICE: Final = ConfigTemplate(r"""
 }
 """)
 
-_LEARN: Final = ConfigTemplate("""\
-                vars rocinante_issued {rp.header.%header}
-%condition
-                route @has_session {
-                    # Replaces the agent's response with the backend's. Requires Caddy 2.8 or later.
-                    intercept {
-                        handle_response {
-                            copy_response
-                        }
-                    }
-                    reverse_proxy {
-                        import rocinante:agent
-                        rewrite /observe/%name?%query
-                        header_up X-Affinity-Backend {vars.rocinante_backend}
-                        header_up X-Affinity-Issued {vars.rocinante_issued}
-                        handle_response {
-                            respond 204
-                        }
-                    }
-                }
+_HANDLE_RESPONSE: Final = ConfigTemplate("""\
+    handle_response {
+        import rocinante_%name:copy_response
+    }
 """)
 
-_HAS_SESSION: Final = "                @has_session vars_regexp rocinante_issued ."
-_HAS_SESSION_OR_DELETE: Final = """\
-                @is_delete method DELETE
-                vars @is_delete rocinante_delete {rp.status_code}
-                vars rocinante_observed {vars.rocinante_issued}{vars.rocinante_delete}
-                @has_session vars_regexp rocinante_observed ."""
+_LEARN: Final = ConfigTemplate("""\
+        vars {
+            rocinante.step.%name response
+            rocinante_issued {rp.header.%header}
+        }
+%condition        @rocinante_has_session {
+            not vars %observed ""
+            not vars rocinante.backend.%name ""
+        }
+        route @rocinante_has_session {
+            # Replaces the agent's response with the backend's. Requires Caddy 2.8 or later.
+            intercept {
+                handle_response {
+                    copy_response
+                }
+            }
+            reverse_proxy {
+                import rocinante:agent
+                rewrite /observe/%name?%query
+                header_up X-Affinity-Backend {http.vars.rocinante.backend.%name}
+                header_up X-Affinity-Issued {vars.rocinante_issued}
+                handle_response {
+                    respond 204
+                }
+            }
+        }
+""")
+
+_NOTE_DELETE: Final = """\
+        @rocinante_is_delete method DELETE
+        vars @rocinante_is_delete rocinante_delete {rp.status_code}
+        vars rocinante_observed {vars.rocinante_issued}{vars.rocinante_delete}
+"""
 
 _FALLBACK: Final = ConfigTemplate("""\
-            @was_rewritten vars_regexp rocinante_uri /
-            rewrite @was_rewritten {vars.rocinante_uri}
-            reverse_proxy %backends {
-                import rocinante:backend
-                lb_policy ip_hash
-            }
+        @rocinante_needs_fallback vars rocinante.step.%name agent
+        route @rocinante_needs_fallback {
+            vars {
+                rocinante.step.%name fallback
+                rocinante.attempt.%name second
+                rocinante.backend.%name ""
+                rocinante.cookie.%name ""
+%addresses            }
+            @rocinante_was_rewritten vars_regexp rocinante.uri.%name /
+            rewrite @rocinante_was_rewritten {http.vars.rocinante.uri.%name}
+        }
 """)
 
+_NO_REUSE: Final = """\
+# On a reused connection, Caddy would repeat a GET that the backend has already received.
+keepalive off
+"""
+_REUSE: Final = """\
+keepalive 1s    # before a backend would close the connection
+keepalive_idle_conns_per_host 256
+"""
 
-def render_snippets(services: Sequence[ServiceConfig], options: ProxyOptions) -> str:
-    """Returns the snippets of all services. Raises InvalidArgument."""
+
+def render_snippets(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_keepalive: bool = False) -> str:
+    """Returns the snippets of all services. `has_keepalive` reuses backend connections. Raises InvalidArgument."""
     agent = format_local_address(options.agent, "unix/")
     text = _COMMON.substitute(name=services[0].name, agent=agent, wait_s=options.wait_s)
-    for service in services:
-        learn = ""
-        if service.is_learned:
-            header = "-".join(word.capitalize() for word in get_response_header(service).split("-"))
-            learn = _LEARN.substitute(
-                name=service.name,
-                header=header,
-                condition=_HAS_SESSION_OR_DELETE if ends_by_delete(service) else _HAS_SESSION,
-                query="delete={vars.rocinante_delete}" if ends_by_delete(service) else "",
-            )
-        without_agent = "            respond 503\n"
-        if options.has_fallback:
-            without_agent = _FALLBACK.substitute(
-                backends=" ".join(str(backend.address) for backend in list_fallback_backends(service))
-            )
-        text += _SERVICE.substitute(name=service.name, learn=learn, without_agent=without_agent)
-    return text
+    return text + "".join(_render_service(service, options, has_keepalive=has_keepalive) for service in services)
+
+
+def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepalive: bool) -> str:
+    upstreams = chosen = f"{{http.vars.rocinante.backend.{service.name}}}"
+    fallback = ""
+    if options.has_fallback:
+        # Each upstream is the agent's choice if there is one, and otherwise one of the listed backends.
+        addresses = {
+            f"rocinante.fallback{number}.{service.name}": backend.address
+            for number, backend in enumerate(list_fallback_backends(service))
+        }
+        upstreams = " ".join(f"{chosen}{{http.vars.{variable}}}" for variable in addresses)
+        lines = "".join(f"{variable} {address}\n" for variable, address in addresses.items())
+        fallback = _FALLBACK.substitute(name=service.name, addresses=indent(lines, " " * 16))
+    return _SERVICE.substitute(
+        name=service.name,
+        fingerprint=compute_fingerprint(service),
+        transport=indent((_REUSE if has_keepalive else _NO_REUSE) + _render_protocol(service), " " * 4),
+        upstreams=upstreams,
+        policy="ip_hash" if options.has_fallback else "first",
+        handle_response=_HANDLE_RESPONSE.substitute(name=service.name) if service.is_learned else "",
+        learn=_render_learning(service) if service.is_learned else "",
+        cache_headers=indent("".join(f"-{header}\n" for header in SHARED_CACHE_HEADERS), " " * 12),
+        # With TLS, Caddy 2.11 would otherwise send the backend's address.
+        host="        header_up Host {http.request.hostport}\n" if service.protocol.uses_tls else "",
+        fallback=fallback,
+    )
+
+
+def _render_protocol(service: ServiceConfig) -> str:
+    protocol = service.protocol
+    if not protocol.uses_tls:
+        return "versions h2c 2\n" if protocol.uses_http2 else ""
+    return (
+        f"versions {'2' if protocol.uses_http2 else '1.1'}\n"
+        f"tls_trusted_ca_certs {service.tls.ca}\n"
+        f"tls_server_name {service.tls.server_name}\n"
+    )
+
+
+def _render_learning(service: ServiceConfig) -> str:
+    has_delete = ends_by_delete(service)
+    return _LEARN.substitute(
+        name=service.name,
+        header="-".join(word.capitalize() for word in get_response_header(service).split("-")),
+        condition=_NOTE_DELETE if has_delete else "",
+        observed="rocinante_observed" if has_delete else "rocinante_issued",
+        query="delete={vars.rocinante_delete}" if has_delete else "",
+    )

@@ -5,13 +5,19 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from string import Template
+from typing import Final
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.errors import InvalidArgument
+
+FINGERPRINT_HEADER: Final = "X-Affinity-Config"
+SHARED_CACHE_HEADERS: Final = ("CDN-Cache-Control", "Surrogate-Control", "X-Accel-Expires")
+"""The response headers that some shared caches obey in preference to `Cache-Control`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +32,19 @@ class ConfigTemplate(Template):
     """A template with `%name` placeholders, because the proxies use `$` and braces themselves."""
 
     delimiter = "%"
+
+
+def compute_fingerprint(service: ServiceConfig) -> str:
+    """Returns 12 hexadecimal digits that change whenever a proxy needs new files for the service.
+
+    The backends are not part of it, because a proxy also reaches those that its files do not list."""
+    settings: list[object] = [
+        *(service.cookie.decode(), service.header.decode(), service.is_learned, service.is_issued),
+        service.protocol,
+    ]
+    if service.protocol.uses_tls:
+        settings += service.tls.ca, service.tls.server_name
+    return sha256("\n".join(map(str, settings)).encode()).hexdigest()[:12]
 
 
 def format_local_address(address: LocalAddress, unix_prefix: str) -> str:

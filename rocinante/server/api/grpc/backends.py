@@ -18,6 +18,7 @@ class BackendService(GrpcService):
             "SetState": RpcMethod(WRITE_FLOWS, self.set_state),
             "Change": RpcMethod(WRITE_FLOWS, self.change_states),
             "Forget": RpcMethod(WRITE_FLOWS, self.forget),
+            "CountSessions": RpcMethod(READ_FLOWS, self.count_sessions),
         }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
@@ -33,6 +34,17 @@ class BackendService(GrpcService):
             lambda: pb.ListBackendsResponse(
                 services=[dataclass_to_message(pb.ServiceStatus, item) for item in services]
             )
+        )
+
+    async def count_sessions(self, ctx: GrpcContext, request: pb.CountSessionsRequest) -> pb.CountSessionsResponse:
+        result = await backends.count_sessions(ctx, request.service)
+        return pb.CountSessionsResponse(
+            is_known=result.counts is not None,
+            backends=[
+                pb.BackendSessions(address=backend.address, port=backend.port, sessions=count)
+                for backend, count in (result.counts or {}).items()
+            ],
+            refresh_after_ms=round(1000 * result.refresh_after_s),
         )
 
     async def forget(self, ctx: GrpcContext, request: pb.ForgetBalancersRequest) -> pb.ForgetBalancersResponse:

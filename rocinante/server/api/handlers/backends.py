@@ -14,7 +14,7 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, Resour
 from rocinante.flows import FlowRecord, unpack_record
 from rocinante.flows.session import SESSION_ZONE, abbreviate_service
 from rocinante.formats.backend_records import BackendIntent, decode_intent, encode_intent, parse_backend_address
-from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus
+from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus, SessionCounts
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.server.api.handlers import flows
 from rocinante.server.api.handlers.backend_intents import decide_intent, is_change
@@ -65,6 +65,17 @@ async def list_services(
     return await ctx.offload(
         lambda: directory.list_services(service, address, counts_sessions=counts_sessions, exclude=exclude)
     )
+
+
+async def count_sessions(ctx: RequestContext, service: str) -> SessionCounts:
+    """Returns this node's recent counts of a service's sessions."""
+    ctx.principal.check_zone(SESSION_ZONE)
+    stored_name = abbreviate_service(service)
+    await ctx.read(linearizable=False)
+    cache = ctx.node.monitor.backends.session_counts
+    if (counts := cache.get_fresh(stored_name)) is not None:
+        return counts
+    return await ctx.offload(lambda: cache.count(stored_name))
 
 
 async def set_state(ctx: RequestContext, *, address: str, **options: Any) -> BackendChanges:

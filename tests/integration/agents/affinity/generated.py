@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.cli.main import run
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from tests.integration.agents.affinity.apps.echo import App
@@ -48,12 +49,15 @@ def start_generated(
     recipe: str = "",
     tls: Path | None = None,
 ) -> Proxy:
-    """Starts a site for one service. `kind` may have the prefix `current-`, `access` is the site's authentication, and
-    `tls` is the path of a certificate and a key, without the suffix. `recipe` names another site of the manual."""
+    """Starts a site for one service. `kind` may have the prefix `current-`, and `named-nginx` is the form with
+    `try_files`. `access` is the site's authentication, and `tls` is the path of a certificate and a key, without the
+    suffix. `recipe` names another site of the manual."""
     directory, port = site.allocate()
     services = agent.directory / "services.yaml"
-    name = kind.removeprefix("current-")
-    program = name if name == kind else find_current(name)
+    name = kind.rpartition("-")[2]
+    program = find_current(name) if kind.startswith("current-") else name
+    is_named = "named-" in kind
+    recipe = recipe or ("named-location.conf" if is_named else "")
     arguments = [name, f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", *options]
     if name == "envoy":
         if find_envoy() is None:
@@ -62,16 +66,20 @@ def start_generated(
         text = re.sub("# The site's transport_socket.*", _format_envoy_tls(tls) if tls else "", text)
         return site.start_envoy(directory, port, _insert_access(text, access))
     text = _insert_access(load_recipe(recipe or ("site.conf" if name == "nginx" else "caddy/Caddyfile")), access)
-    text = text.replace("rocinante_web", f"rocinante_{service}").replace(f"/etc/{name}", str(directory))
+    target = format_public_name(service) if name == "nginx" and not is_named else f"rocinante_{service}"
+    text = text.replace("rocinante_web", target).replace(f"/etc/{name}", str(directory))
     if name == "caddy":
         (directory / "rocinante.caddy").write_text(snippets := generate(services, *arguments))
         address = f"https://:{port} {{\ntls {tls}.crt {tls}.key" if tls else f"http://:{port} {{"
         text = text.replace("www.example.com {", address)
         return site.start_caddy(directory, port, text, find_current(name) if "intercept" in snippets else program)
     arguments += [f"--service={service}", f"--relay=127.0.0.1:{free_port()}"]
-    (directory / "rocinante-server.conf").write_text(generate(services, *arguments, "--part=server"))
+    if is_named:
+        (directory / "rocinante-server.conf").write_text(generate(services, *arguments, "--part=server"))
+    else:
+        arguments.append("--part=upstreams")
     secure = f" ssl http2; ssl_certificate {tls}.crt; ssl_certificate_key {tls}.key" if tls else ""
-    text = text.replace("listen 80;", f"listen 127.0.0.1:{port}{secure}; client_max_body_size 0;")
+    text = re.sub("listen (80|50051 http2);", f"listen 127.0.0.1:{port}{secure}; client_max_body_size 0;", text)
     text = generate(services, *arguments) + text
     modules = ["ndk_http", "ngx_http_lua"] if "_by_lua" in text else []
     return site.start_nginx(directory, port, http=text, modules=modules, program=program)
@@ -94,7 +102,7 @@ def _format_envoy_tls(path: Path) -> str:
 
 def list_access_rules(kind: str, login: App, directory: Path) -> list[str]:
     """Returns ways to require the password at a proxy."""
-    if kind == "nginx":
+    if kind.endswith("nginx"):
         (directory / "passwords").write_text("staff:{PLAIN}secret\n")
         no_body = 'proxy_pass_request_body off; proxy_set_header Content-Length "";'
         return [

@@ -301,13 +301,14 @@ class Site(ExitStack):
         modules: Sequence[str] = (),
         program: str = "nginx",
         workers: int = 0,
+        access_log: str = "off",
     ) -> Proxy:
         temp_paths = "".join(f"{name}_temp_path {directory}/{name}; " for name in NGINX_TEMP_PATHS)
         processes = f"worker_processes {workers}" if workers else "master_process off"
         (directory / "nginx.conf").write_text(
             "".join(f"load_module {NGINX_MODULES}/{name}_module.so;\n" for name in modules)
             + f"user nobody nogroup; daemon off; {processes}; pid {directory}/pid; error_log stderr warn; "
-            f"events {{{events}}}\n{main}\nhttp {{ access_log off; {temp_paths}\n{http} }}\n"
+            f"events {{{events}}}\n{main}\nhttp {{ access_log {access_log}; {temp_paths}\n{http} }}\n"
         )
         proxy = Proxy(directory, port, program, ["-p", directory, "-e", "stderr", "-c", directory / "nginx.conf"])
         self.run(proxy)

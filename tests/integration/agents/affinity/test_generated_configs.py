@@ -35,7 +35,7 @@ RARE_CHECKS = {"interval": "1h", "timeout": "30s"}
 each_proxy = pytest.mark.parametrize(
     ("kind", "session"),
     [(kind, session) for kind in PROXIES for session in SESSION_KINDS]
-    + [("current-nginx", "issued"), ("current-caddy", "issued")],
+    + [("current-nginx", "issued"), ("current-caddy", "issued"), ("named-nginx", "issued")],
 )
 
 
@@ -85,7 +85,7 @@ def test_streams_uploads_and_http2_pass_through(site, client, tmp_path, kind, se
         response = browser.post(f"{url}/login", content=bytes(2_000_000))
         assert (response.http_version, response.text) == ("HTTP/2", "POST /login 2000000")
         assert response.headers["X-Host"] == url.removeprefix("https://")
-        assert ("; Path=/; HttpOnly; SameSite=Lax; Secure" in response.headers["Set-Cookie"]) == (session == "issued")
+        assert ("; Path=/; HttpOnly; SameSite=None; Secure" in response.headers["Set-Cookie"]) == (session == "issued")
         assert "Set-Cookie" not in browser.get(url).headers
         assert agent.call("lookup", browser.cookies[SESSION_KINDS[session].get("cookie", "sid")]).status == 200
 
@@ -198,20 +198,25 @@ def test_caddy_site_keeps_its_error_page_and_the_retry(site, client, kind):
     assert user.open(port).headers["X-Served-By"] == other.address
 
 
-def test_nginx_accepts_several_services_with_unusual_names(tmp_path):
+def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
     services = tmp_path / "services.yaml"
     backends = "['[2001:db8:1111:2222:3333:4444:5555:6666]:65535', 'localhost:1']"
+    names = ("API", "agent", "backend", "a.b-c_" + "d" * 57)
     services.write_text(
         load_recipe("learned.yaml")
         + load_recipe("known.yaml").partition("services:\n")[2]
-        + "".join(f"  {name}: {{backends: {backends}}}\n" for name in ("API", "agent", "a.b-c_" + "d" * 57))
+        + "".join(f"  {name}: {{backends: {backends}}}\n" for name in names)
     )
-    parts = [
+    http, server, upstreams = (
         generate(services, "nginx", "--fallback", f"--relay={tmp_path}/r", f"--part={part}")
-        for part in ("http", "server")
-    ]
+        for part in ("http", "server", "upstreams")
+    )
+    targets = re.findall(r"^# +(proxy_pass .*;)", upstreams, re.M)
+    assert len(set(targets)) == 7
+    server += "".join(f"location /{number} {{ {target} }}" for number, target in enumerate(targets))
     modules = "".join(f"load_module /usr/lib/nginx/modules/{name}_module.so;" for name in ("ndk_http", "ngx_http_lua"))
-    http = f"access_log off; {parts[0]} server {{ listen unix:{tmp_path}/s; {parts[1]} }}"
+    http = f"variables_hash_bucket_size 128; {http}"  # as the manual advises for several services
+    http = f"access_log off; {http} {upstreams} server {{ listen unix:{tmp_path}/s; {server} }}"
     (tmp_path / "nginx.conf").write_text(f"{modules} pid {tmp_path}/pid; events {{}} http {{ {http} }}")
     result = subprocess.run(["nginx", "-qt", "-c", tmp_path / "nginx.conf"], capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (0, "")
@@ -221,6 +226,7 @@ def test_nginx_accepts_several_services_with_unusual_names(tmp_path):
     ("arguments", "cause"),
     [
         (["nginx", "--part=server"], "supports only letters"),
+        (["nginx", "--part=upstreams"], "supports only letters"),
         (["envoy"], "must be one of a, b"),
         (["caddy", "--service=c"], "must be one of a, b"),
         (["caddy", "--part=http"], "applies only to nginx"),

@@ -137,7 +137,7 @@ def test_recipe_keeps_site_closed_and_serving(site: Site, client: Client, tmp_pa
         assert_served_by(apps[2:], proxy)
         assert send(proxy.port, "/", PASSWORD).status == 200
         oversized = send(proxy.port, "/", headers | PASSWORD | {"Cookie": "sid=" + "x" * 5000})
-        assert oversized.status == (400 if kind == "envoy" else 200)
+        assert oversized.status == 200
         assert oversized.headers["X-Served-By"] != private.address
     assert agent.call("lookup", "stranger").status == 404
     agent.process.pause()

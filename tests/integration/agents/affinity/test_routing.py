@@ -45,8 +45,10 @@ def test_issued_cookie_is_stored_only_when_it_returns(site, client, tmp_path, mo
         flows = len(list(client.flows.list()))
         assert flows <= 2, "only the listings are stored"
         assert route(port, cookie) == (first.address, "")
-        assert route(port, expired) == (second.address, "")
+        backend, reissued = route(port, expired)
+        assert backend == second.address
         assert len(list(client.flows.list())) == flows + 2
+        assert route(port, reissued) == (second.address, "")
 
 
 def test_crawler_neither_fills_the_table_nor_breaks_learned_logins(site, client, tmp_path, monkeypatch):
@@ -130,3 +132,9 @@ def test_host_name_follows_dns_and_keeps_addresses_after_failure(client, tmp_pat
         assert list_choices(port) == expected
     with run_agent(client, tmp_path, services) as port:
         assert list_choices(port) == expected
+
+
+def test_agent_logs_cookie_warnings(site, client, tmp_path, caplog):
+    services = web_service(site.start_apps(1), issued=True, cookieAttributes="Path=/; SameSite=None")
+    with run_agent(client, tmp_path, services):
+        assert caplog.text.count("services.web.cookieAttributes: browsers reject SameSite=None") == 1

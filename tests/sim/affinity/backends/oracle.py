@@ -20,6 +20,8 @@ SESSION_REQUESTS: Final = "requests of sessions"
 UNCHECKED_REQUESTS: Final = "requests of sessions that accept any backend"
 AMBIGUOUS_REQUESTS: Final = "requests of sessions that accept several backends"
 AFTER_CONNECTION: Final = "requests of sessions that only a connection has kept"
+LEASED_REQUESTS: Final = "requests under a lease"
+_LEASE_S_MAX: Final = 5.0
 _RENEWAL_LAG_TTLS: Final = 0.3
 """An agent may look at the connections only this often."""
 _SETTLE_S: Final = RECONNECT_S + 3 * HOP_S
@@ -69,6 +71,17 @@ class Oracle:
             self._record_use(session, host, asked_s)
         else:
             session.is_lost |= not any(used_s > asked_s - self._world.plan.ttl_s for _, used_s in session.uses)
+
+    def check_leased_request(self, session: Session, host: ProxyHost, server: Server, granted_s: float) -> None:
+        """Checks a request that no agent sees. It keeps its session like any other."""
+        now_s = self._scheduler.now
+        self._scheduler.count(LEASED_REQUESTS)
+        self._scheduler.record_trace(f"{session.name} at {host}: {server} (lease)")
+        if now_s - granted_s > _LEASE_S_MAX:
+            raise SimulationFailure(f"not moved: the lease of {session.name} at {host} is from {granted_s:.1f}")
+        self.drains.check_arrival(session, host, server, now_s)
+        if session.backends == [server] and self._must_know(session, host, now_s):
+            self._record_use(session, host, now_s)
 
     def record_connection(self, session: Session, host: ProxyHost, server: Server) -> None:
         """Counts an open connection as a use of its session, if the host's agent can see both now."""

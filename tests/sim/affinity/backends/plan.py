@@ -42,6 +42,8 @@ class Plan:
     drains_removed: bool = False
     pool_idle_s: float = 2.0
     """The time for which a proxy keeps an idle connection to a backend."""
+    uses_leases: bool = False
+    """Whether the proxies request leases, which only issued cookies get."""
 
     @classmethod
     def draw(cls, rng: Random) -> Plan:

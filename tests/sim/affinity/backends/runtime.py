@@ -152,7 +152,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "AgentAffinity": partial(AgentAffinity, env=env),
         "KernelSocketTable": lambda: current_host().sockets,
         "HostResolver": _HostResolver,
-        "check_backend": lambda backend, check, host="": current_host().check_backend(str(backend), check),
+        "check_backend": lambda backend, check, *_: current_host().check_backend(str(backend), check),
         "open_listeners": lambda _addresses, cleanup: current_host().listen(cleanup),
     }
 

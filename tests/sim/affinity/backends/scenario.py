@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 from typing import Final
 
 from tests.sim.affinity.backends.faults import FAULTS, ConflictError, Faults
 from tests.sim.affinity.backends.oracle import AMBIGUOUS_REQUESTS, SESSION_REQUESTS, UNCHECKED_REQUESTS
-from tests.sim.affinity.backends.plan import Plan
+from tests.sim.affinity.backends.plan import Plan, SessionKind
 from tests.sim.affinity.backends.situation import Situation
 from tests.sim.runner import RunResult
 
 SHARES_MAX: Final = {UNCHECKED_REQUESTS: 0.08, AMBIGUOUS_REQUESTS: 0.06}
 _SEEDS_MIN: Final = 100
 """With fewer seeds, the shares depend too much on their selection."""
+_FIRST_SEED_WITH_LEASES: Final = 101
 _USERS: Final = (*[((60.0, 300.0), 0.0)] * 6, *[((60.0, 300.0), 0.4)] * 4, ((0.0, 12.0), 0.0), ((0.0, 12.0), 0.1))
 """For each user who is present at a time: the range of the length of a visit, and the share of long connections."""
 _FAULT_STARTS_S: Final = 3.0, 20.0
@@ -25,7 +27,9 @@ _COOL_DOWN_S: Final = 10.0
 
 class BackendScenario(Situation):
     def __init__(self, seed: int, *, verbose: bool = False, faults: Sequence[str] = ()) -> None:
-        super().__init__(seed, Plan.draw(Random(f"plan {seed}")), verbose=verbose)
+        plan = Plan.draw(Random(f"plan {seed}"))
+        uses_leases = seed >= _FIRST_SEED_WITH_LEASES and plan.kind is SessionKind.ISSUED
+        super().__init__(seed, replace(plan, uses_leases=uses_leases), verbose=verbose)
         kinds = {name: kind.weight for name, kind in FAULTS.items() if kind.applies(self.plan)}
         drawn = self.rng.choices(list(kinds), list(kinds.values()), k=self.rng.randint(2, 5))
         self._faults = [name for name in faults or drawn if name in kinds]

@@ -11,7 +11,7 @@ from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67)
+SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67, 237)
 """A cheap selection that has all of `LABELS`."""
 EVENTS = (
     "agent crashed",

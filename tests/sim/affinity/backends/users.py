@@ -6,15 +6,18 @@ import asyncio
 import math
 from collections.abc import Mapping
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
+from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import PROXY_WAIT_S
+from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.oracle import Oracle
-from tests.sim.affinity.backends.plan import KEY_NAME, SessionKind
+from tests.sim.affinity.backends.plan import KEY_NAME, SERVICE, SessionKind
 from tests.sim.affinity.backends.servers import Condition, Connection, Server
 from tests.sim.affinity.backends.sessions import Session
 from tests.sim.affinity.backends.world import World
+from tests.sim.scheduler import EPOCH_NS
 
 _CONNECT_TIMEOUT_S: Final = 1.0
 _RESTART_S_MAX: Final = 1.0
@@ -29,6 +32,15 @@ _CONNECTION_HEADERS: Final[tuple[Mapping[bytes, bytes], ...]] = (
     {},
 )
 """A WebSocket, an event stream, and a download, whose request looks like any other."""
+_FINGERPRINT: Final = compute_fingerprint(ServiceConfig(SERVICE, (), cookie=KEY_NAME.encode(), is_issued=True))
+_LEASE_HEADERS: Final = {b"x-affinity-lease-key": b"0" * 32, b"x-affinity-config": _FINGERPRINT.encode()}
+
+
+class Lease(NamedTuple):
+    host: ProxyHost
+    server: Server
+    granted_s: float
+    end_s: float
 
 
 class User:
@@ -41,13 +53,19 @@ class User:
         self.roams = True
         self.connection_share = 0.0
         """The share of its requests that open a long connection."""
+        self.connection_headers = _CONNECTION_HEADERS
         self._world = world
         self._oracle = oracle
         self._rng = rng
         self._logs_in = True
+        self.lease: Lease | None = None
         self._headers: dict[bytes, bytes] = {}
         if world.plan.kind is SessionKind.KNOWN:
             self._headers[KEY_NAME.encode()] = name.encode()
+
+    @property
+    def cookie(self) -> bytes:
+        return self._headers[b"cookie"]
 
     async def browse(self) -> None:
         """Sends requests until `leave_s`, or until the session is lost."""
@@ -82,10 +100,15 @@ class User:
         host = self.host
         asked_s = world.scheduler.now
         is_new = not self.session.backends
+        named = holding = None
+        request = {**self._headers, **(self._rng.choice(self.connection_headers) if hold_s else {})}
+        if world.plan.uses_leases and b"upgrade" not in request:
+            if (lease := self._find_lease()) is not None:
+                self._oracle.check_leased_request(self.session, host, lease.server, lease.granted_s)
+                return self._connect(host, lease.server, hold_s, is_websocket=False)
+            request |= _LEASE_HEADERS
         if self.server is not None:
             self._oracle.liveness.count_due_move(host, self.server, asked_s)
-        named = holding = None
-        request = {**self._headers, **(self._rng.choice(_CONNECTION_HEADERS) if hold_s else {})}
         for operation in ("route", "retry"):
             headers = await self._ask(host, operation, request)
             if headers is None:
@@ -99,6 +122,8 @@ class User:
             if condition in (Condition.HEALTHY, Condition.UNHEALTHY):
                 holding = self._connect(host, named, hold_s, is_websocket=b"upgrade" in request)
                 await self._receive_response(host, named, headers.get("X-Affinity-Cookie", ""))
+                if value := headers.get("X-Affinity-Lease"):
+                    self.lease = Lease(host, named, asked_s, int(value.split(".")[2]) + 1 - EPOCH_NS / 1e9)
                 break
             if condition is Condition.UNREACHABLE:
                 await asyncio.sleep(_CONNECT_TIMEOUT_S)
@@ -106,6 +131,17 @@ class User:
             self._oracle.liveness.check_outcome(self.session.name, host, named, asked_s)
         self.session.is_lost |= self.server is None
         return holding
+
+    def _find_lease(self) -> Lease | None:
+        """Returns the lease with which the proxy reaches a backend now."""
+        lease = self.lease
+        if lease is None or lease.host is not self.host or self._world.scheduler.now >= lease.end_s:
+            return None
+        if lease.host.memory_since_s > lease.granted_s:
+            self._world.scheduler.count("limit: lease of an agent that has lost its saved state")
+            return None
+        is_reachable = self._world.get_condition(lease.host, lease.server) in (Condition.HEALTHY, Condition.UNHEALTHY)
+        return lease if is_reachable else None
 
     def _connect(
         self, host: ProxyHost, server: Server, hold_s: float, *, is_websocket: bool

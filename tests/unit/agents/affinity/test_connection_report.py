@@ -82,3 +82,19 @@ def test_foreign_proxy_is_forgotten_after_one_ttl_of_only_local_requests() -> No
         assert callers.has_foreign_proxy
     callers.record_requests(12 * TTL_S, TTL_S, has_local=True, has_foreign=False)
     assert not callers.has_foreign_proxy
+
+
+def test_connections_are_unknown_until_leases_have_ended() -> None:
+    pool, report = create_report(A, GUEST)
+
+    def scan(now_s: float, *leased) -> list[int | None]:
+        report.record_scan({A: (), GUEST: ()}, now_s)
+        entries = build_entries(pool, now_s, is_occasional=False)
+        report.add_counts(entries, now_s, leased)
+        return [entries[str(backend)].connections for backend in (A, GUEST) if str(backend) in entries]
+
+    assert scan(0.0, A, GUEST) == [None, None]
+    assert scan(4.0, A, GUEST) == [None, None]
+    assert scan(5.0) == [None, None]
+    assert scan(5.2) == [None, None]
+    assert scan(6.0) == [0]

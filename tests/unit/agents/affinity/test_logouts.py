@@ -138,7 +138,7 @@ async def test_scopes_of_a_replaced_cookie_are_forgotten():
     assert not router.scopes.own
 
 
-@pytest.mark.parametrize("cookie", ["sid=ann; sid=old", "", "sid=", "sid=" + "x" * 100_000], ids=range(4))
+@pytest.mark.parametrize("cookie", ["sid=ann; sid=old", "", "sid="], ids=range(3))
 @on_event_loop
 async def test_deletion_needs_one_valid_cookie_in_the_request(cookie):
     assert not await (await log_in(LOGIN)).is_ended_by(LOGOUT, cookie=cookie)

@@ -51,7 +51,7 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             if self.path in ("/poll", "/slow-login"):
                 self.app.may_continue.wait(TIMEOUT_S)
-            body = b"" if self.app.status == 204 else f"{self.command} {self.path} {size}".encode()
+            body = b"" if self.app.status in (204, 304) else f"{self.command} {self.path} {size}".encode()
             is_denied = self.path.startswith("/auth") and "Authorization" not in self.headers
             self._send_head(401 if is_denied else self.app.status, {"Content-Length": len(body)})
             self.wfile.write(body)

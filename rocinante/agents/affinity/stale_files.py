@@ -1,0 +1,182 @@
+"""Notices that a proxy's generated files no longer match a service. Performs no I/O apart from logging, and takes the
+time as an argument. It changes no routing decision.
+
+The agent does not see a reload of the proxy, only its requests. A mismatch therefore ends when requests from current
+files have replaced those that showed it, or after a long time without any.
+
+The files of 0.7.0 have no fingerprint. They are stale only if a request proves that they cannot serve the service."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.config import Protocol, ServiceConfig
+from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
+from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity
+from rocinante.identity import is_valid_name
+
+log = logging.getLogger(__name__)
+
+
+class Learning(NamedTuple):
+    """What the proxy must observe for a service. It is saved across restarts."""
+
+    source: str
+    """The response header that has the key, or "" if the service is not learned."""
+    is_new: bool = False
+    """Whether it has replaced another source, and no response has been observed since."""
+
+
+@dataclass(slots=True)
+class _Mismatch:
+    seen_s: float
+    settle_s: float = constants.STALE_SETTLE_S
+    """The time without it after which requests from current files count as a reload."""
+    is_unobserved: bool = False
+    """Whether the evidence is only that no response was observed."""
+
+
+class ProxyFiles:
+    """The state of the files that proxies use for one service. `save` is called when its `Learning` changes."""
+
+    def __init__(
+        self, config: ServiceConfig, saved: Learning | None = None, save: Callable[[Learning], None] = lambda _: None
+    ) -> None:
+        self.problem = ""
+        """Other threads may read it."""
+        self.awaits_observation = False
+        """Whether the service is learned, and no response has been reported to this process."""
+        self._learning = saved
+        self._save = save
+        self._fingerprint = b""
+        self._mismatch: _Mismatch | None = None
+        self._has_current_request = False
+        self._unknown_keys = 0
+        self.configure(config)
+
+    def configure(self, config: ServiceConfig) -> None:
+        """Applies the service's settings. A new fingerprint discards the evidence of earlier requests."""
+        self._config = config
+        if (fingerprint := compute_fingerprint(config).encode()) == self._fingerprint:
+            return
+        self._fingerprint = fingerprint
+        self._forget_mismatch()
+        source = ("set-cookie" if config.cookie else config.header.decode()) if config.is_learned else ""
+        if self._learning is None or self._learning.source != source:
+            self._set_learning(Learning(source, is_new=self._learning is not None))
+        self.awaits_observation = config.is_learned
+        self._unknown_keys = 0
+
+    def _set_learning(self, learning: Learning) -> None:
+        if learning != self._learning:
+            self._learning = learning
+            self._save(learning)
+
+    def is_current(self, fingerprint: bytes) -> bool:
+        """Returns whether a request with the service's key header may skip `record_request`. Pass b"" if it has no
+        fingerprint."""
+        if fingerprint == self._fingerprint:
+            self._has_current_request = True
+            return True
+        return not fingerprint and self._config.protocol is Protocol.HTTP
+
+    def record_request(self, sender: ProxyIdentity, now_s: float) -> None:
+        config = self._config
+        if not self.is_current(sender.fingerprint):
+            cause = "generated for other settings" if sender.fingerprint else f"it does not use {config.protocol}"
+            self._record_mismatch(sender.proxy, cause, now_s)
+        elif sender.key_header not in (b"", b"cookie" if config.cookie else config.header):
+            self._record_mismatch(sender.proxy, "it sends another key header", now_s)
+
+    def record_unknown_key(self, sender: ProxyIdentity, now_s: float) -> None:
+        """Records a request whose learned key is not stored. Call it only while `awaits_observation`.
+
+        Any client can invent keys, so they only confirm what the agent has another reason to expect."""
+        if sender.fingerprint:
+            return
+        self._unknown_keys += 1
+        if sender.cannot_observe or (self._learning and self._learning.is_new):
+            if self._unknown_keys >= constants.UNOBSERVED_KEYS:
+                self._record_mismatch(sender.proxy, "it reports no learned keys", now_s).is_unobserved = True
+        elif self._unknown_keys == constants.UNOBSERVED_KEYS_HINT:
+            log.warning(
+                "%s has had %d requests with unknown keys, and no key was learned yet; if logins fail, %s",
+                *(self._config.name, self._unknown_keys, _format_remedy(sender.proxy)),
+            )
+
+    def record_observation(self) -> None:
+        """Records that a proxy or a program has passed on the key of a response."""
+        if self.awaits_observation and self._learning:
+            self.awaits_observation = False
+            self._set_learning(self._learning._replace(is_new=False))
+            if self._mismatch and self._mismatch.is_unobserved:
+                self._forget_mismatch()
+
+    def _record_mismatch(self, proxy: Proxy, cause: str, now_s: float) -> _Mismatch:
+        problem = f"{proxy} has stale files for {self._config.name} ({cause}): {_format_remedy(proxy)}"
+        if (mismatch := self._mismatch) is None:
+            mismatch = self._mismatch = _Mismatch(now_s)
+        elif self._has_current_request:  # a second proxy has current files, which must not hide the first one
+            mismatch.settle_s = max(mismatch.settle_s, 2 * (now_s - mismatch.seen_s))
+        mismatch.seen_s = now_s
+        self._has_current_request = False
+        if not self.problem:
+            log.warning("%s", problem)
+        self.problem = problem
+        return mismatch
+
+    def advance(self, now_s: float) -> None:
+        if (mismatch := self._mismatch) is None:
+            return
+        if now_s - mismatch.seen_s >= constants.STALE_MEMORY_S:
+            self._forget_mismatch()
+        elif self._has_current_request and now_s - mismatch.seen_s >= mismatch.settle_s:
+            self._end_problem()
+
+    def _forget_mismatch(self) -> None:
+        self._mismatch = None
+        self._end_problem()
+
+    def _end_problem(self) -> None:
+        if self.problem:
+            log.warning("requests for %s no longer come from stale files", self._config.name)
+        self.problem = ""
+
+
+class MissingServices:
+    """The services that generated files request, and which the agent does not have."""
+
+    def __init__(self) -> None:
+        self.problem = ""
+        """Other threads may read it."""
+        self._requests: dict[str, tuple[str, float]] = {}
+        """The problem, and the time of the last request, by service."""
+
+    @property
+    def names(self) -> list[str]:
+        return list(self._requests)
+
+    def record_request(self, name: str, sender: ProxyIdentity, now_s: float) -> None:
+        is_new = name not in self._requests
+        if not is_valid_name(name) or (is_new and len(self._requests) >= constants.SERVICES_MAX):
+            return
+        problem = f"{sender.proxy} requests the unknown service {name}: add it, or {_format_remedy(sender.proxy)}"
+        self._requests[name] = problem, now_s
+        if is_new:
+            log.warning("%s", problem)
+        self.problem = self.problem or problem
+
+    def advance(self, services: Container[str], now_s: float) -> None:
+        """Forgets the services that exist now, or that no proxy has requested recently."""
+        for name, (_, seen_s) in list(self._requests.items()):
+            if name in services or now_s - seen_s >= constants.MISSING_SERVICE_MEMORY_S:
+                del self._requests[name]
+        self.problem = next((problem for problem, _ in self._requests.values()), "")
+
+
+def _format_remedy(proxy: Proxy) -> str:
+    return f"run `rocinante agent affinity config {proxy}` again and reload {proxy}"

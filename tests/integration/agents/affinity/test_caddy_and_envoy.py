@@ -1,0 +1,232 @@
+"""Tests what is particular to the configurations of Caddy and Envoy."""
+
+from __future__ import annotations
+
+import gzip
+import http.client
+import socket
+from contextlib import closing
+from unittest.mock import patch
+
+import pytest
+
+from rocinante.agents.affinity.server import AffinityHttpHandler
+from rocinante.cli.main import run
+from tests.integration.agents.affinity.browser import Browser
+from tests.integration.agents.affinity.generated import find_current, generate, needs_proxies, start_generated
+from tests.integration.agents.affinity.harness import Agent, load_recipe, run_agent, send, web_service
+from tests.support.polling import TIMEOUT_S, wait_until
+from tests.support.ports import free_port
+
+pytestmark = [pytest.mark.slow, needs_proxies]
+RARE_CHECKS = {"interval": "1h", "timeout": "30s"}
+ERROR_PAGE = (500, "Please try again later.")
+each_caddy = pytest.mark.parametrize("kind", ["caddy", "current-caddy"])
+
+
+def start_agent_with_spare(site, client, *, is_managed=False, **options):
+    """Returns an agent that sends all new sessions to the first backend while that runs, and both backends."""
+    first, spare = site.start_apps(2)
+    backends = [first.address, {"address": spare.address, "draining": True}]
+    services = web_service([], backends=backends, check=RARE_CHECKS, **options)
+    return site.start_agent(client.endpoints, services, is_managed=is_managed), first, spare
+
+
+def start_caddy(site, kind, agent, text, *options):
+    """Starts a variant of the manual's Caddyfile, and returns its port."""
+    directory, port = site.allocate()
+    arguments = ["caddy", f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", *options]
+    (directory / "rocinante.caddy").write_text(generate(agent.directory / "services.yaml", *arguments))
+    text = text.replace("/etc/caddy", str(directory)).replace("www.example.com", f"http://:{port}")
+    return site.start_caddy(directory, port, text, "caddy" if kind == "caddy" else find_current("caddy")).port
+
+
+def load_own_block(routes="", settings=""):
+    text = load_recipe("Caddyfile.settings").replace("encode gzip", routes)
+    return text.replace("header_up X-Real-IP {remote_host}", settings)
+
+
+@each_caddy
+def test_caddy_retries_with_the_routes_and_settings_of_the_site(site, client, kind):
+    agent, first, spare = start_agent_with_spare(site, client, issued=True)
+    settings = "header_up Host inner\nheader_down X-Down yes\nfail_duration 1h\nlb_try_duration 1h"
+    port = start_caddy(site, kind, agent, load_own_block("encode gzip {\nminimum_length 1\n}", settings))
+    spare.extra_headers = [("Content-Type", "text/plain")]
+    user = Browser()
+    assert user.open(port, "/app/crash")[:2] == ERROR_PAGE
+    for _ in range(2):
+        assert user.open(port, "/app/").headers["X-Served-By"] == first.address
+    assert first.paths == ["/crash", "/", "/"]
+
+    first.stop()
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)) as connection:
+        connection.request("POST", "/app/a?b=%26", "x" * 10, user.headers | {"Accept-Encoding": "gzip"})
+        response = connection.getresponse()
+        assert gzip.decompress(response.read()) == b"POST /a?b=%26 10"
+    assert [response.headers[name] for name in ("X-Served-By", "X-Host", "X-Down")] == [spare.address, "inner", "yes"]
+    spare.stop()
+    assert user.open(port, "/app/")[:2] == ERROR_PAGE
+
+
+@each_caddy
+def test_caddy_passes_small_bodies_and_repeats_no_received_request(site, client, kind):
+    app, login = site.start_apps(2)
+    agent = site.start_agent(client.endpoints, web_service([app], issued=True))
+    routes = f"forward_auth /app/private {login.address} {{\nuri /\n}}\nrequest_body /app/limited {{\nmax_size 100\n}}"
+    settings = f"@missing status 404\nhandle_response @missing {{\nreverse_proxy 127.0.0.1:{free_port()}\n}}"
+    port = start_caddy(site, kind, agent, load_own_block(routes, settings))
+    for path in ("/private", "/limited"):
+        assert send(port, f"/app{path}", {}, "POST", "\xff" * 100).text == f"POST {path} 100"
+    assert send(port, "/app/limited", {}, "POST", "x" * 101)[:2] == ERROR_PAGE
+    app.status = 404
+    assert send(port, "/app/missing")[:2] == ERROR_PAGE
+    assert app.paths == ["/private", "/limited", "/missing"]
+
+
+@each_caddy
+def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, client, kind):
+    apps = dict(zip(("web", "a.b-c"), site.start_apps(2), strict=True))
+    agent = site.start_agent(client.endpoints, {name: {"backends": [app.address]} for name, app in apps.items()})
+    routes = "".join(
+        f"import rocinante_{name}:choose\n"
+        f"reverse_proxy /{name} {{\nheader_up Host {name}\nimport rocinante_{name}:backend\n}}\n"
+        for name in apps
+    )
+    text = load_own_block(routes).replace("web:recover", "web:recover\nimport rocinante_a.b-c:recover")
+    port = start_caddy(site, kind, agent, text, "--fallback", "--agent-timeout=1")
+    for name, app in apps.items():
+        headers = send(port, f"/{name}").headers
+        assert (headers["X-Served-By"], headers["X-Host"]) == (app.address, name)
+    assert send(port, "/app/", {"Cookie": "x" * 65_536})[:2] == ERROR_PAGE
+    agent.kill()
+    assert send(port, "/app/a").text == "GET /a 0"
+
+
+def test_caddy_learns_from_the_response_handler_of_the_site(site, client):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], learned=True))
+    settings = "header_down X-Down yes\n@ok status 200\nhandle_response @ok {\nimport rocinante_web:copy_response\n}"
+    port = start_caddy(site, "current-caddy", agent, load_own_block(settings=settings))
+    for app.status in (200, 201):
+        user = Browser()
+        response = user.open(port, "/app/login")
+        assert (response.status, response.headers["X-Down"]) == (app.status, "yes")
+        assert agent.call("lookup", user.cookies["sid"]).text == f"{app.address}\n"
+
+
+@pytest.mark.parametrize("kind", ["caddy", "current-caddy", "envoy"])
+def test_response_with_the_cookie_is_private(site, client, kind):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], issued=True))
+    port = start_generated(site, kind, agent).port
+    cases = {
+        (): "private",
+        ("Public, max-age=60", "s-maxage=600"): "private, max-age=60",
+        ('private="a, b", no-store, no-cache',): "private, no-store, no-cache",
+    }
+    for values, expected in cases.items():
+        app.extra_headers = [("CDN-Cache-Control", "max-age=60"), *(("Cache-Control", value) for value in values)]
+        user = Browser()
+        headers = user.open(port).headers
+        assert (headers.get_all("Cache-Control"), headers["CDN-Cache-Control"]) == ([expected], None)
+        assert user.cookies
+        headers = user.open(port).headers
+        assert ",".join(headers.get_all("Cache-Control", [])) == ",".join(values)
+        assert headers["CDN-Cache-Control"] == "max-age=60"
+    assert "Set-Cookie" in send(port, "/", {"Expect": "100-continue"}, "POST", "x" * 100_000).headers
+
+
+def test_known_session_takes_the_fast_path_from_every_proxy(site, client, tmp_path):
+    (app,) = site.start_apps(1)
+    general_path = patch.object(
+        AffinityHttpHandler, "handle_request", autospec=True, side_effect=AffinityHttpHandler.handle_request
+    )
+    with general_path as handler, run_agent(client, tmp_path, web_service([app], issued=True)) as agent_port:
+        for kind in ("nginx", "caddy", "current-caddy", "envoy"):
+            port = start_generated(site, kind, Agent(tmp_path, agent_port, "agent", [])).port
+            user = Browser()
+            for _ in range(2):
+                user.open(port)
+            assert handler.called
+            handler.reset_mock()
+            assert send(port, "/?a=b", user.headers | {"User-Agent": "test", "X-Affinity-Config": "0"}).status == 200
+            assert not handler.called, kind
+
+
+@each_caddy
+def test_caddy_with_keepalive_reuses_connections_except_for_websockets(site, client, kind):
+    (app,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([app], check=False, issued=True))
+    port = start_generated(site, kind, agent, options=["--keepalive"]).port
+
+    def reuses_connection():
+        send(port)
+        connections = set(app.connections)
+        send(port)
+        return connections and connections == app.connections
+
+    wait_until(reuses_connection)
+    pooled = set(app.connections)
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
+        connection.sendall(b"GET /socket HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n")
+        assert b" 101 " in connection.recv(1000)
+        assert app.connections - pooled
+
+
+@pytest.mark.parametrize(("kind", "status"), [("caddy", 502), ("envoy", 503)])
+def test_fallback_does_not_override_the_agent(site, client, tmp_path, kind, status):
+    (other,) = site.start_apps(1)
+    agent = site.start_agent(client.endpoints, web_service([], backends=[f"127.0.0.1:{free_port()}"], issued=True))
+    site_files = Agent(tmp_path, agent.port, "agent", [])
+    site_files.write_services(web_service([other], issued=True))
+    port = start_generated(site, kind, site_files, options=["--fallback"]).port
+    assert send(port, "/", {"Transfer-Encoding": "chunked"}, "POST", "0\r\n\r\n").status == status
+    assert other.paths == []
+
+
+def wait_for_lease(agent, user, port):
+    """Sends requests until one of them does not reach the agent."""
+
+    def is_leased():
+        requests = agent.status()["requests"]
+        assert user.open(port).status == 200
+        return agent.status()["requests"] == requests
+
+    wait_until(is_leased)
+
+
+def test_envoy_lease_ends_with_a_refused_connection(site, client):
+    agent, first, spare = start_agent_with_spare(site, client, is_managed=True, issued=True)
+    port = start_generated(site, "envoy", agent).port
+    first.extra_headers = [("Connection", "close")]
+    user = Browser()
+    wait_for_lease(agent, user, port)
+    headers = user.headers
+    first.stop()
+    assert send(port, "/", headers, "POST", "x").headers["X-Served-By"] == spare.address
+    first.start()
+    response = send(port, "/", headers)
+    assert response.headers["X-Served-By"] == spare.address
+    assert not [name for name in response.headers if name.lower().startswith("x-affinity")]
+
+
+def test_envoy_lease_is_for_one_session_and_ends_before_a_state_is_confirmed(site, client):
+    apps = site.start_apps(2)
+    agent = site.start_agent(client.endpoints, web_service(apps, learned=True), is_managed=True)
+    port = start_generated(site, "envoy", agent).port
+    users = [Browser(), Browser()]
+    for user, app in zip(users, apps, strict=True):
+        user.cookies["sid"] = user.name
+        agent.call("learn", user.name, app.address)
+        wait_for_lease(agent, user, port)
+    assert [user.open(port).headers["X-Served-By"] for user in users] == [app.address for app in apps]
+    # Only the agent recognizes the first cookie, so the script must not keep its backend for the second.
+    cookies = f"sid ={users[0].name}; sid=unleased"
+    assert send(port, "/", {"Cookie": cookies}).headers["X-Served-By"] == apps[0].address
+    agent.call("learn", "unleased", apps[1].address)
+    assert send(port, "/", {"Cookie": "sid=unleased"}).headers["X-Served-By"] == apps[1].address
+    users[1].open(port, "/login")
+    assert agent.call("lookup", users[1].cookies["sid"]).text == f"{apps[1].address}\n"
+    command = ["backend", "drain", apps[0].address, "--deadline=1s", f"--wait={TIMEOUT_S}s"]
+    assert run(["-c", ",".join(client.endpoints), *command]) == 0
+    assert users[0].open(port).headers["X-Served-By"] == apps[1].address
