@@ -39,7 +39,9 @@ from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
 
 AFFINITY_AGENT: Final = "affinity agent"
+CONNTRACK_AGENT: Final = "conntrack agent"
 HAPROXY_AGENT: Final = "HAProxy agent"
+IPVS_AGENT: Final = "IPVS agent"
 PYTHON_BALANCER: Final = "Python balancer"
 ENABLE_MARKER_LIFETIME_MS: Final = 90 * 86_400_000
 """The longest partition after which an enabling still overrides an earlier change in another datacenter."""

@@ -1,9 +1,9 @@
-"""Loads the services of the affinity agent from YAML. All errors are reported together, each with its line and key."""
+"""Loads a services file. All errors are reported together, each with its line and key."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -14,6 +14,7 @@ import yaml
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config_hints import explain_backend, explain_protocol
+from rocinante.agents.affinity.config_layer4 import overlaps, parse_extra_ports, parse_listen, parse_payload
 from rocinante.client.constants import AFFINITY_TTL_S_MIN
 from rocinante.config.load import UNQUOTED_IPV6_HINT, compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
@@ -34,10 +35,20 @@ _SERVER_NAME_PATTERN: Final = re.compile(r"(?=.{1,253}$)(?:\w[-\w]{0,62}\.)*(?!\
 _CA_PATH_PATTERN: Final = re.compile(r"/[-\w./@+]{1,1023}", re.ASCII)
 """The paths that need no quoting in the configuration of any proxy."""
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
+_HTTP_KEYS: Final = ("cookie", "header", "issued", "learned", "cookieAttributes")
+_LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol")
 _SERVICE_KEYS: Final = [
-    *("backends", "ttl", "cookie", "header", "issued", "learned", "cookieAttributes"),
-    *("check", "failover", "mirror", "moveAfter", "removal", "protocol", "tls"),
+    *("backends", "ttl", *_HTTP_KEYS),
+    *("check", "failover", "mirror", "moveAfter", "removal", "protocol", "tls", *_LAYER4_KEYS),
 ]
+_CHECK_KEYS: Final = [
+    *("path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port", "protocol"),
+    *("send", "expect"),
+]
+_UDP_CHECK_NEEDED: Final = (
+    "a udp service needs check.send with a datagram that its backends answer, or check.port with a TCP port to check; "
+    "with check: false, a dead backend keeps its clients"
+)
 
 
 class BackendName(NamedTuple):
@@ -66,6 +77,12 @@ class Protocol(StrEnum):
     H2 = "h2"
     GRPC = "grpc"
     GRPCS = "grpcs"
+    TCP = "tcp"
+    UDP = "udp"
+
+    @property
+    def is_layer4(self) -> bool:
+        return self in (Protocol.TCP, Protocol.UDP)
 
     @property
     def uses_tls(self) -> bool:
@@ -78,6 +95,18 @@ class Protocol(StrEnum):
     @property
     def is_grpc(self) -> bool:
         return self in (Protocol.GRPC, Protocol.GRPCS)
+
+
+class Frontend(NamedTuple):
+    """An address and port on which clients reach a TCP or UDP service."""
+
+    protocol: Protocol
+    address: Backend
+    is_extra: bool = False
+    """Whether the port is one of `extraPorts`, which leads to the same port of the backend's host."""
+
+    def overlaps(self, other: Frontend) -> bool:
+        return self.protocol is other.protocol and overlaps(self.address, other.address)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +133,12 @@ class HealthCheckConfig:
     drain_statuses: frozenset[int] = frozenset()
     """The statuses with which a healthy backend asks for no new sessions."""
     protocol: Protocol = Protocol.HTTP
+    """Never TCP: a check that only connects is HTTP without a path, so that all such checks are equal."""
     tls: BackendTls = BackendTls()
+    send: bytes = b""
+    """The datagram of a UDP check."""
+    expect: bytes = b""
+    """The bytes that its response must contain."""
 
     @property
     def only_connects(self) -> bool:
@@ -145,13 +179,29 @@ class ServiceConfig:
     removal: Removal = Removal.MOVE
     protocol: Protocol = Protocol.HTTP
     tls: BackendTls = BackendTls()
+    listen: tuple[Backend, ...] = ()
+    """The addresses of a TCP or UDP service. They may be wildcards."""
+    extra_ports: tuple[int, ...] = ()
+    has_proxy_protocol: bool = False
+    """Whether a proxy tells the backend the client's address with the PROXY protocol."""
+
+    @property
+    def frontends(self) -> tuple[Frontend, ...]:
+        """The listen addresses, followed by each of their hosts with each extra port."""
+        extra = dict.fromkeys(Backend(item.address, port) for item in self.listen for port in self.extra_ports)
+        return (
+            *(Frontend(self.protocol, address) for address in self.listen),
+            *(Frontend(self.protocol, address, is_extra=True) for address in extra),
+        )
 
 
-def load_services(path: Path) -> dict[str, ServiceConfig]:
-    """Returns the services by name. Raises ConfigError."""
+def load_services(
+    path: Path, explain_unsupported: Callable[[ServiceConfig], str] = lambda _: ""
+) -> dict[str, ServiceConfig]:
+    """Returns the services by name. Raises ConfigError, also for a valid service that the caller cannot serve."""
     diagnostics = ConfigDiagnostics(str(path))
     root = compose_yaml_file(path, diagnostics, is_large=True)
-    services = {}
+    services: dict[str, ServiceConfig] = {}
     if isinstance(root, yaml.MappingNode):
         top = ConfigSection(root, "", diagnostics)
         keys = top.keys()
@@ -166,12 +216,30 @@ def load_services(path: Path) -> dict[str, ServiceConfig]:
                 except FlowError as error:
                     section.report_error(name, f"the name {error.problem}")
                 if (service := section.get_section(name, required=True)) is not None:
-                    services[name] = _parse_service(name, service)
+                    errors = len(diagnostics.errors)
+                    config = _parse_service(name, service)
+                    _report_shared_frontend(service, config, services.values())
+                    if len(diagnostics.errors) == errors and (cause := explain_unsupported(config)):
+                        section.report_error(name, cause)
+                    services[name] = config
     elif not diagnostics.errors:
         actual = "an empty file" if root is None else describe_yaml_node(root)
         diagnostics.add_error(1, "", f"expected a mapping with services, got {actual}")
     diagnostics.raise_if_errors()
     return services
+
+
+def _report_shared_frontend(section: ConfigSection, config: ServiceConfig, others: Iterable[ServiceConfig]) -> None:
+    by_port: dict[int, list[Frontend]] = {}
+    for frontend in config.frontends:
+        by_port.setdefault(frontend.address.port, []).append(frontend)
+    for other in others:
+        for taken in other.frontends:
+            if own := next(filter(taken.overlaps, by_port.get(taken.address.port, ())), None):
+                user = other.name if own.address == taken.address else f"{other.name}, which has {taken.address}"
+                key = "extraPorts" if own.is_extra else "listen"
+                section.report_error(key, f"{own.protocol} {own.address} is already used by the service {user}")
+                return
 
 
 def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
@@ -182,6 +250,36 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
             if str(backend.address) in backends:
                 item.problems.add_error(item.line, item.path, f"{backend.address} is listed twice")
             backends[str(backend.address)] = backend
+    ttl_s = _parse_duration(
+        section,
+        "ttl",
+        AFFINITY_TTL_S_MIN,
+        FLOW_TTL_MS_MAX / 1000,
+        f"{AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m",
+    )
+    protocol = _parse_protocol(section, Protocol.HTTP)
+    tls = _parse_tls(section, protocol, backends.values()) if protocol else BackendTls()
+    config = ServiceConfig(
+        name=name,
+        backends=tuple(backends.values()),
+        ttl_s=ttl_s or constants.DEFAULT_TTL_S,
+        check=_parse_check(section, protocol or Protocol.HTTP, tls),
+        has_failover=section.get_bool("failover", default=False),
+        has_mirror=section.get_bool("mirror", default=True),
+        move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
+        removal=_parse_removal(section),
+        protocol=protocol or Protocol.HTTP,
+        tls=tls,
+    )
+    if config.protocol.is_layer4:
+        return _add_layer4_settings(section, config)
+    for key in _LAYER4_KEYS:
+        if protocol and section.get_node(key):
+            section.report_error(key, f"requires the protocol tcp or udp, but the protocol is {protocol}")
+    return _add_session_key(section, config)
+
+
+def _add_session_key(section: ConfigSection, config: ServiceConfig) -> ServiceConfig:
     cookie = _parse_text(section, "cookie", _TOKEN_PATTERN, "the name of a cookie")
     header = _parse_text(section, "header", _TOKEN_PATTERN, "the name of a header")
     attributes = _parse_text(section, "cookieAttributes", _ATTRIBUTES_PATTERN, "attributes such as 'Path=/; Secure'")
@@ -195,32 +293,26 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         section.report_error("issued", "requires cookie, with a name that the application does not use")
     if attributes and not (is_issued or (is_learned and cookie)):
         section.report_error("cookieAttributes", "requires an issued or learned cookie")
-    ttl_s = _parse_duration(
-        section,
-        "ttl",
-        AFFINITY_TTL_S_MIN,
-        FLOW_TTL_MS_MAX / 1000,
-        f"{AFFINITY_TTL_S_MIN:g} s to 100 years, such as 30m",
-    )
-    protocol = _parse_protocol(section, Protocol.HTTP)
-    tls = _parse_tls(section, protocol, backends.values()) if protocol else BackendTls()
-    return ServiceConfig(
-        name=name,
-        backends=tuple(backends.values()),
-        ttl_s=ttl_s or constants.DEFAULT_TTL_S,
+    return replace(
+        config,
         cookie=cookie.encode(),
         header=header.lower().encode() or KEY_HEADER,
         is_learned=is_learned,
         is_issued=is_issued,
         cookie_attributes=attributes,
-        check=_parse_check(section, protocol or Protocol.HTTP, tls),
-        has_failover=section.get_bool("failover", default=False),
-        has_mirror=section.get_bool("mirror", default=True),
-        move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
-        removal=_parse_removal(section),
-        protocol=protocol or Protocol.HTTP,
-        tls=tls,
     )
+
+
+def _add_layer4_settings(section: ConfigSection, config: ServiceConfig) -> ServiceConfig:
+    for key in _HTTP_KEYS:
+        if section.get_node(key):
+            section.report_error(key, f"requires HTTP: a {config.protocol} service identifies a client by its address")
+    listen = parse_listen(section)
+    extra_ports = parse_extra_ports(section, listen, (item.address.host for item in config.backends))
+    has_proxy_protocol = section.get_bool("proxyProtocol", default=False)
+    if has_proxy_protocol and (check := config.check) and not (check.only_connects or check.port):
+        section.report_error("proxyProtocol", "requires check.port, because the check sends no PROXY header")
+    return replace(config, listen=listen, extra_ports=extra_ports, has_proxy_protocol=has_proxy_protocol)
 
 
 def _parse_protocol(section: ConfigSection, default: Protocol) -> Protocol | None:
@@ -304,20 +396,25 @@ def parse_file_address(text: str) -> Backend | BackendName | None:
 
 
 def _make_default_check(protocol: Protocol, tls: BackendTls, path: str = "") -> HealthCheckConfig:
+    protocol = Protocol.HTTP if protocol is Protocol.TCP else protocol
     check = HealthCheckConfig(path, protocol=protocol, tls=tls if protocol.uses_tls else BackendTls())
     if check.only_connects:
         return check
+    if protocol is Protocol.UDP:
+        return replace(check, fall=constants.DEAD_AFTER_HTTP_CHECKS)
     return replace(check, timeout_s=constants.HTTP_CHECK_TIMEOUT_S, fall=constants.DEAD_AFTER_HTTP_CHECKS)
 
 
 def _parse_check(service: ConfigSection, service_protocol: Protocol, tls: BackendTls) -> HealthCheckConfig | None:
     is_mapping = isinstance(service.get_node("check"), yaml.MappingNode)
     if not is_mapping or (section := service.get_section("check")) is None:
-        return _make_default_check(service_protocol, tls) if service.get_bool("check", default=True) else None
-    section.reject_unknown_keys(
-        ["path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port", "protocol"]
-    )
-    protocol = _parse_protocol(section, service_protocol) or service_protocol
+        if not service.get_bool("check", default=True):
+            return None
+        if service_protocol is Protocol.UDP:
+            service.report_error("check", _UDP_CHECK_NEEDED)
+        return _make_default_check(service_protocol, tls)
+    section.reject_unknown_keys(_CHECK_KEYS)
+    protocol = _parse_check_protocol(service, section, service_protocol)
     if protocol.uses_tls and not service_protocol.uses_tls:
         section.report_error("protocol", f"{protocol} requires a service with TLS, whose settings it uses")
     if protocol.is_grpc and section.get_node("path"):
@@ -343,7 +440,29 @@ def _parse_check(service: ConfigSection, service_protocol: Protocol, tls: Backen
         rise=section.get_int("rise", 1, 1, constants.CHECK_THRESHOLD_MAX, "a number of checks") or 1,
         port=section.get_int("port", 0, 1, 65535, "a port") or 0,
         drain_statuses=drain_statuses,
+        send=parse_payload(section, "send"),
+        expect=parse_payload(section, "expect"),
     )
+
+
+def _parse_check_protocol(service: ConfigSection, check: ConfigSection, service_protocol: Protocol) -> Protocol:
+    """The check of a TCP or UDP service takes its default protocol from its other settings."""
+    is_udp_service = service_protocol is Protocol.UDP
+    default = service_protocol
+    if service_protocol.is_layer4 and not (is_udp_service and check.get_node("send")):
+        default = Protocol.HTTP if check.get_node("path") else Protocol.TCP
+    protocol = _parse_protocol(check, default) or default
+    if protocol is Protocol.UDP and not is_udp_service:
+        check.report_error("protocol", "udp requires a service with the protocol udp")
+    elif is_udp_service and not check.get_node("send" if protocol is Protocol.UDP else "port"):
+        service.report_error("check", _UDP_CHECK_NEEDED)
+    if protocol.is_layer4 and check.get_node("path"):
+        check.report_error("path", f"requires an HTTP check, but this one uses {protocol}")
+    if check.get_node("send") and protocol is not Protocol.UDP:
+        check.report_error("send", f"requires a udp check of a udp service, but this one uses {protocol}")
+    if check.get_node("expect") and not check.get_node("send"):
+        check.report_error("expect", "requires send")
+    return protocol
 
 
 def _parse_status_list(section: ConfigSection, key: str) -> frozenset[int]:

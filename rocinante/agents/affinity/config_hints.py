@@ -11,7 +11,7 @@ _GATEWAYS: Final = {
     "ajp": "AJP",
 }
 _SYNONYMS: Final = {
-    **{name: name for name in ("http", "https", "h2c", "h2", "grpc", "grpcs")},
+    **{name: name for name in ("http", "https", "h2c", "h2", "grpc", "grpcs", "tcp", "udp")},
     "ws": "http",
     "wss": "https",
     "websocket": "http or https",

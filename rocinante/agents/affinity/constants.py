@@ -38,6 +38,10 @@ CHECK_DURATION_S_MIN: Final = 0.1
 CHECK_DURATION_S_MAX: Final = 3600.0
 CHECK_THRESHOLD_MAX: Final = 100
 CHECK_STATUSES_MAX: Final = 32
+CHECK_PAYLOAD_BYTES_MAX: Final = 1200
+"""Size of a UDP check's datagram that no usual path fragments."""
+CHECK_DATAGRAMS: Final = 3
+"""Number of times that one UDP check sends its datagram within its timeout, because any of them may be lost."""
 CA_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 CHECK_BATCH: Final = 16
 CHECK_PAUSE_S: Final = 0.01
@@ -88,6 +92,8 @@ SERVICES_MAX: Final = 64
 BACKENDS_MAX: Final = 256
 """Maximum number of a service's backends in the file, and of those that only other hosts list."""
 WEIGHT_MAX: Final = 1000
+LISTEN_ADDRESSES_MAX: Final = 16
+EXTRA_PORTS_MAX: Final = 16
 LISTEN_BACKLOG_CONNECTIONS: Final = 4096
 FIRST_VISITS_PER_TTL: Final = 10_000
 """Number of learned cookies that an agent stores per TTL for clients that have not shown that they return cookies."""

@@ -66,7 +66,7 @@ class GrpcUser:
         return backend
 
 
-@pytest.mark.parametrize("protocol", list(Protocol)[1:])
+@pytest.mark.parametrize("protocol", [item for item in list(Protocol)[1:] if not item.is_layer4])
 def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, tmp_path, protocol):
     ca = CertificateAuthority(tmp_path)
     tls = ca.files(NAME) if protocol.uses_tls else None

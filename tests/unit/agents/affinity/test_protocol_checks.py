@@ -217,7 +217,7 @@ def test_checks_that_differ_in_protocol_or_tls_are_not_shared(ca):
         return compute_check_group(host.pool)
 
     https = make_check("https", ca)
-    groups = [compute_group(make_check(protocol, ca)) for protocol in Protocol]
+    groups = [compute_group(make_check(protocol, ca)) for protocol in Protocol if not protocol.is_layer4]
     groups += compute_group(https, "two"), compute_group(replace(https, tls=BackendTls(ca.path, "other.test")))
     assert len(set(groups)) == len(groups)
     assert compute_group(replace(https, tls=BackendTls(server_name=NAME))) == compute_group(https)
