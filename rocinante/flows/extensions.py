@@ -21,7 +21,16 @@ from typing import Final
 
 from rocinante.flows.batch import build_variable_length_batch
 from rocinante.flows.errors import FlowError
-from rocinante.flows.record import HAS_REPLY, REPLY_V4, FlowRecord, TcpState
+from rocinante.flows.record import (
+    BACKEND_V4,
+    CLOSED_STATES,
+    HAS_BACKEND,
+    HAS_REPLY,
+    REPLY_V4,
+    FlowFlag,
+    FlowRecord,
+    TcpState,
+)
 from rocinante.flows.session import is_status_key
 from rocinante.flows.value import (
     STATE_OFFSET,
@@ -101,7 +110,6 @@ it reconnects within this time."""
 KERNEL_CUT_RETENTION_MS: Final = 3_600_000
 """How long the cluster retains the record of a connection that was deleted from a gateway's kernel. This is shorter
 than for an operator's cut, because a flush may delete the entire conntrack table and the records use capacity."""
-_CLOSED_STATES: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
 _TCP: Final = 6
 _PROTOCOL_OFFSET: Final = 3
 _TIMESTAMP: Final = struct.Struct(">Q")
@@ -111,6 +119,9 @@ def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retentio
     """Returns a flow's value flagged as forcibly closed (`flow cut`) at `cut_ms`, with update time `updated_ms` and a
     deadline `retention_ms` after that."""
     _, _, mark, flags, state, _, *other_fields = WIDE_LAYOUT.unpack(widen_value(value))
+    if flags & HAS_REPLY and flags & FlowFlag.NAT_DST:  # a gateway's record names a backend only while it is open
+        flags &= ~(HAS_BACKEND | BACKEND_V4)
+        other_fields[-6:-4] = b"", 0
     if key[_PROTOCOL_OFFSET] == _TCP:
         state = int(TcpState.CLOSE)
     elif flags & HAS_REPLY:
@@ -128,7 +139,7 @@ def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[
     would overwrite."""
     pairs: list[tuple[bytes, bytes]] = []
     for key, value in flows:
-        if value[STATE_OFFSET] in _CLOSED_STATES or read_cut_time_ms(value) is not None or is_status_key(key):
+        if value[STATE_OFFSET] in CLOSED_STATES or read_cut_time_ms(value) is not None or is_status_key(key):
             continue
         # The new record must be newer than the stored one, even if another datacenter's clock is ahead.
         updated_ms = max(cut_ms, times_ms(value)[1] + 1)

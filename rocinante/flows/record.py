@@ -53,6 +53,11 @@ class TcpState(NamedIntEnum):
     SYN_SENT2 = 9
 
 
+CLOSED_STATES: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
+"""TCP states in which a connection carries no more data. They are stored as ints, which compare much faster than
+`TcpState` members."""
+
+
 def parse_u16(number: int | str, field: str) -> int:
     """Converts an integer or a numeric string to an integer from 0 to 65535. Raises FlowError."""
     if isinstance(number, str):

@@ -122,13 +122,18 @@ def _find_matching_rows(
     )
     if not with_listings:
         rows = _drop_listings(store, rows)
-    if flow_filter.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
+    return rows if flow_filter.origin else drop_superseded_rows(tables, store, row_range.origin, rows, now_ms)
+
+
+def drop_superseded_rows(tables: FlowTables, store: FlowRowStore, origin: str, rows: I64, now_ms: int) -> I64:
+    """Returns those rows of an origin's store for whose flow no linked origin has a newer record."""
+    if not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
     keys = store.keys[rows]
     shared = np.flatnonzero(contains_keys((other for other in tables.get_stores() if other is not store), keys))
     lookup = BulkFlowLookup(keys[shared], now_ms, tables.links)
     lookup.lookup_chunk(tables.select_tables(""), 0, len(shared))
-    return np.delete(rows, shared[~lookup.mask_found_in(row_range.origin)])
+    return np.delete(rows, shared[~lookup.mask_found_in(origin)])
 
 
 class RankedFlow(NamedTuple):

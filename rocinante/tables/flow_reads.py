@@ -14,7 +14,7 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowFilter
+from rocinante.flows import Backend, FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.key import KEY_V6_BYTES, alternate_key, unmap_key
 from rocinante.tables import constants
@@ -31,6 +31,7 @@ from rocinante.tables.aggregation import (
     plan_sample_chunks,
     sample_chunk,
 )
+from rocinante.tables.backend_flows import BackendFlowGroup, BackendSelection, count_backend_flows
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_lookup import BulkFlowLookup, BulkLookupResult, parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length, parse_batch
@@ -225,6 +226,13 @@ class FlowReadMixin:
                     "backend and TCP state"
                 )
         return counts
+
+    def count_backend_flows(self, backends: Collection[Backend], now_ms: int) -> Iterator[BackendFlowGroup]:
+        """Yields the open flows of these backends, apart from sessions, in groups that can repeat. Groups of other
+        backends can occur too. A flow stored under several linked origins counts once."""
+        selection = BackendSelection(backends)
+        for rows in self._iter_row_ranges(FlowFilter()):
+            yield from self._call_locked(count_backend_flows, rows, selection, now_ms)
 
     def find_latest_flow_deadline(self, flow_filter: FlowFilter, now_ms: int) -> int:
         """Returns the latest time at which a matching flow expires, or 0 if none does."""

@@ -8,7 +8,7 @@
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
 | packet_hold | delaying a connection's first reply until its flow is committed |
-| record_conversion | conversion between conntrack entries and flow records |
+| record_conversion, backend_field | conversion between conntrack entries and flow records; the backend in a record |
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |

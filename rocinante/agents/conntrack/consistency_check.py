@@ -10,14 +10,16 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 
+from rocinante.agents.conntrack.backend_field import strip_backend
 from rocinante.agents.conntrack.constants import AUDIT_SAMPLE_SIZE, AUDIT_SETTLED_S
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import CLOSED_STATES, has_same_forwarding, is_tuple_reused
+from rocinante.agents.conntrack.record_conversion import has_same_forwarding, is_tuple_reused
 from rocinante.client import FlowLookupResult
 from rocinante.errors import RocinanteError
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 from rocinante.limits import FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 
@@ -85,7 +87,7 @@ class FlowAuditor:
                 response = future.result()
             except RocinanteError:
                 return
-            records = dict(_iter_records(response))
+            records = {key: strip_backend(record) for key, record in _iter_records(response)}
             for flow, value in sampled:
                 if self._local_flows.get(flow.key) is not flow or flow.value is not value:
                     continue  # the flow changed after it was sampled

@@ -14,7 +14,6 @@ from rocinante.agents.conntrack.constants import COUNTER_REFRESH_S, ENDED_FLOWS_
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
 from rocinante.agents.conntrack.record_conversion import (
-    CLOSED_STATES,
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
     counters_differ,
@@ -31,6 +30,7 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
+from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
 DEADLINE_TOLERANCE_MS: Final = 2_000
@@ -368,6 +368,17 @@ class DirtyFlows:
         if times_ms(flow.value)[0] > self.now_ms:
             flow.value = with_update_time(flow.value, self.now_ms)
             self._dirty[flow.key] = flow
+
+    def _rewrite_records_without_backend(self) -> None:
+        """Queues the flows that this gateway forwards and whose record, from a 0.7.0 gateway, names no backend.
+
+        Each is written at most once for this reason, because that gateway may write its own version again."""
+        if self._is_standby:
+            return
+        for key in self._remote_flows.keys_without_backend:
+            flow = self._flows.get(key)
+            if flow is not None and not flow.last_written and (self.is_sole_forwarder or self.is_forwarding(flow)):
+                self.mark_dirty(flow)
 
     def _retain_record(self, flow: LocalFlow) -> None:
         """Retains the record of a removed entry for a later takeover, because the connection may still be alive.

@@ -25,7 +25,6 @@ from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyF
 from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
 from rocinante.agents.conntrack.record_conversion import (
-    CLOSED_STATES,
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
     STICKY_FLAGS_OFFSET,
@@ -50,6 +49,7 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
 _IMMINENT_EXPIRY_MS = 5_000
@@ -516,6 +516,7 @@ class LocalFlows(DirtyFlows):
             else:
                 self._handle_ended_entry(flow, flow.value, early=True)
         self.counters.missed += len(missing)
+        self._rewrite_records_without_backend()
         self._pending_deletes = {
             key: scan_number for key, scan_number in self._pending_deletes.items() if scan_number == self._scan_number
         }

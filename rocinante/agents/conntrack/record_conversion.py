@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Protocol, TypeVar
 
+from rocinante.agents.conntrack.backend_field import add_backend
 from rocinante.agents.conntrack.entry import (
     ICMP_ECHO_TYPES,
     NO_STATE,
@@ -26,7 +27,7 @@ from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_length_batch
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
 from rocinante.flows.key import KEY_V4, KEY_V6
-from rocinante.flows.record import BACKEND_V4, HAS_REPLY, REPLY_V4, REVERSED
+from rocinante.flows.record import BACKEND_V4, CLOSED_STATES, HAS_REPLY, REPLY_V4, REVERSED
 from rocinante.flows.value import (
     FLAGS_OFFSET,
     NARROW_BYTES,
@@ -47,9 +48,6 @@ STICKY_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 """Offset of the byte in a record's value that holds the SEEN_REPLY and ASSURED flags."""
 _NAT_FLAGS: Final = int(FlowFlag.NAT_SRC | FlowFlag.NAT_DST)
 """The NAT flags of a record, which are one bit lower than in the conntrack status."""
-CLOSED_STATES: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
-"""TCP states after which another gateway would have no more packets to forward. They are stored as ints, which compare
-much faster than `TcpState` members."""
 HALF_OPEN_STATES: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
@@ -352,12 +350,13 @@ class _HasFlowKeyValue(Protocol):
 
 
 def encode_batches(flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], bytes]]:
-    """Groups flows by record format (`BatchKind`), and yields each group with its encoded batch."""
+    """Groups flows by record format (`BatchKind`), and yields each group with its encoded batch, in which the records
+    name their backend."""
     flows_by_kind: dict[BatchKind, list[RecordT]] = {}
     for flow in flows:
         flows_by_kind.setdefault(get_batch_kind(flow.key, flow.value), []).append(flow)
     for kind, group in flows_by_kind.items():
-        yield group, encode_records(kind, [(flow.key, flow.value) for flow in group])
+        yield group, encode_records(kind, [(flow.key, add_backend(flow.key, flow.value)) for flow in group])
 
 
 def encode_records(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> bytes:

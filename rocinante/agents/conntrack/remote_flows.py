@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
+from rocinante.agents.conntrack.backend_field import lacks_backend, strip_backend
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.value import WIDE_BYTES, times_ms
@@ -49,6 +50,8 @@ class RemoteFlows:
         it can be delivered again."""
         self._uncommitted: dict[bytes, tuple[bytes, float]] = {}
         """Record and commit deadline of each uncommitted flow, by key, oldest first."""
+        self.keys_without_backend: set[bytes] = set()
+        """Keys of the flows whose last record lacked its backend, as those of a 0.7.0 gateway do."""
         self.local_datacenter = ""
         """This gateway's datacenter, learned from the origin of its own records, or "" if unknown."""
         self._newest_own_ms = -1
@@ -122,6 +125,7 @@ class RemoteFlows:
         self._previous_records = self._previous_records or self._records
         self._records = {}
         self._unconfirmed_cuts = set(self._cut_records)
+        self.keys_without_backend.clear()
 
     def finish_full_sync(self) -> None:
         """Completes a full sync and discards the previous records."""
@@ -142,7 +146,13 @@ class RemoteFlows:
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
         remote_keys: dict[bytes, None] = {}
         is_own_record = self.is_own_record
-        for key, value in iter_pairs(batch, info):
+        without_backend = self.keys_without_backend
+        for key, stored in iter_pairs(batch, info):
+            if lacks_backend(stored):
+                without_backend.add(key)
+            elif without_backend:
+                without_backend.discard(key)
+            value = strip_backend(stored)
             deadline_ms, updated_ms = times_ms(value)
             if retained:
                 retained.pop(key, None)
@@ -189,7 +199,7 @@ class RemoteFlows:
             if deadline_ms <= max(updated_ms, now_ms) or read_cut_time_ms(value) is not None:
                 continue
             if not self.is_local(key) and self.get(key) is None:
-                self._uncommitted[key] = value, deadline_s
+                self._uncommitted[key] = strip_backend(value), deadline_s
                 added_keys.append(key)
         return added_keys
 
@@ -251,6 +261,7 @@ class RemoteFlows:
             if self._cut_records and self._cut_records.get(key, ("",))[0] == origin:
                 del self._cut_records[key]
             self._superseded_cuts.pop(key, None)
+            self.keys_without_backend.discard(key)
 
 
 def _get_updated_ms(value: bytes) -> int:

@@ -8,16 +8,24 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.formats.backend_records import HAPROXY_AGENT, PYTHON_BALANCER, digest_intents
+from rocinante.formats.backend_records import (
+    CONNTRACK_AGENT,
+    HAPROXY_AGENT,
+    IPVS_AGENT,
+    PYTHON_BALANCER,
+    digest_intents,
+)
 from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendUsage
 from rocinante.formats.balancers import describe_balancer
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_index import Balancer, ServiceIndex, Statement, make_statement
+
+_REPLICATED_TABLE: Final = "replicated table"
 
 
 class NodeKnowledge(NamedTuple):
@@ -36,7 +44,7 @@ class BackendUse(NamedTuple):
     """What the balancers report on a backend that is out of service."""
 
     connections: list[BackendUsage]
-    """The balancers that have some."""
+    """The proxies and Python balancers that have some."""
     unknown: list[str]
     """Why there may be more."""
     is_complete: bool
@@ -45,6 +53,8 @@ class BackendUse(NamedTuple):
     """A balancer that has sent it clients whose sessions may not be stored yet."""
     reported_ms: float
     """Every live balancer has reported since this time."""
+    forwarded: BackendUsage | None = None
+    """The gateway or director with the most connections. The others have copies of the same ones."""
 
 
 class ServiceEvidence:
@@ -212,12 +222,22 @@ class ServiceEvidence:
             elif entry and entry.connections is None:
                 unknown.append(f"{balancer} has not counted its connections yet")
             elif entry and entry.connections:
-                # The agents of one host count the same sockets.
-                source = report.instance if report.kind == PYTHON_BALANCER else (balancer.datacenter, report.host)
+                source = _identify_connection_source(balancer)
                 if source not in connections or connections[source].connections < entry.connections:
                     connections[source] = BackendUsage(str(balancer), connections=entry.connections)
         reported_ms = min((item.updated_ms for item in self._balancers if item.is_live), default=math.inf)
-        return BackendUse(list(connections.values()), unknown, is_complete and not unknown, awaiting, reported_ms)
+        forwarded = connections.pop(_REPLICATED_TABLE, None)
+        is_complete = is_complete and not unknown
+        return BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded)
+
+
+def _identify_connection_source(balancer: Balancer) -> object:
+    """Returns a value that is equal for balancers that count the same connections. Those are all gateways and
+    directors, and the agents of one host, which see the same sockets."""
+    report = balancer.report
+    if report.kind in (CONNTRACK_AGENT, IPVS_AGENT):
+        return _REPLICATED_TABLE
+    return report.instance if report.kind == PYTHON_BALANCER else (balancer.datacenter, report.host)
 
 
 def _identify(agent: AgentView) -> tuple[int | None, bool]:

@@ -13,22 +13,24 @@ from typing import Final, NamedTuple
 from rocinante.flows import Backend, FlowFilter, service_address
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.key import unmap_address
-from rocinante.flows.session import SESSION_PROTOCOL, SESSION_ZONE
+from rocinante.flows.session import SESSION_ZONE
 from rocinante.formats.backend_records import OBSERVER_LIFETIME_MS
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, BackendUsage
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_evidence import BackendUse
+from rocinante.server.monitoring.backend_flow_counts import BackendFlows, FlowTally
 from rocinante.server.monitoring.stick_sessions import UNKNOWN, StickSessions, count_stick_sessions
 from rocinante.state.machine import StateMachine
+from rocinante.tables.backend_flows import FlowRole
 
-_OTHER_FLOWS: Final = FlowFilter(protocols=frozenset(range(256)) - {SESSION_PROTOCOL})
 _STICK_TABLES: Final = "HAProxy's stick tables"
 
 
 class SessionSources(NamedTuple):
     """Where the balancers keep a backend's sessions, apart from the service's flows."""
 
-    has_other_flows: bool
+    flow_roles: frozenset[FlowRole]
+    """The flows outside the service that are sessions of the backend."""
     stick_servers: list[str]
     knows_stick_servers: bool
     unable_to_report: Sequence[str] = ()
@@ -46,9 +48,18 @@ class SessionCount(NamedTuple):
 
 
 class SessionCounter:
-    """Scans the flows of each service, and each stick table, once. `server_names` is from `collect_server_names`."""
+    """Scans the flows of each service, and each stick table, once. `server_names` is from `collect_server_names`.
 
-    def __init__(self, state: StateMachine, now_ms: int, server_names: Mapping[str, Collection[str]]) -> None:
+    `other_flows` has each backend whose sources have `flow_roles`."""
+
+    def __init__(
+        self,
+        state: StateMachine,
+        now_ms: int,
+        server_names: Mapping[str, Collection[str]],
+        other_flows: Mapping[str, BackendFlows],
+    ) -> None:
+        self._other_flows = other_flows
         self._state = state
         self.now_ms = now_ms
         self._server_names = server_names
@@ -56,9 +67,9 @@ class SessionCounter:
         self._counts: dict[FlowFilter, dict[str, Counter[str]]] = {}
 
     def count(self, service: str, address: str, sources: SessionSources) -> SessionCount:
-        by_place = Counter[str]()
-        for selection in _select_flows(service, sources):
-            by_place += self._count_flows(selection)[address]
+        by_place = Counter(self._count_flows(select_sessions(service))[address])
+        for tally in self._list_other_flows(address, sources):
+            by_place += tally.by_datacenter
         sticks = self._count_sticks(address, sources)
         unknown = [] if sources.knows_stick_servers else [f"{UNKNOWN}its agent does not report"]
         unknown += [f"the sessions of {agent} are unknown" for agent in sources.unable_to_report[:1]]
@@ -66,10 +77,27 @@ class SessionCounter:
 
     def find_last_expiry_ms(self, service: str, address: str, sources: SessionSources) -> int:
         """Returns when the last of a backend's sessions expires unless it is renewed, or 0. Scans the flows again."""
-        match = BackendMatch.parse(address)
-        selections = (replace(selection, backend=match) for selection in _select_flows(service, sources))
-        deadlines_ms = (self._state.find_latest_flow_deadline(selection, self.now_ms) for selection in selections)
-        return max(self._count_sticks(address, sources).last_expiry_ms, *deadlines_ms)
+        selection = replace(select_sessions(service), backend=BackendMatch.parse(address))
+        return max(
+            self._count_sticks(address, sources).last_expiry_ms,
+            self._state.find_latest_flow_deadline(selection, self.now_ms),
+            *(tally.latest_deadline_ms for tally in self._list_other_flows(address, sources)),
+        )
+
+    def add_forwarded_connections(self, address: str, use: BackendUse) -> BackendUse:
+        """Adds the connections of gateways and directors to those of the proxies.
+
+        Their reports and their replicated flows describe the same connections, so the larger number counts. Only a
+        report has the connections that are not replicated, and only the flows have those of an agent without one."""
+        flows = self._other_flows[address][FlowRole.CONNECTION].by_datacenter
+        if use.forwarded and use.forwarded.connections >= flows.total():
+            forwarded = [use.forwarded]
+        else:
+            forwarded = [BackendUsage(f"flows of {name}", connections=count) for name, count in flows.items()]
+        return use._replace(connections=[*use.connections, *forwarded])
+
+    def _list_other_flows(self, address: str, sources: SessionSources) -> list[FlowTally]:
+        return [self._other_flows[address][role] for role in sorted(sources.flow_roles)]
 
     def _count_flows(self, selection: FlowFilter) -> dict[str, Counter[str]]:
         """Returns the number of flows by backend and datacenter."""
@@ -87,11 +115,6 @@ class SessionCounter:
 
 def select_sessions(service: str) -> FlowFilter:
     return FlowFilter.parse(address=[service_address(service)], zone=SESSION_ZONE)
-
-
-def _select_flows(service: str, sources: SessionSources) -> list[FlowFilter]:
-    sessions = select_sessions(service)
-    return [sessions, _OTHER_FLOWS] if sources.has_other_flows else [sessions]
 
 
 class ExpiryTracker:

@@ -6,12 +6,12 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from rocinante.flows.session import StatusKind, abbreviate_service
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backend_records import PYTHON_BALANCER
+from rocinante.formats.backend_records import IPVS_AGENT, PYTHON_BALANCER
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.formats.health import BACKEND_DOWN, Alert
@@ -21,6 +21,7 @@ from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
 from rocinante.server.monitoring.backend_evidence import BackendUse, NodeKnowledge, ServiceEvidence
 from rocinante.server.monitoring.backend_feed import StatusFeed
+from rocinante.server.monitoring.backend_flow_counts import BackendFlowCounter
 from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
 from rocinante.server.monitoring.backend_sessions import (
     ExpiryTracker,
@@ -34,7 +35,11 @@ from rocinante.server.monitoring.backend_upkeep import list_forgettable
 from rocinante.server.monitoring.session_count_cache import SessionCountCache
 from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
+from rocinante.tables.backend_flows import FlowRole
 from rocinante.tables.events import FlowChangeEvent
+
+_SESSION_FLOWS: Final = {PYTHON_BALANCER: FlowRole.ASSIGNMENT, IPVS_AGENT: FlowRole.TEMPLATE}
+"""The flows in which a kind of balancer keeps its sessions, although they do not have the service's address."""
 
 
 class _Query(NamedTuple):
@@ -65,6 +70,7 @@ class BackendDirectory:
         self._refresh_due_s = -math.inf
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
         self._expiries = ExpiryTracker()
+        self._flow_counter = BackendFlowCounter(node.state, monotonic)
         self.feed = StatusFeed(node.state, node.now_ms)
         self.session_counts = SessionCountCache(node.state, self._count_balancers, node.now_ms, monotonic)
         self.state_changes = StateChangeTracker()
@@ -199,7 +205,14 @@ class BackendDirectory:
         if not query.counts_sessions:
             return [status for status, _ in described]
         # The records are read before the sessions, so a confirmed drain has all its sessions counted.
-        counter = SessionCounter(self._node.state, self._node.now_ms(), server_names)
+        now_ms = self._node.now_ms()
+        addresses = {
+            backend.address
+            for status, findings in described
+            for backend, item in zip(status.backends, findings, strict=True)
+            if item.sources.flow_roles
+        }
+        counter = SessionCounter(self._node.state, now_ms, server_names, self._flow_counter.count(addresses, now_ms))
         return [_add_sessions(status, findings, counter, self._expiries) for status, findings in described]
 
     def _gather_knowledge(self) -> NodeKnowledge:
@@ -238,7 +251,7 @@ class BackendDirectory:
             backends=tuple(_with_readiness(backend, evidence) for backend in backends),
         )
         uses = (_find_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
-        return status, list(map(_Findings, sources, uses))
+        return status, list(map(_combine_findings, sources, uses))
 
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))
@@ -259,17 +272,25 @@ def _find_use(backend: BackendStatus, evidence: ServiceEvidence, *, with_unliste
     return None
 
 
+def _combine_findings(sources: SessionSources, use: BackendUse | None) -> _Findings:
+    """Includes the flows of a backend that is out of service, because a gateway or director need not write a report."""
+    if use is not None:
+        sources = sources._replace(flow_roles=sources.flow_roles | {FlowRole.TEMPLATE})
+    return _Findings(sources, use)
+
+
 def _find_session_sources(
     service: ServiceIndex, evidence: ServiceEvidence, backends: Iterable[BackendStatus]
 ) -> list[SessionSources]:
-    has_other_flows = any(balancer.report.kind == PYTHON_BALANCER for balancer in service.balancers.values())
+    kinds = {balancer.report.kind for balancer in service.balancers.values()}
+    flow_roles = frozenset(role for kind, role in _SESSION_FLOWS.items() if kind in kinds)
     knows_stick_servers = evidence.knows_stick_servers
     unable_to_report = evidence.list_unable_to_report()
     sources = []
     for backend in backends:
         statements = tally.statements if (tally := service.backends.get(backend.address)) else {}
         servers = sorted({server for statement in statements for server in statement.entry.stick_servers})
-        sources.append(SessionSources(has_other_flows, servers, knows_stick_servers, unable_to_report))
+        sources.append(SessionSources(flow_roles, servers, knows_stick_servers, unable_to_report))
     return sources
 
 
@@ -283,7 +304,10 @@ def _add_sessions(
         if use is not None:
             key = status.name, backend.address
             expired_ms = 0 if sessions.by_place else expiries.get_past_expiry_ms(*key, counter.now_ms)
-            result = judge_drain(result, sessions, use, is_confirmed=not status.unconfirmed, expired_ms=expired_ms)
+            total_use = counter.add_forwarded_connections(backend.address, use)
+            result = judge_drain(
+                result, sessions, total_use, is_confirmed=not status.unconfirmed, expired_ms=expired_ms
+            )
             if sessions.by_place and not result.safe_to_stop and result.state is not BackendState.DISABLED:
                 end_ms = counter.find_last_expiry_ms(*key, sources)
                 expiries.record(*key, end_ms)

@@ -83,6 +83,8 @@ BACKEND_LINK_LAG_MS_MAX: Final = 5_000
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+DRAIN_SCAN_TIME_SHARE: Final = 0.05
+"""Fraction of its time that a node spends on counting the flows of a backend that still has connections."""
 SESSION_COUNT_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on counting sessions for balancers."""
 SESSION_COUNT_INTERVAL_S_MIN: Final = 1.0
