@@ -27,7 +27,7 @@ from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, Resumable
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import Internal, InvalidArgument, OutOfRange
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, FlowTuple
+from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ R = TypeVar("R", bound="flow_pb2.WatchFlowsResponse | stick_pb2.WatchSticksRespo
 _EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS
 _SNAPSHOT_DONE: Final = flow_pb2.WatchFlowsResponse.SNAPSHOT_DONE
 _FELL_BEHIND: Final = flow_pb2.WatchFlowsResponse.FELL_BEHIND
-FLOW_INDEX_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
+FLOW_INDEX_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=INDEX_PROBE_KEY)
 """A lookup of a nonexistent flow, used only to obtain the log index from the response."""
 FLOW_LAG_PROBE: Final = LagProbe(FLOW_GET, FLOW_INDEX_REQUEST)
 LEADER_MOVE_INTERVAL_S: Final = 5.0

@@ -35,6 +35,9 @@ KEY_V6_BYTES: Final = KEY_V6.size
 FAMILY_V4: Final = 4
 FAMILY_V6: Final = 6
 
+INDEX_PROBE_KEY: Final = KEY_V4.pack(0, FAMILY_V4, 0, bytes(4), bytes(4), 0, 0)
+"""The key that mirrors look up only to learn the log index. A caller that may not read its zone gets "not found"."""
+
 ADDRESS_BYTES: Final = (4, 16)
 _ARROWS: Final = ("->", "→", ">")
 EndpointLike: TypeAlias = str | tuple[Any, ...]

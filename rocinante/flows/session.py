@@ -21,6 +21,7 @@ that a mirror of the service's sessions does not receive them. A request selects
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import sha256
@@ -41,6 +42,7 @@ SESSION_KEY_BYTES_MAX: Final = 4096
 _ADDRESS_BYTES: Final = 16
 _HASH_PREFIX: Final = b"\xff"
 _DISPLAYED_HASH_BYTES: Final = 6
+SESSION_PORT: Final = 0
 LISTING_PORT: Final = 1
 _STATUS_BIT: Final = 0x80
 SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
@@ -154,6 +156,14 @@ def abbreviate_service(service: str) -> str:
     return _pack_service(service).rstrip(b"\0").decode()
 
 
+def try_abbreviate(name: str) -> str:
+    """Returns the stored form of a name, or "" if it cannot be a service."""
+    try:
+        return abbreviate_service(name)
+    except FlowError:
+        return ""
+
+
 def service_address(service: str) -> str:
     """Returns the `address` filter that selects the sessions of a service. A long name may be abbreviated as in
     flow listings. Raises FlowError."""
@@ -168,6 +178,49 @@ def _pack_service(service: str) -> bytes:
     if len(service) > _ADDRESS_BYTES:
         service = f"{service[:_ABBREVIATED_CHARACTERS]}~{sha256(service.encode()).hexdigest()}"[:_ADDRESS_BYTES]
     return service.encode().ljust(_ADDRESS_BYTES, b"\0")
+
+
+class ServiceAddress(NamedTuple):
+    service: str
+    """The stored name."""
+    is_status: bool
+    """Whether the address is that of the service's status records, and not that of its sessions and listings."""
+
+
+class ServiceKey(NamedTuple):
+    service: str
+    """The stored name."""
+    kind: int
+    """`SESSION_PORT`, `LISTING_PORT`, or the kind of a status record."""
+
+
+def parse_service_address(address: bytes) -> ServiceAddress | None:
+    """Returns the service for which a packed IPv6 address stands, or None."""
+    name = (bytes((address[0] & ~_STATUS_BIT,)) + address[1:]).rstrip(b"\0").decode("latin-1")
+    return ServiceAddress(name, address[0] >= _STATUS_BIT) if _STORED_NAME_PATTERN.fullmatch(name) else None
+
+
+def parse_service_key(key: bytes) -> ServiceKey | None:
+    """Returns the service and kind of a binary flow key, or None unless it has exactly the form that this module
+    produces. Any other key could also match the filter of a second service."""
+    if len(key) != KEY_V6.size or not key.startswith(SESSION_KEY_PREFIX):
+        return None
+    destination, source, destination_port, kind = KEY_V6.unpack(key)[3:]
+    address = parse_service_address(destination)
+    if address is None or destination_port or not source.startswith(_HASH_PREFIX):
+        return None
+    return ServiceKey(address.service, kind) if address.is_status == (kind > LISTING_PORT) else None
+
+
+def build_session_key_pattern(services: Collection[str] | None) -> bytes:
+    """Returns a regular expression for the keys of the sessions of these stored names. It needs `re.DOTALL`. For None,
+    which is all services, it matches only the names that are not abbreviated."""
+    if services is None:
+        names = [b"[A-Za-z][-.\\w]{%d}\0{%d}" % (rest, _ADDRESS_BYTES - 1 - rest) for rest in range(_ADDRESS_BYTES)]
+    else:
+        names = [re.escape(name.encode().ljust(_ADDRESS_BYTES, b"\0")) for name in sorted(services)] or [b"(?!)"]
+    prefix = re.escape(SESSION_KEY_PREFIX)
+    return b"%b(?:%b)%b.{%d}\0\0\0\0" % (prefix, b"|".join(names), _HASH_PREFIX, _ADDRESS_BYTES - 1)
 
 
 class FlowLabels(NamedTuple):

@@ -180,6 +180,11 @@ BACKEND_STATE: Final = "backend-state"
 """The kind of event that is recorded when an operator drains, disables or enables a backend."""
 FLOW_DATA_KINDS: Final = frozenset({BUSIEST_BACKEND, BACKEND_GROWN, BACKEND_DOWN, BACKEND_STATE})
 """Kinds of events and alerts that are visible only to callers with permission to read all flows."""
+AGENT_KINDS: Final = frozenset(
+    {f"agent-{problem}" for problem in ("silent", "not-ready", "behind", "coverage")}
+    | {f"balancer-{problem}" for problem in ("silent", "not-ready", "conflicts")}
+)
+"""Kinds of events and alerts that are hidden from callers whose permissions are limited to services."""
 
 
 ByteRate = Annotated[float | None, "Both directions combined; null if not known yet"]

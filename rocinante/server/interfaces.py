@@ -6,7 +6,7 @@ them. The node's threads complete them, so callbacks must be short and must not 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from queue import Queue
@@ -329,8 +329,9 @@ class DatacenterLinksInterface(Protocol):
 class BalancerRegistryInterface(Protocol):
     """The registry of the load balancers that have reported to any node (`monitoring/balancers.py`)."""
 
-    def forget(self, host: str | None, *, is_absent: bool) -> list[AgentView]:
-        """Treats the silent balancers of a host, or of all hosts, as closed, and returns them."""
+    def forget(self, host: str | None, *, is_absent: bool, services: Container[str] | None = None) -> list[AgentView]:
+        """Treats the silent balancers of a host, or of all hosts, as closed, and returns them. `services` limits that
+        to these stored names."""
 
     def record_report(self, request: TellAgentRequest, has_exited: Callable[[], bool] | None = ...) -> None: ...
 
@@ -385,8 +386,9 @@ class BackendDirectoryInterface(Protocol):
         """Returns a service with only this address and its sessions, even if no balancer lists it any more. Returns
         None for an unknown service. Raises FlowError."""
 
-    def find_forgettable(self, place: str) -> dict[str, list[bytes]]:
-        """Describes the silent and stopped balancers of a host or datacenter, each with the keys of its records."""
+    def find_forgettable(self, place: str, services: Container[str] | None = None) -> dict[str, list[bytes]]:
+        """Describes the silent and stopped balancers of a host or datacenter, each with the keys of its records.
+        `services` limits that to these stored names."""
 
     def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:
         """Returns one backend's state and health in one service, or in each that has it, by service name. The cost does
@@ -405,9 +407,9 @@ class ClusterMonitorInterface(Protocol):
     def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO, subject: str = "") -> None:
         """Records an event of this node."""
 
-    def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
-        """Returns all problems of nodes, datacenter links and agents, with a one-line summary. `with_flows` includes
-        problems that reveal information about flows."""
+    def health_summary(self, *, hidden_kinds: frozenset[str] = frozenset()) -> HealthSummary:
+        """Returns all problems of nodes, datacenter links and agents, with a one-line summary. It omits the
+        alerts of the `hidden_kinds`."""
 
     def max_backend_growth(self) -> float:
         """Returns the growth factor of the backend whose flow count has grown most compared with the previous hour.
@@ -417,11 +419,13 @@ class ClusterMonitorInterface(Protocol):
         """Returns the metrics of this node and of each peer that reports them, keyed by node ID and metric name.
         Unknown values are None."""
 
-    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[ClusterEvent]:
+    def events(
+        self, since_ms: int, limit: int, *, hidden_kinds: frozenset[str] = frozenset()
+    ) -> Sequence[ClusterEvent]:
         """Returns the newest `limit` events of all nodes since `since_ms` (Unix ms), oldest first. 0 selects all
-        retained events. `with_flows` includes events that reveal information about flows."""
+        retained events."""
 
-    def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
+    def incidents(self, since_ms: int, limit: int, *, hidden_kinds: frozenset[str] = frozenset()) -> Sequence[Incident]:
         """Returns the cluster's events grouped into incidents, one per problem, ordered by their last change. Ongoing
         incidents come last."""
 

@@ -49,7 +49,7 @@ ALLOWED = {
     # The server
     "server.interfaces": "state tables",
     "server.shared_digest": "native server.interfaces state",
-    "server.auth": "config state",
+    "server.auth": "config flows state tables",
     "server.peers": "native net raft server.interfaces",
     "server.datacenter_links": "config flows net server.interfaces server.shared_digest state tables",
     "server.monitoring": "flows server.interfaces state tables",

@@ -46,7 +46,7 @@ export function createBackendRow({ service, address }, onAction) {
     setAttribute(history, "aria-label", counts.length ? `Between ${Math.min(...counts)} and ${Math.max(...counts)} sessions in the last hour` : "No data");
     for (const button of buttons) {
       button.hidden = button.value === backend.state;
-      setEnabled(button, true, "write_flows");
+      setEnabled(button, true, "write_backends", service);
     }
   };
   return { root, update };

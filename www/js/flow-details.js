@@ -67,7 +67,7 @@ export async function showFlow(id, origin, store) {
       flow = await get(`${path}${queryString({ origin, consistency: "stale" })}`);
       const isLocal = flow.origin === store.status?.datacenter;
       const isLinked = store.links.some((link) => link.datacenter === flow.origin);
-      setEnabled(deleteButton, isLocal || isLinked, "write_flows");
+      setEnabled(deleteButton, isLocal || isLinked, isLocal && sessionLabels(flow) ? "write_sessions" : "write_flows");
       setEnabled(cutButton, isLocal && !CLOSED_STATES.includes(flow.tcp_state), "write_flows");
       cutButton.hidden = Boolean(sessionLabels(flow));
       if (!isLocal && !remoteNote.hasChildNodes()) remoteNote.append(...remoteFlowNote(flow.origin, store));

@@ -14,6 +14,7 @@ export const formatMinute = (ms) => minuteFormat.format(ms);
 
 /** Formats the time of an event, including the date unless it is today. */
 export function formatEventTime(ms, nowMs) {
+  if (Number.isNaN(new Date(ms).getTime())) return "an unknown time"; // one balancer's record must not break a whole table
   return new Date(ms).toDateString() === new Date(nowMs).toDateString() ? timeFormat.format(ms) : `${dayFormat.format(ms)}, ${timeFormat.format(ms)}`;
 }
 

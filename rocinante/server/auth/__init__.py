@@ -2,6 +2,8 @@
 
 - `permissions`: the permissions that callers hold and that methods require.
 - `principal`: an authenticated caller with its permissions.
+- `flow_access`: decides which flows a principal may read and write.
+- `session_matcher`: the fast path of that decision for the sessions of a service.
 - `policy`: maps a request's credentials to a principal.
 - `policy_store`: holds the current policy.
 - `access_file`: reads the access file.

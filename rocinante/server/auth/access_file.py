@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -29,11 +30,12 @@ from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, quote_val
 from rocinante.identity import is_loopback
 from rocinante.net.tokens import ANONYMOUS, TokenSet, read_tokens
 from rocinante.server.auth import constants
-from rocinante.server.auth.permissions import PermissionKind, parse_permission
+from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
 from rocinante.server.auth.policy import AccessFileEntry
 
 _Owners: TypeAlias = dict[tuple[str, str], str]
-"""Maps each name, token and certificate in the access file to the caller entry that uses it."""
+"""Maps each name, token and certificate in the access file to the caller entry that uses it, and each
+abbreviation of a service to its full name."""
 _KEYS: Final = ("name", "token", "certificate", "may", "until")
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _CERT_NAME: Final = re.compile(r"[^\s/]{1,253}")
@@ -131,7 +133,18 @@ def _parse_caller_entry(item: ConfigSection, owners: _Owners) -> AccessFileEntry
     permissions = item.get_values(
         "may", "a permission", parse_permission, min_count=0, max_count=constants.PERMISSIONS_PER_CALLER_MAX
     )
+    _check_service_names(owners, item, permissions)
     return AccessFileEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
+
+
+def _check_service_names(owners: _Owners, item: ConfigSection, permissions: Iterable[GrantedPermission]) -> None:
+    """Reports two long names that have the same abbreviation, because a permission for either would cover both."""
+    for permission in permissions:
+        if permission.service not in ("", permission.scope):
+            other = owners.setdefault(("service", permission.service), permission.scope)
+            if other != permission.scope:
+                text = f"the services {other} and {permission.scope} are both stored as {permission.service}"
+                item.report_error("may", f"{text}; rename one of them")
 
 
 def _require_pattern_match(pattern: re.Pattern[str], text: str) -> str:

@@ -3,8 +3,9 @@
 served.
 
 A requirement with `allows_scoped` also admits a caller whose permission covers only some keys, one flow zone or one
-datacenter. The handler must then check the request's keys, zone or datacenter (`Principal.check_keys` and similar
-methods) before it does anything else.
+datacenter. One with an `alternative` also admits a caller with that permission for any service. The handler must then
+check the request's keys, flows, service or datacenter (`Principal.check_keys` and similar methods, and
+`flow_access.py`) before it does anything else.
 
 A permission has the same syntax in the access file, in messages and in the audit log:
 
@@ -12,6 +13,8 @@ A permission has the same syntax in the access file, in messages and in the audi
     peer                     act as a node of this cluster
     link: DATACENTER         act as that datacenter, and receive what this one replicates to it
     flows: read              or `flows: write`, which includes read; `flows: write zone 7` covers one zone
+    sessions: write shop     a service's sessions, listings and reports; without a name, those of all services
+    backends: write shop     the states of a service's backends. `backends: read` is part of `sessions: read`
     keys: read /config/      or `keys: write …`, which includes read; without a prefix, all keys
     sticks: read             or `sticks: write`, which includes read
     metrics                  read /metrics
@@ -20,11 +23,13 @@ A permission has the same syntax in the access file, in messages and in the audi
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from string import ascii_letters
 from typing import Final, NamedTuple
 
+from rocinante.flows import FlowError
+from rocinante.flows.session import SESSION_ZONE, abbreviate_service
 from rocinante.identity import is_valid_name
 
 
@@ -33,15 +38,20 @@ class PermissionKind(StrEnum):
     PEER = "peer"
     LINK = "link"
     FLOWS = "flows"
+    SESSIONS = "sessions"
+    BACKENDS = "backends"
     KEYS = "keys"
     STICKS = "sticks"
     METRICS = "metrics"
 
 
-DATA_KINDS: Final = frozenset({PermissionKind.FLOWS, PermissionKind.KEYS, PermissionKind.STICKS})
+SERVICE_KINDS: Final = frozenset({PermissionKind.SESSIONS, PermissionKind.BACKENDS})
+"""The permission kinds that can be limited to a service. A `flows` permission for the sessions' zone includes them."""
+DATA_KINDS: Final = frozenset({PermissionKind.FLOWS, PermissionKind.KEYS, PermissionKind.STICKS, *SERVICE_KINDS})
 """The permission kinds that distinguish read and write access."""
 _SYNTAX_ERROR: Final = (
-    "expected admin, peer, link: DATACENTER, flows: read, flows: write, keys: read PREFIX, keys: write PREFIX, "
+    "expected admin, peer, link: DATACENTER, flows: read, flows: write, sessions: read SERVICE, "
+    "sessions: write SERVICE, backends: read SERVICE, backends: write SERVICE, keys: read PREFIX, keys: write PREFIX, "
     "sticks: read, sticks: write or metrics"
 )
 _ZONE: Final = re.compile(r"zone ([0-9]{1,5})")
@@ -49,13 +59,13 @@ _ZONE_MAX: Final = 0xFFFF
 
 
 class GrantedPermission(NamedTuple):
-    """One permission that a caller holds, optionally limited to a key prefix, a flow zone or a datacenter."""
+    """One permission that a caller holds, optionally limited to a key prefix, a zone, a service or a datacenter."""
 
     kind: PermissionKind
     write: bool = False
-    """Whether a flows, keys or sticks permission allows writing. Write access includes read access."""
+    """Whether a permission of the `DATA_KINDS` allows writing. Write access includes read access."""
     scope: str = ""
-    """The datacenter or key prefix that the permission is limited to, or "" for all."""
+    """The datacenter, service or key prefix that the permission is limited to, or "" for all."""
     zone: int | None = None
     """The flow zone that the permission is limited to, or None for all zones."""
 
@@ -64,9 +74,26 @@ class GrantedPermission(NamedTuple):
         """Whether the permission covers all resources of its kind."""
         return not self.scope and self.zone is None
 
+    @property
+    def service(self) -> str:
+        """The stored name of the service that the permission is limited to, or "" for all."""
+        return abbreviate_service(self.scope) if self.scope and self.kind in SERVICE_KINDS else ""
+
+    def covers_kind(self, kind: PermissionKind, *, write: bool) -> bool:
+        """Returns whether the permission includes one of the `SERVICE_KINDS`, for its `service`."""
+        if self.kind is PermissionKind.ADMIN:
+            return True
+        if self.kind is PermissionKind.FLOWS:
+            return self.write >= write and self.zone in (None, SESSION_ZONE)
+        if self.kind is PermissionKind.SESSIONS and kind is PermissionKind.BACKENDS:
+            return not write
+        return self.kind is kind and self.write >= write
+
     def covers(self, other: GrantedPermission) -> bool:
         if self.kind is PermissionKind.ADMIN:
             return True
+        if other.kind in SERVICE_KINDS:
+            return self.covers_kind(other.kind, write=other.write) and self.service in ("", other.service)
         if self.kind is not other.kind or other.write > self.write:
             return False
         if self.kind is PermissionKind.LINK:
@@ -108,6 +135,12 @@ def parse_permission(text: str) -> GrantedPermission:
         return GrantedPermission(kind, write, scope.removesuffix("*"))
     if not scope:
         return GrantedPermission(kind, write)
+    if kind in SERVICE_KINDS:
+        try:
+            abbreviate_service(scope)
+        except FlowError:
+            raise ValueError(f"expected {kind}: {mode}, optionally followed by the name of one service") from None
+        return GrantedPermission(kind, write, scope)
     zone = _ZONE.fullmatch(scope) if kind is PermissionKind.FLOWS else None
     if zone is None or int(zone[1]) > _ZONE_MAX:
         zone_hint = (
@@ -127,6 +160,12 @@ class RequiredPermission:
     allows_scoped: bool = False
     is_write: bool = False
     """Whether the method changes state, in which case its calls are recorded in the audit log."""
+    alternative: GrantedPermission | None = None
+    """A permission of the `SERVICE_KINDS` that also admits a caller, for whichever service it has it."""
+
+    def is_alternative(self, permission: GrantedPermission) -> bool:
+        needed = self.alternative
+        return needed is not None and permission.covers_kind(needed.kind, write=needed.write)
 
     def is_satisfied_by(self, permissions: tuple[GrantedPermission, ...]) -> bool:
         if self is PUBLIC:
@@ -140,7 +179,7 @@ class RequiredPermission:
             )
         assert self.permission is not None
         required = self.permission
-        if any(permission.covers(required) for permission in permissions):
+        if any(permission.covers(required) or self.is_alternative(permission) for permission in permissions):
             return True
         return self.allows_scoped and any(
             permission.kind is required.kind and permission.write >= required.write for permission in permissions
@@ -157,7 +196,7 @@ PUBLIC: Final = RequiredPermission("")
 """The requirement for health checks and the login page, which also serve callers without any permission."""
 ANY_PERMISSION: Final = RequiredPermission("any")
 """The requirement that any permission satisfies. It guards the cluster status and the node addresses."""
-ANY_WRITE_PERMISSION: Final = RequiredPermission("flows: write, keys: write or sticks: write")
+ANY_WRITE_PERMISSION: Final = RequiredPermission("flows, sessions, backends, keys or sticks: write")
 ADMIN: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN), is_write=True)
 ADMIN_READ_ONLY: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN))
 """The requirement for read-only methods that only administrators may call."""
@@ -168,6 +207,10 @@ READ_FLOWS: Final = _build_requirement(GrantedPermission(PermissionKind.FLOWS), 
 WRITE_FLOWS: Final = _build_requirement(
     GrantedPermission(PermissionKind.FLOWS, write=True), allows_scoped=True, is_write=True
 )
+READ_SESSIONS: Final = replace(READ_FLOWS, alternative=GrantedPermission(PermissionKind.SESSIONS))
+WRITE_SESSIONS: Final = replace(WRITE_FLOWS, alternative=GrantedPermission(PermissionKind.SESSIONS, write=True))
+READ_BACKENDS: Final = replace(READ_FLOWS, alternative=GrantedPermission(PermissionKind.BACKENDS))
+WRITE_BACKENDS: Final = replace(WRITE_FLOWS, alternative=GrantedPermission(PermissionKind.BACKENDS, write=True))
 READ_KEYS: Final = _build_requirement(GrantedPermission(PermissionKind.KEYS), allows_scoped=True)
 WRITE_KEYS: Final = _build_requirement(
     GrantedPermission(PermissionKind.KEYS, write=True), allows_scoped=True, is_write=True

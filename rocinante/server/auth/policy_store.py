@@ -66,7 +66,7 @@ class PolicyStore(TokenStore):
         """Returns the principal if it has the required permission. Raises Unauthenticated or PermissionDenied
         otherwise."""
         if required not in principal.satisfied:
-            self.count_rejection(error := principal.permission_error(required.text))
+            self.count_rejection(error := principal.requirement_error(required))
             raise error
         return principal
 

@@ -7,13 +7,14 @@ ranges (`KeyRanges`)."""
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
+from rocinante.flows.session import abbreviate_service
 from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import (
     ANY_PERMISSION,
@@ -23,6 +24,7 @@ from rocinante.server.auth.permissions import (
     READ_ALL_KEYS,
     READ_KEYS,
     REQUIRED_PERMISSIONS,
+    SERVICE_KINDS,
     TRANSACT,
     WRITE_ALL_KEYS,
     WRITE_KEYS,
@@ -30,6 +32,7 @@ from rocinante.server.auth.permissions import (
     PermissionKind,
     RequiredPermission,
 )
+from rocinante.server.auth.session_matcher import SessionMatcher, build_session_matcher
 
 OPEN_RANGE_END: Final = b"\0"
 """The range end that selects all keys from the start of the range onward, as in etcd."""
@@ -126,6 +129,12 @@ class Principal:
     is_admin: bool = field(init=False)
     _keys: tuple[KeyRanges, KeyRanges] = field(init=False)
     """The key ranges that the caller may read and write, in that order."""
+    _zones: tuple[frozenset[int | None], frozenset[int | None]] = field(init=False)
+    """The same for flow zones. None stands for all."""
+    _services: dict[tuple[PermissionKind, bool], frozenset[str] | None] = field(init=False)
+    """The results of `get_services`."""
+    _matchers: list[SessionMatcher | None] = field(init=False, default_factory=lambda: [None, None])
+    """The results of `session_matcher`, which are built on first use."""
 
     def __post_init__(self) -> None:
         satisfied = frozenset(
@@ -143,6 +152,13 @@ class Principal:
             for write in (False, True)
         )
         object.__setattr__(self, "_keys", (self.user.read, self.user.write) if self.user else keys)
+        object.__setattr__(self, "_zones", tuple(_collect_zones(self.permissions, write) for write in (False, True)))
+        services = {
+            (kind, write): _collect_services(self.permissions, kind, write)
+            for kind in SERVICE_KINDS
+            for write in (False, True)
+        }
+        object.__setattr__(self, "_services", services)
 
     @property
     def revision(self) -> int:
@@ -162,15 +178,19 @@ class Principal:
         """Checks that the caller has the required permission. Raises PermissionDenied, or Unauthenticated if presenting
         a valid token might help."""
         if required not in self.satisfied:
-            raise self.permission_error(required.text)
+            raise self.requirement_error(required)
 
-    def permission_error(self, permission: str) -> RocinanteError:
+    def requirement_error(self, required: RequiredPermission) -> RocinanteError:
+        return self.permission_error(required.text, f"{required.alternative} SERVICE" if required.alternative else "")
+
+    def permission_error(self, permission: str, alternative: str = "") -> RocinanteError:
         """Returns the error to raise when the caller lacks the given permission."""
         if self.auth_failure:
             return Unauthenticated(self.auth_failure)
         if self.user:
             return PermissionDenied(ETCD_PERMISSION_DENIED)
-        return PermissionDenied(f"{self.name} lacks the required permission `{permission}`")
+        suffix = alternative and f" or `{alternative}`"
+        return PermissionDenied(f"{self.name} lacks the required permission `{permission}`{suffix}")
 
     def format_granting_permissions(self, required: RequiredPermission) -> str:
         """Formats the permissions that allow the caller to call a method, for the audit log."""
@@ -183,7 +203,8 @@ class Principal:
         matching = (
             permission
             for permission in self.permissions
-            if permission.kind is needed.kind and permission.write >= needed.write
+            if (permission.kind is needed.kind and permission.write >= needed.write)
+            or required.is_alternative(permission)
         )
         return PermissionKind.ADMIN if self.is_admin else ", ".join(map(str, matching))
 
@@ -196,19 +217,48 @@ class Principal:
             str(GrantedPermission(PermissionKind.KEYS, write, _format_key(_common_prefix(key, end) if end else key)))
         )
 
+    def has_zone(self, zone: int | None, *, write: bool = False) -> bool:
+        """Returns whether the caller may access the flows in `zone`, or in all zones if it is None."""
+        zones = self._zones[write]
+        return None in zones or zone in zones
+
+    def zone_error(self, zone: int | None, *, write: bool) -> RocinanteError:
+        return self.permission_error(str(GrantedPermission(PermissionKind.FLOWS, write, zone=zone)))
+
     def check_zone(self, zone: int | None, *, write: bool = False) -> None:
         """Checks that the caller may access the flows in `zone`, or in all zones if it is None. Raises the same errors
         as `check`."""
-        if not self.is_admin and not self._has_zone_permission(zone, write):
-            raise self.permission_error(str(GrantedPermission(PermissionKind.FLOWS, write, zone=zone)))
+        if not self.has_zone(zone, write=write):
+            raise self.zone_error(zone, write=write)
 
-    def check_zones(self, zones: Callable[[], Iterable[int]], *, write: bool = False) -> None:
-        """Checks that the caller may access the flows in several zones. `zones` is called only if the caller's
-        permissions are limited by zone. Raises the same errors as `check`."""
-        if self.is_admin or self._has_zone_permission(None, write):
-            return
-        for zone in zones():
-            self.check_zone(zone, write=write)
+    def get_services(self, kind: PermissionKind, *, write: bool = False) -> frozenset[str] | None:
+        """Returns the stored names of the services for which the caller has one of the `SERVICE_KINDS`, or None for all
+        services."""
+        return self._services[kind, write]
+
+    def check_service(self, kind: PermissionKind, service: str, *, write: bool = False) -> None:
+        """Checks that the caller has one of the `SERVICE_KINDS` for a service. Raises the same errors as `check`, and
+        FlowError for an invalid name."""
+        stored_name = abbreviate_service(service)
+        if (services := self._services[kind, write]) is not None and stored_name not in services:
+            raise self.permission_error(str(GrantedPermission(kind, write, service)))
+
+    def session_matcher(self, *, write: bool) -> SessionMatcher:
+        if (matcher := self._matchers[write]) is None:
+            matcher = self._matchers[write] = build_session_matcher(self._services[PermissionKind.SESSIONS, write])
+        return matcher
+
+    @property
+    def is_limited_to_services(self) -> bool:
+        """Whether all of the caller's permissions are of the `SERVICE_KINDS`. Any other one includes the status of all
+        agents."""
+        return self.user is None and all(permission.kind in SERVICE_KINDS for permission in self.permissions)
+
+    @property
+    def may_report_any_agent(self) -> bool:
+        """Whether the caller has a write permission that is not of the `SERVICE_KINDS`."""
+        others = tuple(permission for permission in self.permissions if permission.kind not in SERVICE_KINDS)
+        return bool(self.user and self.user.write) or ANY_WRITE_PERMISSION.is_satisfied_by(others)
 
     def check_replication_access(self, datacenter: str) -> None:
         """Checks that the caller may replicate from this cluster on behalf of the given datacenter. Raises the same
@@ -217,11 +267,21 @@ class Principal:
         if not any(granted.covers(permission) for granted in self.permissions):
             raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: constants.QUOTED_CHARACTERS_MAX]}")
 
-    def _has_zone_permission(self, zone: int | None, write: bool) -> bool:
-        return any(
-            permission.kind is PermissionKind.FLOWS and permission.write >= write and permission.zone in (None, zone)
-            for permission in self.permissions
-        )
+
+def _collect_zones(permissions: Iterable[GrantedPermission], write: bool) -> frozenset[int | None]:
+    return frozenset(
+        permission.zone
+        for permission in permissions
+        if permission.kind is PermissionKind.ADMIN
+        or (permission.kind is PermissionKind.FLOWS and permission.write >= write)
+    )
+
+
+def _collect_services(
+    permissions: Iterable[GrantedPermission], kind: PermissionKind, write: bool
+) -> frozenset[str] | None:
+    services = frozenset(permission.service for permission in permissions if permission.covers_kind(kind, write=write))
+    return None if "" in services else services
 
 
 def _common_prefix(key: bytes, end: bytes) -> bytes:

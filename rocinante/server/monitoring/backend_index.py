@@ -13,10 +13,10 @@ from collections.abc import Iterable, Mapping
 from itertools import chain
 from typing import NamedTuple, TypeVar
 
-from rocinante.flows import Backend, FlowError, unpack_key
+from rocinante.flows import Backend, unpack_key
 from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import unmap_address
-from rocinante.flows.session import LISTING_PORT, StatusKind, abbreviate_service, label_session
+from rocinante.flows.session import LISTING_PORT, StatusKind, label_session, try_abbreviate
 from rocinante.flows.value import times_ms, unpack_variable_fields
 from rocinante.formats.backend_records import (
     BackendIntent,
@@ -332,14 +332,6 @@ class StatusIndex:
         service = self._owners[key] = self.services.get(name) or self.services.setdefault(name, ServiceIndex(name))
         service.record_count += 1
         return service
-
-
-def try_abbreviate(name: str) -> str:
-    """Returns the stored form of a name, or "" if it cannot be a service."""
-    try:
-        return abbreviate_service(name)
-    except FlowError:
-        return ""
 
 
 def _decode_listing(flow: StoredFlow) -> tuple[str, str] | None:

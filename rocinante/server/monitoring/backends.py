@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Final, NamedTuple
 
-from rocinante.flows.session import StatusKind, abbreviate_service
+from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backend_records import IPVS_AGENT, PYTHON_BALANCER
@@ -22,7 +22,7 @@ from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTra
 from rocinante.server.monitoring.backend_evidence import BackendUse, NodeKnowledge, ServiceEvidence
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_flow_counts import BackendFlowCounter
-from rocinante.server.monitoring.backend_index import ServiceIndex, try_abbreviate
+from rocinante.server.monitoring.backend_index import ServiceIndex
 from rocinante.server.monitoring.backend_sessions import (
     ExpiryTracker,
     SessionCounter,
@@ -170,12 +170,13 @@ class BackendDirectory:
         with self.feed.open_index() as index:
             return {name: len(service.balancers) for name, service in index.services.items()}
 
-    def find_forgettable(self, place: str) -> dict[str, list[bytes]]:
+    def find_forgettable(self, place: str, services: Container[str] | None = None) -> dict[str, list[bytes]]:
         down = [link.datacenter for link in self._node.links.link_statuses() if link.state is not LinkState.LIVE]
         with self.feed.open_index() as index:
             return {
                 f"{service.name}: {description}": keys
-                for _, service in sorted(index.services.items())
+                for name, service in sorted(index.services.items())
+                if services is None or name in services
                 for description, keys in list_forgettable(service, place, down).items()
             }
 

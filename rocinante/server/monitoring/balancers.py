@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument
+from rocinante.flows.session import try_abbreviate
 from rocinante.formats.agents import (
     AGENT_SILENT_MS,
     BALANCER_KIND,
@@ -127,17 +128,19 @@ class BalancerRegistry:
         entry.direct_report = None
         self._queue_for_peers(pb.TellAgentRequest(balancer=balancer, ends=True), now_s)
 
-    def forget(self, host: str | None, *, is_absent: bool) -> list[AgentView]:
+    def forget(self, host: str | None, *, is_absent: bool, services: Container[str] | None = None) -> list[AgentView]:
         """Treats the silent balancers of a host, or of all hosts, as closed, and returns them. One that still runs is
         listed again with its next report.
 
-        `is_absent` means that their status reports are already silent, so that one missed report is enough."""
+        `is_absent` means that their status reports are already silent, so that one missed report is enough.
+        `services` limits the balancers to those with these stored names."""
         now_s = self._clock()
         silent_s = constants.BALANCER_ROUND_S if is_absent else _SILENT_S
         entries = [
             entry
             for entry in self._list_entries(now_s)
             if now_s - entry.heard_s > silent_s and (host is None or host.lower() == entry.view.host.lower())
+            if services is None or try_abbreviate(entry.view.name) in services
         ]
         with self._lock:
             for entry in entries:
@@ -150,6 +153,8 @@ class BalancerRegistry:
         if view.kind != BALANCER_KIND:
             raise InvalidArgument("balancer.kind", f"must be {BALANCER_KIND!r}, got {view.kind!r}")
         previous = self._entries.get(view.instance)
+        if previous is not None and previous.view.name != view.name:  # the permission to report depends on the name
+            raise InvalidArgument("balancer.instance", "belongs to a balancer with another name")
         if previous is not None and (view.up_ms, request.ends) < (previous.view.up_ms, previous.has_closed):
             return
         entry = _Entry(view, heard_s, last_ready_s=heard_s, has_closed=request.ends, direct_report=direct_report)

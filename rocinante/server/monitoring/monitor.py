@@ -24,7 +24,6 @@ from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_STATE,
     BUSIEST_BACKEND,
-    FLOW_DATA_KINDS,
     Alert,
     ClusterEvent,
     HealthLevel,
@@ -100,7 +99,7 @@ class ClusterMonitor:
         self._own_tracker, self._external_tracker = AlertTracker(), AlertTracker()
         self._queued_events: deque[tuple[str, HealthLevel, str, str]] = deque()
         """Events queued by other threads, which the next check records."""
-        self._timeline_cache: dict[bool, tuple[object, Sequence[ClusterEvent], IncidentTimeline]] = {}
+        self._timeline_cache: dict[frozenset[str], tuple[object, Sequence[ClusterEvent], IncidentTimeline]] = {}
         """Cached result of `_get_timeline`, with a key that identifies the events it was built from."""
         self._load_window = LoadWindow()
         self._metrics: tuple[float, ...] = ()
@@ -501,7 +500,7 @@ class ClusterMonitor:
 
     # --- ClusterMonitorInterface
 
-    def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
+    def health_summary(self, *, hidden_kinds: frozenset[str] = frozenset()) -> HealthSummary:
         self._last_query_s = self._env.monotonic()
         status, now_ms = self._node.status(), self._node.now_ms()
         final_events = [
@@ -520,9 +519,7 @@ class ClusterMonitor:
         cleared_alerts = self._external_tracker.recently_cleared_alerts(external_alerts)
         external_alerts += [alert for alert in cleared_alerts if alert.kind != BACKEND_DOWN]
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
-        return build_health_summary(
-            status, tuple(alert for alert in all_alerts if with_flows or alert.kind not in FLOW_DATA_KINDS)
-        )
+        return build_health_summary(status, tuple(alert for alert in all_alerts if alert.kind not in hidden_kinds))
 
     def max_backend_growth(self) -> float:
         return max((surge.growth_factor for surge in self._get_backend_surges(self._node.status())), default=0.0)
@@ -537,15 +534,17 @@ class ClusterMonitor:
             node: metrics_by_name(values) for node, values in ({self._node_id: self._metrics} | peer_metrics).items()
         }
 
-    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[ClusterEvent]:
-        events, _ = self._get_timeline(with_flows)
+    def events(
+        self, since_ms: int, limit: int, *, hidden_kinds: frozenset[str] = frozenset()
+    ) -> Sequence[ClusterEvent]:
+        events, _ = self._get_timeline(hidden_kinds)
         matching = [event for event in events if event.at_ms >= since_ms]
         return matching[-limit:] if limit else matching
 
-    def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
-        _, incidents = self._get_timeline(with_flows)
-        active_alerts = self.health_summary(with_flows=with_flows).concerns
-        if with_flows:
+    def incidents(self, since_ms: int, limit: int, *, hidden_kinds: frozenset[str] = frozenset()) -> Sequence[Incident]:
+        _, incidents = self._get_timeline(hidden_kinds)
+        active_alerts = self.health_summary(hidden_kinds=hidden_kinds).concerns
+        if BACKEND_DOWN not in hidden_kinds:
             active_alerts += tuple(map(self._external_tracker.with_start_time, self.backends.alerts))
         matching = [
             incident
@@ -554,17 +553,15 @@ class ClusterMonitor:
         ]
         return matching[-limit:] if limit else matching
 
-    def _get_timeline(self, with_flows: bool) -> tuple[Sequence[ClusterEvent], IncidentTimeline]:
+    def _get_timeline(self, hidden_kinds: frozenset[str]) -> tuple[Sequence[ClusterEvent], IncidentTimeline]:
         """Returns all events and the incidents built from them. The result is cached, because the web UI polls often
         and the events rarely change."""
         cache_key = self._events.latest_timestamps(), len(self._early_events)
-        cached = self._timeline_cache.get(with_flows)
+        cached = self._timeline_cache.get(hidden_kinds)
         if cached is None or cached[0] != cache_key:
             stored_events = [*self._events.events_since(0), *self._early_events.list_events()]
-            events = deduplicate_events(
-                event for event in stored_events if with_flows or event.kind not in FLOW_DATA_KINDS
-            )
-            cached = self._timeline_cache[with_flows] = cache_key, events, IncidentTimeline(events)
+            events = deduplicate_events(event for event in stored_events if event.kind not in hidden_kinds)
+            cached = self._timeline_cache[hidden_kinds] = cache_key, events, IncidentTimeline(events)
         return cached[1:]
 
     def metric_history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:

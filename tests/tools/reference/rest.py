@@ -63,6 +63,8 @@ def _describe(spec: Spec) -> str:
 def _render_route(route: RestRoute) -> Iterator[str]:
     spec = route.spec
     permission = {"": "none", "any": "any"}.get(route.required_permission.text, f"`{route.required_permission.text}`")
+    if alternative := route.required_permission.alternative:
+        permission += f" or `{alternative} SERVICE`"
     yield f"### {_title(route)}"
     yield sentence(escape(spec["summary"]))
     yield prose(spec.get("description", ""))

@@ -6,7 +6,7 @@ from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.handlers import backends, drains
-from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
+from rocinante.server.auth.permissions import READ_BACKENDS, WRITE_BACKENDS
 
 
 class BackendService(GrpcService):
@@ -14,11 +14,11 @@ class BackendService(GrpcService):
 
     def methods(self) -> dict[str, RpcMethod]:
         return {
-            "List": RpcMethod(READ_FLOWS, self.list_services),
-            "SetState": RpcMethod(WRITE_FLOWS, self.set_state),
-            "Change": RpcMethod(WRITE_FLOWS, self.change_states),
-            "Forget": RpcMethod(WRITE_FLOWS, self.forget),
-            "CountSessions": RpcMethod(READ_FLOWS, self.count_sessions),
+            "List": RpcMethod(READ_BACKENDS, self.list_services),
+            "SetState": RpcMethod(WRITE_BACKENDS, self.set_state),
+            "Change": RpcMethod(WRITE_BACKENDS, self.change_states),
+            "Forget": RpcMethod(WRITE_BACKENDS, self.forget),
+            "CountSessions": RpcMethod(READ_BACKENDS, self.count_sessions),
         }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:

@@ -22,7 +22,7 @@ from rocinante.pb.v1 import admin_pb2, monitoring_pb2
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
-from rocinante.server.api.handlers import cluster
+from rocinante.server.api.handlers import agent_reports, cluster
 from rocinante.server.auth.permissions import (
     ADMIN,
     ADMIN_READ_ONLY,
@@ -56,7 +56,7 @@ class ClusterService(GrpcService):
 
     async def status(self, ctx: GrpcContext, _request: pb.StatusRequest) -> pb.StatusResponse:
         message, monitor = status_to_message(self._node.status()), self._node.monitor
-        headline = monitor.health_summary(with_flows=cluster.may_read_all_flows(ctx))
+        headline = monitor.health_summary(hidden_kinds=cluster.get_hidden_kinds(ctx.principal))
         message.headline.CopyFrom(dataclass_to_message(monitoring_pb2.Headline, headline))
         message.now_ms = self._node.now_ms()
         message.figures.extend(metrics_to_message(node, values) for node, values in monitor.node_metrics().items())
@@ -111,6 +111,7 @@ class ClusterService(GrpcService):
     async def report_agent(self, ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
         if request.agent.kind == BALANCER_KIND:
             request = pb.TellAgentRequest(balancer=request.agent, ends=request.ends)
+        agent_reports.check_report(ctx.principal, request.balancer.name if request.HasField("balancer") else None)
         if request.HasField("balancer"):
             call = ctx.incoming
             has_exited = (lambda: call.protocol.is_closed_by_client) if isinstance(call, IncomingCall) else None
@@ -126,7 +127,7 @@ class ClusterService(GrpcService):
 
     async def list_agents(self, ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
         def build_response() -> pb.ListAgentsResponse:
-            views = (*self._node.agents.list_reports(), *self._node.balancers.list_reports())
+            views = (*agent_reports.list_agents(ctx), *agent_reports.list_balancers(ctx))
             return pb.ListAgentsResponse(agents=[dataclass_to_message(pb.Agent, view) for view in views])
 
         return await ctx.offload(build_response)  # a fleet would block the event loop

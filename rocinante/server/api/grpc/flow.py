@@ -6,14 +6,16 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_key, unpack_record
-from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
+from rocinante.flows.session import SESSION_ZONE
 from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
@@ -24,7 +26,9 @@ from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
 from rocinante.server.api.handlers import cluster, flow_updates, flows
-from rocinante.server.auth.permissions import ANY_PERMISSION, READ_FLOWS, WRITE_FLOWS
+from rocinante.server.auth import flow_access
+from rocinante.server.auth.permissions import ANY_PERMISSION, READ_SESSIONS, WRITE_SESSIONS
+from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import ReadPoint
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.aggregation import FlowGroup, merge_groups
@@ -54,9 +58,9 @@ class FlowService(GrpcService):
         check_flow_count = make_entry_count_check(limits.FLOW_BATCH_RECORDS_MAX, "flows")
         check_update_count = make_entry_count_check(limits.FLOW_UPDATE_RECORDS_MAX, "flows")
         return {
-            "Watch": RpcMethod(READ_FLOWS, self.watch),
+            "Watch": RpcMethod(READ_SESSIONS, self.watch),
             "Put": RpcMethod(
-                WRITE_FLOWS,
+                WRITE_SESSIONS,
                 self.put_flows,
                 has_leading_bytes=True,
                 check_oversized=check_flow_count,
@@ -64,25 +68,25 @@ class FlowService(GrpcService):
                 runs_without_task=True,
             ),
             "Update": RpcMethod(
-                WRITE_FLOWS,
+                WRITE_SESSIONS,
                 self.update_flows,
                 has_leading_bytes=True,
                 check_oversized=check_update_count,
                 fast_path=self._writes.try_accept_call,
                 runs_without_task=True,
             ),
-            "Write": RpcMethod(WRITE_FLOWS, self._writes.serve_stream, takes_raw_stream=True),
-            "Get": RpcMethod(READ_FLOWS, self.get_flows, check_oversized=check_key_count),
-            "List": RpcMethod(READ_FLOWS, self.list_flows),
+            "Write": RpcMethod(WRITE_SESSIONS, self._writes.serve_stream, takes_raw_stream=True),
+            "Get": RpcMethod(READ_SESSIONS, self.get_flows, check_oversized=check_key_count),
+            "List": RpcMethod(READ_SESSIONS, self.list_flows),
             "Delete": RpcMethod(
-                WRITE_FLOWS,
+                WRITE_SESSIONS,
                 self.delete_flows,
                 check_oversized=check_key_count,
                 fast_path=self._writes.try_accept_call,
                 runs_without_task=True,
             ),
-            "Count": RpcMethod(READ_FLOWS, self.count_flows),
-            "Rank": RpcMethod(READ_FLOWS, self.rank_flows),
+            "Count": RpcMethod(READ_SESSIONS, self.count_flows),
+            "Rank": RpcMethod(READ_SESSIONS, self.rank_flows),
             "WaitApplied": RpcMethod(ANY_PERMISSION, self.wait_applied),
         }
 
@@ -146,7 +150,7 @@ class FlowService(GrpcService):
 
     async def watch(self, ctx: GrpcContext, request: pb.WatchFlowsRequest) -> None:
         view = FlowView.from_request(request)
-        ctx.principal.check_zone(view.flow_filter.zone)
+        view = replace(view, flow_filter=flow_access.restrict_filter(ctx.principal, view.flow_filter))
         if request.await_links:
             self._node.links.check_caught_up()
         if request.reassignments:
@@ -183,13 +187,18 @@ class FlowService(GrpcService):
         if request.keys or request.tuples:
             raise InvalidArgument("packed_keys", "specify either packed_keys or tuples and keys, not both")
         keys = request.packed_keys
-        ctx.principal.check_zones(lambda: zones_in_key_array(parse_packed_keys(keys)))
+        is_only_probe = keys == INDEX_PROBE_KEY and not ctx.principal.has_zone(0)
+        if not is_only_probe:
+            _check_packed_keys(ctx.principal, keys)
         point = await ctx.read(linearizable=is_linearizable)
 
         def look_up_flows_as_batch() -> bytes:
             now_ms = self._node.now_ms()
-            found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
-            packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
+            if is_only_probe:
+                packed = pb.PackedFlows(found=b"\0")
+            else:
+                found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
+                packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
             response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_position_fields(point))
             response.history = self._state.history_token(self._state.position.index)
             return response.SerializeToString()
@@ -275,6 +284,17 @@ class FlowService(GrpcService):
             match_all=request.all,
         )
         return pb.DeleteFlowsResponse(leader=self._status().leader, **result._asdict())
+
+
+def _check_packed_keys(principal: Principal, packed: bytes) -> None:
+    if principal.has_zone(None):
+        return
+    keys = parse_packed_keys(packed)
+    zones = zones_in_key_array(keys)
+    for zone in zones - {SESSION_ZONE}:
+        principal.check_zone(zone)
+    if SESSION_ZONE in zones and not principal.has_zone(SESSION_ZONE):
+        flow_access.check_keys(principal, keys.tolist())
 
 
 def wants_linearizable(consistency: pb.Consistency) -> bool:

@@ -18,13 +18,13 @@ from google.protobuf.message import DecodeError
 
 from rocinante import native
 from rocinante.errors import RocinanteError
-from rocinante.flows.matching import zones_in_batch
 from rocinante.identity import is_valid_name
 from rocinante.net.server_call import IncomingCall
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcSharedResources, session_from_metadata
 from rocinante.server.api.grpc.request import find_leading_field
 from rocinante.server.api.handlers import flows
+from rocinante.server.auth import flow_access
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import encode_origin
@@ -40,6 +40,7 @@ def _ignore_cancellation() -> None:
 
 class _PutOptions(NamedTuple):
     encoded_origin: bytes
+    is_local: bool
     is_early: bool
     reader: str
 
@@ -58,10 +59,11 @@ class PutFastPath:
     def _parse_options(self, fields: bytes) -> _PutOptions | None:
         """Parses the fields that follow the batch. Returns None if the call does not qualify."""
         request = pb.PutFlowsRequest.FromString(fields)
-        origin = request.origin or self._shared.leader.status().datacenter
+        datacenter = self._shared.leader.status().datacenter
+        origin = request.origin or datacenter
         if request.batch or request.flows or not is_valid_name(origin):
             return None
-        return _PutOptions(encode_origin(origin), request.early, request.reader)
+        return _PutOptions(encode_origin(origin), origin == datacenter, request.early, request.reader)
 
     def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
         """Takes over a call if it qualifies. Returns whether it did."""
@@ -74,12 +76,11 @@ class PutFastPath:
         if not native.compiled.is_valid_fixed(batch):
             return False
         try:
-            options = self._get_options(raw[end:])
+            if (options := self._get_options(raw[end:])) is None:
+                return False
             session = session_from_metadata(call.metadata)
-            shared.authenticate(call).check_zones(lambda: zones_in_batch(batch), write=True)
+            flow_access.check_batch(shared.authenticate(call), batch, is_local=options.is_local)
         except (RocinanteError, DecodeError):
-            return False
-        if options is None:
             return False
         self._stats.started += 1
         call.on_disconnect = _ignore_cancellation

@@ -143,7 +143,7 @@ class GrpcRouter:
         if permission in _NODE_PERMISSIONS and self._lacks_certificate(call):
             self._reject_call(call, Unauthenticated(_NO_CERTIFICATE_MESSAGE))
         elif permission not in principal.satisfied:
-            return self._reject_unauthorized(call, principal.permission_error(permission.text), route)
+            return self._reject_unauthorized(call, principal.requirement_error(permission), route)
         elif not self.is_serving and (route is None or not route.is_always_served):
             shared.metrics.rejected_not_ready += 1
             call.finish(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, NotFound, Reason
 from rocinante.flows import FlowError
+from rocinante.flows.session import abbreviate_service
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.backends import BackendStatus
 from rocinante.identity import format_endpoint, is_ip, normalize_address, split_endpoint
@@ -89,10 +90,15 @@ async def resolve_targets(ctx: RequestContext, targets: Sequence[Target]) -> lis
 
 
 def select_backends(
-    directory: BackendDirectoryInterface, targets: Sequence[Target], service: str, *, force: bool
+    directory: BackendDirectoryInterface,
+    targets: Sequence[Target],
+    service: str,
+    permitted: Container[str] | None,
+    *,
+    force: bool,
 ) -> Selection:
     """Returns the backends of the targets in one service, or in all. Raises NotFound for a target that has none, unless
-    `force`, `service` and its port say which ones to assume."""
+    `force`, `service` and its port say which ones to assume. `permitted` hides all but these stored names."""
     services = [] if all(target.port for target in targets) else directory.list_services(service)
     selection: Selection = {}
     for target in targets:
@@ -113,6 +119,8 @@ def select_backends(
                 for backend in item.backends
                 if split_endpoint(backend.address)[0] in target.ips
             }
+        if permitted is not None:
+            found = {key: backend for key, backend in found.items() if abbreviate_service(key[0]) in permitted}
         if not found:
             raise NotFound(
                 f"no balancer lists {target}{service and f' for {service}'}: check `rocinante backend list`"

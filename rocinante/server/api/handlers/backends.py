@@ -1,7 +1,8 @@
 """Request handlers that list the application's backends, and drain, disable and enable them.
 
-A backend's state is a flow (formats/backend_records.py), so these requests need the permission for the sessions' zone,
-and work in every cluster version. Only an owner and a deadline need the conditional write of version 8."""
+A backend's state is a flow (formats/backend_records.py), so these requests work in every cluster version. Only an owner
+and a deadline need the conditional write of version 8. A request that names no service applies to those for which the
+caller has the permission."""
 
 from __future__ import annotations
 
@@ -12,7 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, ResourceExhausted
 from rocinante.flows import FlowRecord, unpack_record
-from rocinante.flows.session import SESSION_ZONE, abbreviate_service
+from rocinante.flows.session import abbreviate_service
+from rocinante.formats import flow_messages
 from rocinante.formats.backend_records import BackendIntent, decode_intent, encode_intent, parse_backend_address
 from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus, SessionCounts
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
@@ -20,9 +22,11 @@ from rocinante.server.api.handlers import flows
 from rocinante.server.api.handlers.backend_intents import decide_intent, is_change
 from rocinante.server.api.handlers.backend_targets import Selection, parse_targets, resolve_targets, select_backends
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED, encode_precondition
+from rocinante.tables.flow_commands import encode_origin
 
 _REASON_CHARACTERS_MAX: Final = 200
 _OWNER_CHARACTERS_MAX: Final = 64
@@ -46,6 +50,19 @@ class _Step(NamedTuple):
     change: BackendChange
 
 
+def select_services(ctx: RequestContext, service: str = "", *, write: bool = False) -> frozenset[str] | None:
+    """Returns the stored names of the services to which a request applies, or None for all, after checking the caller's
+    permission. `service` is the one that the request names, or ""."""
+    principal = ctx.principal
+    if service:
+        principal.check_service(PermissionKind.BACKENDS, service, write=write)
+        return frozenset({abbreviate_service(service)})
+    services = principal.get_services(PermissionKind.BACKENDS, write=write)
+    if services is not None and not services:
+        raise principal.permission_error(f"{GrantedPermission(PermissionKind.BACKENDS, write)} SERVICE")
+    return services
+
+
 async def list_services(
     ctx: RequestContext,
     service: str,
@@ -56,20 +73,25 @@ async def list_services(
     exclude: Sequence[str] = (),
 ) -> list[ServiceStatus]:
     """Lists the services and their backends. An empty `service` or `address` selects all."""
-    ctx.principal.check_zone(SESSION_ZONE)
+    services = select_services(ctx, service)
     address = address and str(parse_backend_address(address, "address"))
-    if service:
-        abbreviate_service(service)
     await ctx.read(linearizable=linearizable)
     directory = ctx.node.monitor.backends
-    return await ctx.offload(
-        lambda: directory.list_services(service, address, counts_sessions=counts_sessions, exclude=exclude)
-    )
+
+    def list_selected() -> list[ServiceStatus]:
+        found = (
+            item
+            for name in services or ("",)
+            for item in directory.list_services(name, address, counts_sessions=counts_sessions, exclude=exclude)
+        )
+        return sorted(found, key=lambda item: item.name)
+
+    return await ctx.offload(list_selected)
 
 
 async def count_sessions(ctx: RequestContext, service: str) -> SessionCounts:
     """Returns this node's recent counts of a service's sessions."""
-    ctx.principal.check_zone(SESSION_ZONE)
+    select_services(ctx, service)
     stored_name = abbreviate_service(service)
     await ctx.read(linearizable=False)
     cache = ctx.node.monitor.backends.session_counts
@@ -80,7 +102,7 @@ async def count_sessions(ctx: RequestContext, service: str) -> SessionCounts:
 
 async def set_state(ctx: RequestContext, *, address: str, **options: Any) -> BackendChanges:
     """Like `change_states`, for one IP:PORT."""
-    ctx.principal.check_zone(SESSION_ZONE, write=True)
+    select_services(ctx, options.get("service", ""), write=True)
     return await change_states(ctx, backends=[str(parse_backend_address(address, "address"))], **options)
 
 
@@ -97,19 +119,18 @@ async def change_states(
 ) -> BackendChanges:
     """Sets the state of all the backends or of none, in one service or in each that has them. Raises NotFound for an
     unknown backend, and FailedPrecondition for the last usable one or for another owner's state."""
-    ctx.principal.check_zone(SESSION_ZONE, write=True)
+    services = select_services(ctx, service, write=True)
     targets = parse_targets(backends)
     _check_options(state, reason, owner, deadline_after_ms)
-    ctx.principal.check_zone(SESSION_ZONE)
-    if service:
-        abbreviate_service(service)
     if owner or deadline_after_ms:
         await require_cluster_version(ctx, CommandKind.FLOW_PUT_IF, "owners and deadlines")
     targets = await resolve_targets(ctx, targets)
     caller = "" if ctx.principal is UNRESTRICTED_PRINCIPAL else ctx.principal.name
     for _ in range(_ATTEMPTS_MAX):
         await ctx.read(linearizable=True)
-        selection = await ctx.offload(lambda: select_backends(ctx.node.monitor.backends, targets, service, force=force))
+        selection = await ctx.offload(
+            lambda: select_backends(ctx.node.monitor.backends, targets, service, services, force=force)
+        )
         now_ms = ctx.node.now_ms()
         deadline_ms = deadline_after_ms and now_ms + deadline_after_ms
         request = BackendIntent("", "", BackendState(state), reason, caller, now_ms, owner, deadline_ms)
@@ -206,11 +227,11 @@ async def _write_enable_markers(ctx: RequestContext, markers: Sequence[FlowRecor
     node = ctx.node
     keys = [marker.key for marker in markers]
     if any(any(node.state.get_flows(keys, node.now_ms(), origin)) for origin in node.state.imports):
-        await flows.delete(ctx, keys, origin="")
+        await flows.delete_authorized(ctx, keys)
     try:
         await _write_records(ctx, markers)
     except ResourceExhausted:  # a nearly full disk accepts only deletions
-        await flows.delete(ctx, keys, origin="")
+        await flows.delete_authorized(ctx, keys)
 
 
 async def _undo_write(ctx: RequestContext, steps: Sequence[_Step]) -> None:
@@ -238,8 +259,13 @@ def _read_record(ctx: RequestContext, key: bytes) -> FlowRecord | None:
     return flow and unpack_record(flow.key, flow.value)
 
 
+def _encode_records(ctx: RequestContext, records: Sequence[FlowRecord]) -> bytes:
+    batch = flow_messages.encode_put_batch(records, "reason")
+    return flows.encode_put_body(ctx.node, encode_origin(ctx.datacenter), batch)
+
+
 async def _write_records(ctx: RequestContext, records: Sequence[FlowRecord]) -> None:
-    body, _ = flows.build_put_body(ctx, lambda: records, ctx.datacenter, "reason")
+    body = _encode_records(ctx, records)
     await ctx.propose(CommandKind.FLOW_PUT, body, is_multi_command=True)
 
 
@@ -247,7 +273,7 @@ async def _write_records_if(
     ctx: RequestContext, records: Sequence[FlowRecord], expected: Mapping[bytes, bytes], *, ends_replaced: bool = False
 ) -> bool:
     """Writes the records if each key of `expected` still has that application data, and returns whether it did."""
-    body, _ = flows.build_put_body(ctx, lambda: records, ctx.datacenter, "reason")
+    body = _encode_records(ctx, records)
     precondition = encode_precondition(expected, ends_replaced=ends_replaced)
     outcome = await ctx.propose(CommandKind.FLOW_PUT_IF, precondition + body, is_multi_command=True)
     return bool(outcome.result)

@@ -9,8 +9,10 @@ from functools import partial
 from time import monotonic
 from typing import Final, NamedTuple, TypeVar
 
-from rocinante.errors import FailedPrecondition, OutcomeUnknown, RocinanteError
+from rocinante.errors import FailedPrecondition, OutcomeUnknown
+from rocinante.formats.health import AGENT_KINDS, FLOW_DATA_KINDS
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import ClusterEvent, Incident, ProposalOutcome, SessionRequestId, build_member
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
@@ -111,20 +113,18 @@ async def list_events(
     limit: int,
     build_response: Callable[[Sequence[ClusterEvent], Sequence[Incident]], T],
 ) -> T:
-    """Lists the newest events and incidents of all nodes, at most `limit` of each (0 for all). Only a caller that may
-    read all flows learns which backend has the most flows."""
-    monitor, with_flows = ctx.node.monitor, may_read_all_flows(ctx)
+    """Lists the newest events and incidents of all nodes, at most `limit` of each (0 for all)."""
+    monitor, hidden_kinds = ctx.node.monitor, get_hidden_kinds(ctx.principal)
 
     def read_events() -> T:
-        events = monitor.events(since_ms, limit, with_flows=with_flows)
-        return build_response(events, monitor.incidents(since_ms, limit, with_flows=with_flows))
+        events = monitor.events(since_ms, limit, hidden_kinds=hidden_kinds)
+        return build_response(events, monitor.incidents(since_ms, limit, hidden_kinds=hidden_kinds))
 
     return await ctx.offload(read_events)
 
 
-def may_read_all_flows(ctx: RequestContext) -> bool:
-    try:
-        ctx.principal.check_zone(None)
-    except RocinanteError:
-        return False
-    return True
+def get_hidden_kinds(principal: Principal) -> frozenset[str]:
+    """Returns the kinds of alerts and events that the caller may not see, because they name backends or agents."""
+    if principal.is_limited_to_services:
+        return FLOW_DATA_KINDS | AGENT_KINDS
+    return frozenset() if principal.has_zone(None) else FLOW_DATA_KINDS

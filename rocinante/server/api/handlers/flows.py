@@ -20,12 +20,13 @@ from rocinante.flows.batch import BatchKind, Buffer, is_valid_fixed, peek_header
 from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.key import unmap_key
-from rocinante.flows.matching import zones_in_batch, zones_in_keys
+from rocinante.flows.matching import zones_in_keys
 from rocinante.formats import flow_messages
 from rocinante.identity import NAME_FORMAT, is_valid_name
 from rocinante.pb.v1.flow_pb2 import FlowDecision
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.api.handlers.flow_decisions import date_decisions
+from rocinante.server.auth import flow_access
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
 from rocinante.state.delete_by_filter import FilteredFlowDeletion
@@ -150,7 +151,7 @@ def validate_write(
         valid_batch = batch  # this size implies a record count below the limit
     else:
         valid_batch = flow_messages.sanitize_batch(batch, field_name)
-    ctx.principal.check_zones(lambda: zones_in_batch(valid_batch), write=True)
+    flow_access.check_batch(ctx.principal, valid_batch, is_local=origin == ctx.datacenter)
     return valid_batch, expired_count
 
 
@@ -187,6 +188,11 @@ class FlowListPage(NamedTuple):
     point: ReadPoint
 
 
+def select_readable(ctx: RequestContext, flow_filter: FlowFilter) -> FlowFilter:
+    """Returns the filter that a read applies for the filter of its request, and checks the caller's permission."""
+    return flow_access.restrict_filter(ctx.principal, flow_filter.for_request())
+
+
 async def get(
     ctx: RequestContext,
     keys: Sequence[bytes],
@@ -198,7 +204,7 @@ async def get(
     """Looks up flows by key, and returns them in the order of the keys. If several datacenters have a record of a flow,
     the newest one wins."""
     _check_key_count(keys)
-    ctx.principal.check_zones(lambda: zones_in_keys(keys))
+    flow_access.check_keys(ctx.principal, keys)
     point = await ctx.read(linearizable=linearizable)
 
     def look_up_flows() -> T:
@@ -219,8 +225,7 @@ async def list_page(
 ) -> T:
     """Lists one page of the flows that match a filter, in insertion order. Keeps filling a short page for at most
     `fill_s` seconds."""
-    flow_filter = flow_filter.for_request()
-    ctx.principal.check_zone(flow_filter.zone)
+    flow_filter = select_readable(ctx, flow_filter)
     point = await ctx.read(linearizable=linearizable)
 
     def read_flow_page() -> T:
@@ -251,8 +256,7 @@ async def list_top(
     linearizable: bool,
 ) -> T:
     """Lists the top `limit` flows that match a filter, in a sort order from `state.tally.ORDERS`."""
-    flow_filter = flow_filter.for_request()
-    ctx.principal.check_zone(flow_filter.zone)
+    flow_filter = select_readable(ctx, flow_filter)
     point = await ctx.read(linearizable=linearizable)
     node = ctx.node
     return await ctx.offload(
@@ -277,12 +281,12 @@ async def list_ranked(
     Each page is sorted by the current state. The list ends after `FLOW_LIST_RECORDS_MAX` ranks. The cursor holds the
     number of ranks already passed and the number of flows found in them. A rank is empty if another datacenter has a
     newer record of its flow."""
-    flow_filter = flow_filter.for_request()
+    readable = select_readable(ctx, flow_filter)
     ranks_passed, flows_returned = _parse_ranked_cursor(cursor)
     rank_end = min(ranks_passed + limit, limits.FLOW_LIST_RECORDS_MAX)
 
     def build_ranked_page(page: FlowListPage) -> T:
-        match_count = ctx.node.state.count_matching_flows(flow_filter, ctx.node.now_ms())
+        match_count = ctx.node.state.count_matching_flows(readable, ctx.node.now_ms())
         is_last = rank_end >= min(match_count, limits.FLOW_LIST_RECORDS_MAX)
         next_cursor = b"" if is_last else b"%d.%d" % (rank_end, len(page.flows))
         return build_response(FlowListPage(page.flows[flows_returned:], next_cursor, page.point), match_count)
@@ -309,7 +313,7 @@ async def count_by_group(
 ) -> T:
     """Counts the flows that match a filter, by TCP state and backend. A flow that exists in several datacenters is
     counted once."""
-    ctx.principal.check_zone(flow_filter.zone)
+    flow_filter = flow_access.restrict_filter(ctx.principal, flow_filter)
     point = await ctx.read(linearizable=linearizable)
     return await ctx.offload(
         lambda: build_response(ctx.node.state.count_flows_by_group(flow_filter, ctx.node.now_ms()), point)
@@ -352,7 +356,14 @@ async def delete(
     `origin` is the datacenter that owns the flows. "" means this node's datacenter and the linked ones, so that the
     flows end everywhere. "*" means all origins. With `decisions`, flows that were written later are kept."""
     _check_key_count(keys)
-    ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
+    flow_access.check_keys(ctx.principal, keys, write=True, is_local=origin in ("", ctx.datacenter))
+    return await delete_authorized(ctx, keys, origin=origin, decisions=decisions)
+
+
+async def delete_authorized(
+    ctx: RequestContext, keys: Sequence[bytes], *, origin: str = "", decisions: Sequence[FlowDecision] = ()
+) -> ProposalOutcome:
+    """Like `delete`, for a handler that has checked the caller's permission and chosen the keys itself."""
     target_origin = _resolve_delete_datacenter(ctx, origin)
     state = ctx.node.state
     if decisions and origin:
@@ -390,10 +401,12 @@ async def delete_where(
 
     If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
     next request continues. `match_all` confirms that the request is meant to delete all flows."""
-    ctx.principal.check_zone(flow_filter.zone, write=True)
+    flow_filter = flow_access.restrict_filter(ctx.principal, flow_filter.for_request(), write=True)
+    if origin not in ("", ctx.datacenter):
+        ctx.principal.check_zone(flow_filter.zone, write=True)
     if flow_filter.is_empty and not (match_all or origin):
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
-    flow_filter = replace(flow_filter.for_request(), origin=_resolve_delete_datacenter(ctx, origin))
+    flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)
     is_local = flow_filter.origin in ("", ctx.datacenter)
     taken_over = [name for name, link in state.imports.items() if is_local and link.taken_over]
@@ -450,7 +463,8 @@ async def cut(
     if keys:
         if not flow_filter.is_empty or match_all:
             raise InvalidArgument("id", "cannot be combined with a filter")
-        ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
+        for zone in zones_in_keys(keys):
+            ctx.principal.check_zone(zone, write=True)
     else:
         ctx.principal.check_zone(flow_filter.zone, write=True)
         if flow_filter.is_empty and not match_all:

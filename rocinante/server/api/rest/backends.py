@@ -20,7 +20,7 @@ from rocinante.server.api.rest.routing import (
     response_spec,
     text_param,
 )
-from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
+from rocinante.server.auth.permissions import READ_BACKENDS, WRITE_BACKENDS
 
 routes = RouteGroup("flows")
 SERVICE: Final = text_param("service", "List only this service")
@@ -37,7 +37,7 @@ STATE_BODY: Final = JsonBody(
 
 @routes(
     "GET /v1/backends/status",
-    READ_FLOWS,
+    READ_BACKENDS,
     SERVICE,
     ADDRESS,
     SKIP_SESSIONS,
@@ -62,7 +62,7 @@ def list_backend_status(ctx: RestContext) -> JsonObject:
 
 @routes(
     "GET /v1/backends/safe-to-stop",
-    READ_FLOWS,
+    READ_BACKENDS,
     DRAINED_SERVICE,
     DRAINED_ADDRESS,
     EXCLUDE,
@@ -82,7 +82,7 @@ def check_safe_to_stop(ctx: RestContext) -> JsonObject:
 
 @routes(
     "POST /v1/backends/forget",
-    WRITE_FLOWS,
+    WRITE_BACKENDS,
     TIMEOUT,
     body=FORGET_BODY,
     responses=response_spec("The balancers that drains no longer wait for", "ForgottenBalancers"),
@@ -96,7 +96,7 @@ def forget_balancers(ctx: RestContext) -> JsonObject:
 
 @routes(
     "POST /v1/backends/status",
-    WRITE_FLOWS,
+    WRITE_BACKENDS,
     TIMEOUT,
     body=STATE_BODY,
     responses=response_spec("What has changed", "BackendStateChange"),

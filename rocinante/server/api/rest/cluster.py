@@ -24,7 +24,7 @@ from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, event_to_json
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
 from rocinante.identity import format_id, parse_id
-from rocinante.server.api.handlers import cluster
+from rocinante.server.api.handlers import agent_reports, cluster
 from rocinante.server.api.handlers.context import parse_session_id
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
@@ -116,7 +116,7 @@ def peers(ctx: RestContext) -> JsonObject:
 @routes("GET /v1/agents", ANY_PERMISSION, responses=response_spec("All known agents", "Agents"))
 def agents(ctx: RestContext) -> JsonObject:
     """Lists the agents of the cluster, such as conntrack agents, based on their latest status reports to this node."""
-    views = latest_agent_reports((*ctx.node.agents.list_reports(), *ctx.node.balancers.list_reports()))
+    views = latest_agent_reports((*agent_reports.list_agents(ctx), *agent_reports.list_balancers(ctx)))
     return {"agents": [agent_to_json(view) for view in views]}
 
 
@@ -133,10 +133,10 @@ BALANCER_SEARCH: Final = text_param(
 )
 def agent_summary(ctx: RestContext) -> JsonObject:
     """Lists the agents with the balancers grouped by name, so that the response stays small for any fleet."""
-    balancers = ctx.node.balancers.list_reports()
+    balancers = agent_reports.list_balancers(ctx)
     selected = select_balancers(balancers, ctx[BALANCER_SEARCH])
     return {
-        "agents": [agent_to_json(view) for view in ctx.node.agents.list_reports()],
+        "agents": [agent_to_json(view) for view in agent_reports.list_agents(ctx)],
         "groups": [dataclass_to_dict(group) for group in group_balancers(balancers)],
         "balancers": [agent_to_json(view) for view in selected[:LISTED_BALANCERS_MAX]],
         "matches": len(selected),
@@ -389,16 +389,16 @@ HISTORY_RESPONSE: Final = response_spec("One value per time step; null if the va
 @routes("GET /v1/status", ANY_PERMISSION, responses=response_spec("The node status and cluster health", "Status"))
 def status(ctx: RestContext) -> JsonObject:
     """Returns the cluster health, this node's status and metrics, and the latest reports from its peers."""
-    return build_status_payload(ctx.node, with_flows=cluster.may_read_all_flows(ctx))
+    return build_status_payload(ctx.node, hidden_kinds=cluster.get_hidden_kinds(ctx.principal))
 
 
-def build_status_payload(node: NodeInterface, *, with_flows: bool) -> JsonObject:
+def build_status_payload(node: NodeInterface, *, hidden_kinds: frozenset[str]) -> JsonObject:
     node_metrics = {
         format_id(node_id): {name: None if value is None else _round_metric(value) for name, value in values.items()}
         for node_id, values in node.monitor.node_metrics().items()
     }
     return STATUS_JSON(node.status()) | {
-        "headline": dataclass_to_dict(node.monitor.health_summary(with_flows=with_flows)),
+        "headline": dataclass_to_dict(node.monitor.health_summary(hidden_kinds=hidden_kinds)),
         "figures": node_metrics,
         "now_ms": node.now_ms(),
     }

@@ -38,7 +38,7 @@ from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.key_json import kv_to_json
 from rocinante.formats.stick_table_json import entry_data_to_json
 from rocinante.pb.etcd import kv_pb2
-from rocinante.server.api.handlers.cluster import may_read_all_flows
+from rocinante.server.api.handlers.cluster import get_hidden_kinds
 from rocinante.server.api.handlers.context import parse_integer
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.cluster import build_status_payload
@@ -56,6 +56,7 @@ from rocinante.server.api.rest.routing import (
     response_spec,
     text_param,
 )
+from rocinante.server.auth import flow_access
 from rocinante.server.auth.permissions import ANY_PERMISSION, READ_STICKS
 from rocinante.server.auth.principal import Principal, prefix_range
 from rocinante.server.interfaces import NodeWatch
@@ -150,6 +151,8 @@ def events(ctx: RestContext) -> RestResponse:
     subscription = _parse_subscription(ctx)
     if ctx.method == "HEAD":
         return head_response(EVENT_STREAM_TYPE)
+    if "flow" in subscription.types:
+        subscription = replace(subscription, flows=flow_access.restrict_filter(ctx.principal, subscription.flows))
     stream = EventStream(ctx, subscription)
     try:
         # From now on, the stream is closed if the client loses its permissions. That may already have happened since
@@ -167,7 +170,7 @@ def _check_permissions(by: Principal, subscription: EventSubscription) -> None:
     if "kv" in subscription.types:
         by.check_keys(*prefix_range(subscription.prefix))
     if "flow" in subscription.types:
-        by.check_zone(subscription.flows.zone)
+        flow_access.restrict_filter(by, subscription.flows)
     if "stick" in subscription.types:
         by.check(READ_STICKS)
 
@@ -205,7 +208,7 @@ class EventStream:
         self._subscription = subscription
         self._is_connected = ctx.is_connected
         self._current_principal, server = ctx.current_principal, ctx.server
-        self._with_flows = may_read_all_flows(ctx)
+        self._hidden_kinds = get_hidden_kinds(ctx.principal)
         self._wake_event = threading.Event()
         self._generation = server.stream_generation
         self._release_stream = server.open_stream(self._wake_event.set)
@@ -339,7 +342,7 @@ class EventStream:
             yield _encode_event(
                 "status",
                 {
-                    "status": build_status_payload(self._server.node, with_flows=self._with_flows),
+                    "status": build_status_payload(self._server.node, hidden_kinds=self._hidden_kinds),
                     "counts": self._counts,
                 },
             )

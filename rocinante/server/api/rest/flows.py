@@ -51,7 +51,7 @@ from rocinante.server.api.rest.routing import (
     response_spec,
     text_param,
 )
-from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
+from rocinante.server.auth.permissions import READ_SESSIONS, WRITE_FLOWS, WRITE_SESSIONS
 from rocinante.server.interfaces import ReadPoint
 from rocinante.tables.aggregation import ORDERS as RANKS
 from rocinante.tables.aggregation import FlowGroup, merge_groups
@@ -181,7 +181,7 @@ CUT_RESPONSE: Final = response_spec("The number of connections cut", "FlowsCut")
 
 @routes(
     "GET /v1/flows",
-    READ_FLOWS,
+    READ_SESSIONS,
     FILTER,
     LIMIT,
     CURSOR,
@@ -195,7 +195,7 @@ def list_flows(ctx: RestContext) -> RestResponse:
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
     state = ctx.node.state
-    flow_filter = ctx[FILTER].for_request()
+    flow_filter = flows.select_readable(ctx, ctx[FILTER])
     order = ctx[ORDER]
     include_count = ctx[COUNT]
 
@@ -213,13 +213,13 @@ def list_flows(ctx: RestContext) -> RestResponse:
     options: dict[str, Any] = {"limit": ctx[LIMIT], "cursor": ctx[CURSOR], "linearizable": ctx[LINEARIZABLE]}
     if order == ARRIVAL_ORDER:
         return ctx.run_synchronously(
-            flows.list_page(ctx, flow_filter, build_list_response, fill_s=LIST_TIME_S_MAX, **options)
+            flows.list_page(ctx, ctx[FILTER], build_list_response, fill_s=LIST_TIME_S_MAX, **options)
         )
-    return ctx.run_synchronously(flows.list_ranked(ctx, flow_filter, build_list_response, order=order, **options))
+    return ctx.run_synchronously(flows.list_ranked(ctx, ctx[FILTER], build_list_response, order=order, **options))
 
 
 @routes(
-    "GET /v1/flows/count", READ_FLOWS, FILTER, LINEARIZABLE, responses=response_spec("The flow counts", "FlowCounts")
+    "GET /v1/flows/count", READ_SESSIONS, FILTER, LINEARIZABLE, responses=response_spec("The flow counts", "FlowCounts")
 )
 def count_flows(ctx: RestContext) -> RestResponse:
     """Counts the flows that match all filters, grouped by backend and TCP state."""
@@ -239,7 +239,7 @@ def count_flows(ctx: RestContext) -> RestResponse:
 
 @routes(
     "GET /v1/flows/{id}",
-    READ_FLOWS,
+    READ_SESSIONS,
     ID,
     READ_ORIGIN,
     LINEARIZABLE,
@@ -263,7 +263,7 @@ def get_flow(ctx: RestContext) -> RestResponse:
 
 @routes(
     "POST /v1/flows",
-    WRITE_FLOWS,
+    WRITE_SESSIONS,
     WRITE_ORIGIN,
     IF_ABSENT,
     IF_BACKEND,
@@ -300,7 +300,7 @@ def put_flows(ctx: RestContext) -> RestResponse:
 
 @routes(
     "PATCH /v1/flows",
-    WRITE_FLOWS,
+    WRITE_SESSIONS,
     WRITE_ORIGIN,
     FIELDS,
     IF_BACKEND,
@@ -422,7 +422,7 @@ def _extract_flow_list(body: bytes) -> bytes:
 
 @routes(
     "DELETE /v1/flows",
-    WRITE_FLOWS,
+    WRITE_SESSIONS,
     DELETION_FILTER,
     DELETE_ORIGIN,
     DELETE_ALL,
@@ -446,7 +446,7 @@ def delete_flows(ctx: RestContext) -> RestResponse:
 
 @routes(
     "DELETE /v1/flows/{id}",
-    WRITE_FLOWS,
+    WRITE_SESSIONS,
     ID,
     WRITE_ORIGIN,
     SESSION,

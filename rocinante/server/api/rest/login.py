@@ -14,7 +14,16 @@ from rocinante.server.api.rest.http import JsonObject, RestResponse, json_respon
 from rocinante.server.api.rest.routing import STRING, JsonBody, RouteGroup, path_param, response_spec
 from rocinante.server.api.rest.static import FILE_RESPONSES, file_response
 from rocinante.server.auth import constants
-from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, PUBLIC, WRITE_FLOWS, WRITE_KEYS, WRITE_STICKS
+from rocinante.server.auth.permissions import (
+    ADMIN,
+    ANY_PERMISSION,
+    PUBLIC,
+    WRITE_FLOWS,
+    WRITE_KEYS,
+    WRITE_SESSIONS,
+    WRITE_STICKS,
+    PermissionKind,
+)
 from rocinante.server.auth.policy import BY_TOKEN, UNKNOWN_TOKEN, hash_token
 from rocinante.server.auth.principal import Principal
 
@@ -83,6 +92,7 @@ LOGIN_PAGE: Final = "login.html"
 _UI_PERMISSIONS: Final = {
     "admin": ADMIN,
     "write_flows": WRITE_FLOWS,
+    "write_sessions": WRITE_SESSIONS,
     "write_keys": WRITE_KEYS,
     "write_sticks": WRITE_STICKS,
 }
@@ -122,12 +132,20 @@ def login_file(ctx: RestContext) -> RestResponse:
 def who_am_i(ctx: RestContext) -> JsonObject:
     """Returns the caller's name and permissions as known to this node."""
     allowed = {name: required in ctx.principal.satisfied for name, required in _UI_PERMISSIONS.items()}
-    return {
+    services = ctx.principal.get_services(PermissionKind.BACKENDS, write=True)
+    allowed["write_backends"] = services is None or bool(services)
+    identity: JsonObject = {
         "name": ctx.principal.name,
         "shown_by": ctx.principal.auth_method,
         "rights": ctx.principal.permission_labels,
         "may": allowed,
     }
+    if services:
+        permissions = (
+            item for item in ctx.principal.permissions if item.kind is PermissionKind.BACKENDS and item.write
+        )
+        identity["backend_services"] = sorted({item.scope for item in permissions})
+    return identity
 
 
 @routes(

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument, RocinanteError
-from rocinante.flows.matching import zones_in_batch, zones_in_keys
 from rocinante.identity import is_valid_name
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.handlers import flow_updates, flows
+from rocinante.server.auth import flow_access
 from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import NodeInterface
 from rocinante.state.command import UPDATE_OUTCOME_TAG, CommandKind, CommandResult, decode_outcome_if_encoded
@@ -33,6 +33,8 @@ class CommandTemplate(NamedTuple):
     kind: int
     encode_body: Callable[[bytes], bytes]
     """Takes the flows of a request."""
+    is_local: bool = True
+    """Whether the request names no other origin than this datacenter."""
 
 
 class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
@@ -59,7 +61,8 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
             return None
         if parsed.awaits_links:
             node.links.check_caught_up()
-        return CommandTemplate(CommandKind.FLOW_UPDATE, parsed.encoder.bind(node, parsed.encoded_origin))
+        encode_body = parsed.encoder.bind(node, parsed.encoded_origin)
+        return CommandTemplate(CommandKind.FLOW_UPDATE, encode_body, parsed.is_local)
 
     def _build_deletion(self, options: bytes) -> CommandTemplate | None:
         if options == _AWAIT_LINKS_OPTION:
@@ -79,6 +82,7 @@ class _UpdateOptions(NamedTuple):
     encoded_origin: bytes
     encoder: flow_updates.UpdateEncoder
     awaits_links: bool
+    is_local: bool
 
 
 @lru_cache(_CACHED_OPTIONS_MAX)
@@ -88,21 +92,19 @@ def _parse_update_options(options: bytes, datacenter: str) -> _UpdateOptions | N
     if request.batch or request.flows or request.decisions or not is_valid_name(origin):
         return None
     encoder = flow_updates.UpdateEncoder(flow_updates.UpdateFlowsRequestOptions.from_message(request))
-    return _UpdateOptions(encode_origin(origin), encoder, request.await_links)
+    return _UpdateOptions(encode_origin(origin), encoder, request.await_links, origin == datacenter)
 
 
-def is_permitted(principal: Principal, lane: int, encoded_flows: bytes) -> bool:
-    """Returns whether a caller may write all zones of a request."""
+def is_permitted(principal: Principal, lane: int, encoded_flows: bytes, *, is_local: bool) -> bool:
+    """Returns whether a caller may write all flows of a request."""
     try:
-        principal.check_zones(partial(_list_zones, lane, encoded_flows), write=True)
+        if LANE_PATHS[lane] is UPDATE_PATH:
+            flow_access.check_batch(principal, encoded_flows, is_local=is_local)
+        else:
+            flow_access.check_encoded_keys(principal, encoded_flows)
     except RocinanteError:
         return False
     return True
-
-
-def _list_zones(lane: int, encoded_flows: bytes) -> list[int]:
-    is_update = LANE_PATHS[lane] is UPDATE_PATH
-    return list(zones_in_batch(encoded_flows) if is_update else zones_in_keys(decode_keys(encoded_flows)))
 
 
 class ResponseEncoder:

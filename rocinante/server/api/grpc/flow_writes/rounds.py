@@ -71,13 +71,13 @@ class _Round:
             template = self._templates[lane, options]
             if template is None or deadline_s < self._deadline_s_min:
                 break
-            if principal is not None and not is_permitted(principal, lane, flows):
+            kind, encode_body, is_local = template
+            if principal is not None and not is_permitted(principal, lane, flows, is_local=is_local):
                 break
             if deadline_s < self.deadline_s:
                 self.deadline_s = deadline_s
             if arrival_s < self.first_arrival_s:
                 self.first_arrival_s = arrival_s
-            kind, encode_body = template
             position += (lane - position) % _LANE_COUNT
             self._passes[position].append((source, queue.popleft(), (kind, session, seq, ack, encode_body(flows))))
             size_bytes += len(message) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES

@@ -348,8 +348,15 @@ SCHEMAS: Final[dict[str, Schema]] = {
         ),
         rights=with_description(list_of(TEXT), "The caller's permissions, in the syntax of the access file"),
         may=with_description(
-            object_schema(**dict.fromkeys(("admin", "write_flows", "write_keys", "write_sticks"), BOOLEAN)),
+            object_schema(
+                **dict.fromkeys(
+                    ("admin", "write_flows", "write_sessions", "write_backends", "write_keys", "write_sticks"), BOOLEAN
+                )
+            ),
             "Whether the caller has each permission, at least for a subset of the data",
+        ),
+        backend_services=optional_field(
+            with_description(list_of(TEXT), "The services to which `write_backends` is limited; absent if it is not")
         ),
     ),
     "Login": object_schema(token=TEXT),
