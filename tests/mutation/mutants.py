@@ -16,6 +16,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
@@ -50,6 +51,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BACKEND_CHANGES,
         *BACKEND_NODES,
         *DRAIN_EVIDENCE,
+        *FORWARDED_FLOWS,
         *LINKS,
         *LINK_STREAMS,
         *LINK_FLOWS,

@@ -7,6 +7,7 @@
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
+| helper_monitor | finding the sequence number adjustments of NAT helpers, which cause no event |
 | packet_hold | delaying a connection's first reply until its flow is committed |
 | record_conversion, backend_field | conversion between conntrack entries and flow records; the backend in a record |
 | consistency_check, metrics | replication coverage; the agent's metrics |

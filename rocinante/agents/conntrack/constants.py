@@ -73,6 +73,9 @@ HELD_PACKETS_MAX: Final = 8_192
 """Maximum number of first replies held until their flows are committed. Further packets pass immediately."""
 HOLD_TIMEOUT_S: Final = 0.3
 """Maximum time that a first reply is held. It is well below the peer's retransmission timeout of one second."""
+HELPER_CHECK_INTERVAL_S: Final = 0.1
+HELPER_CHECK_BATCH_SIZE: Final = 64
+"""Number of entries with a NAT helper that are looked up per interval, in addition to those with an expectation."""
 POLICY_CHECK_BATCH_SIZE: Final = 256
 """Number of entries with a policy timeout that are checked before the agent turns to other work."""
 POLICY_CHECK_INTERVAL_S_MIN: Final = 1.0

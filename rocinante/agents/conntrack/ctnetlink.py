@@ -26,11 +26,13 @@ from rocinante.agents.conntrack.constants import (
 from rocinante.agents.conntrack.entry import (
     CT_DELETE,
     CT_NEW,
+    EXPECTATION_NEW,
     PORT_PROTOCOLS,
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     ConntrackStatus,
     EntryDecoder,
+    decode_expectation_master,
 )
 from rocinante.agents.conntrack.netlink import MalformedMessage
 from rocinante.agents.conntrack.sysctl import NO_ZONES
@@ -39,8 +41,8 @@ from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 
 _NETLINK_NETFILTER: Final = 12
-_EVENT_GROUPS: Final = 0b111
-"""Netlink multicast groups for the conntrack events NEW, UPDATE and DESTROY."""
+_EVENT_GROUPS: Final = 0b1111
+"""Netlink multicast groups for the conntrack events NEW, UPDATE and DESTROY, and for new expectations."""
 _NETLINK_CAP_ACK: Final = 10
 """Socket option that omits the original request from error messages."""
 _SO_RCVBUFFORCE: Final = 33
@@ -141,12 +143,16 @@ class ConntrackEventReader:
         return self._socket.fileno()
 
     def read(
-        self, on_update: Callable[[ConntrackEntry], None], on_destroy: Callable[[ConntrackEntry, int], None]
+        self,
+        on_update: Callable[[ConntrackEntry], None],
+        on_destroy: Callable[[ConntrackEntry, int], None],
+        on_expectation: Callable[[ConntrackEntry], None] = lambda _master: None,
     ) -> int:
         """Passes pending events to `on_update` and `on_destroy`, and returns how many were read (0 if none were
         pending).
 
-        `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it."""
+        `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it.
+        `on_expectation` receives the original tuple of a connection whose helper has announced a related one."""
         receive, decode = self._socket.recv, self._decoder.decode
         for count in range(READ_EVENTS_MAX):
             try:
@@ -165,6 +171,8 @@ class ConntrackEventReader:
                     on_update(decode(datagram))
                 elif kind == CT_DELETE:
                     on_destroy(decode(datagram), netlink.peek_port_id(datagram))
+                elif kind == EXPECTATION_NEW:
+                    on_expectation(decode_expectation_master(datagram))
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return READ_EVENTS_MAX

@@ -22,6 +22,7 @@ from rocinante.flows.extensions import ExtensionKind, pack_extensions
 CT_NEW: Final = 0x100
 CT_DELETE: Final = 0x102
 CT_GET: Final = 0x101
+EXPECTATION_NEW: Final = 0x200
 NO_STATE: Final = 0xFF
 ICMP_ECHO_TYPES: Final = {1: 8, 58: 128}
 """ICMP type of an echo request, by IP protocol number (ICMP and ICMPv6)."""
@@ -115,6 +116,8 @@ _ATTRIBUTE_TREE: Final[AttributeTree] = {
 """Maps ctnetlink attributes to field indexes. In order: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_PROTOINFO,
 CTA_TIMEOUT, CTA_MARK, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ZONE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY,
 CTA_SYNPROXY, CTA_HELP and CTA_LABELS."""
+_EXPECTATION_TREE: Final[AttributeTree] = {1: _build_tuple_attribute_tree("")}
+"""The attribute CTA_EXPECT_MASTER."""
 _ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
 """Offset of the first attribute, after the netlink header and the nfnetlink header (family, version, resource ID)."""
 _LAYOUTS_MAX: Final = 64
@@ -202,6 +205,16 @@ class EntryDecoder:
         if entry.timeout_s > self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]:
             extras[ExtensionKind.TIMEOUT] = (-(-entry.timeout_s // _POLICY_ROUNDING_S) * _POLICY_ROUNDING_S).to_bytes(4)
         return entry._replace(extras=pack_extensions(extras)) if extras else entry
+
+
+def decode_expectation_master(message: bytes) -> ConntrackEntry:
+    """Returns the original tuple of the connection whose helper caused an EXPECTATION_NEW message. Raises
+    `MalformedMessage`."""
+    positions, _ = locate_attribute_values(message, _ATTRIBUTES_OFFSET, _EXPECTATION_TREE, _FORMATS)
+    values = list(_DEFAULTS)
+    for position in positions:
+        (values[position.value_index],) = struct.unpack_from(f">{position.format}", message, position.offset)
+    return ConntrackEntry._make(values)
 
 
 _POLICY_ROUNDING_S: Final = 5

@@ -22,6 +22,7 @@ from rocinante.agents.conntrack.ctnetlink import (
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
@@ -132,6 +133,7 @@ class Gateway:
         )
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._auditor = FlowAuditor(self._local_flows)
+        self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         self._probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._warnings = ConntrackWarningReporter(log_line)
         static_addresses = self._saved_state.staying if self._saved_state is not None else frozenset()
@@ -185,10 +187,12 @@ class Gateway:
         now = self._update_clock()
         if now - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:  # receive the remote changes before scanning
             self._scan_at = max(self._scan_at, now + constants.SCAN_DELAY_AFTER_PAUSE_S)
+            self._helper_monitor.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
         self._last_iteration_at = now
         # Take over only after reading all events from before the address was added.
         if self._scope.held_virtual and not self._is_active and not self._has_event_backlog:
             self.take_over("this gateway holds the virtual address")
+        self._helper_monitor.check_due_entries(now)
         if now >= self._flush_at:  # flush first, because other gateways depend on it
             self._flush_pending_flows(now)
         self._flow_installer.run_step()
@@ -232,6 +236,7 @@ class Gateway:
             timeout_s = constants.FLUSH_INTERVAL_S_MAX
         else:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
+        timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(self._monotonic()))
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
 
     def drain(self, should_abort: Callable[[], bool] = lambda: False) -> None:
@@ -476,7 +481,7 @@ class Gateway:
         on_update = (
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
-        event_count = self._events.read(on_update, self._local_flows.on_destroy)
+        event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
         self._local_flows.counters.events += event_count
         self._has_event_backlog = event_count == constants.READ_EVENTS_MAX
         if not self._has_event_backlog:

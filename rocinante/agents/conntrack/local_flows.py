@@ -17,6 +17,7 @@ An entry can be removed from the kernel while its connection is still alive, so 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -33,6 +34,7 @@ from rocinante.agents.conntrack.record_conversion import (
     entry_to_record,
     extend_established_deadline,
     get_counters,
+    has_nat_helper,
     has_newer_seqadj,
     inherit_omitted_fields,
     inherit_policy_timeout,
@@ -102,6 +104,10 @@ class LocalFlows(DirtyFlows):
         self.timeouts_to_extend: list[tuple[ConntrackEntry, int]] = []
         """Entries that would expire long before their records, each with the timeout in seconds that the caller must
         set."""
+        self.helper_flows: OrderedDict[bytes, LocalFlow] = OrderedDict()
+        """Open connections with a NAT helper, which the caller must look up in turns (helper_monitor.py)."""
+        self.helper_zones: set[bytes] = set()
+        """The zones in which there have been such connections, as they appear in a key."""
         self._deleted_before_scan: dict[bytes, bytes] | None = {}
         """Deleted entries whose flows may still be in the cluster. Used only until the first scan ends."""
         self._scan_started_ms = self.last_full_scan_ms = 0
@@ -206,6 +212,8 @@ class LocalFlows(DirtyFlows):
                 self.timeouts_to_extend.append((entry, entry.timeout_s))
             flow.value = value
             self._dirty[key] = flow
+            if len(value) > WIDE_BYTES:
+                self._track_helper(flow)
             if is_established and self._is_active_active:
                 self._queue_window_check_disable(flow)
 
@@ -281,12 +289,21 @@ class LocalFlows(DirtyFlows):
         epoch = NO_TRAFFIC_EPOCH if is_idle else self._events_epoch
         self._flows[key] = flow = LocalFlow(key, value, self._scan_number, created_ms, epoch)
         self._ended.pop(key, None)
+        if len(value) > WIDE_BYTES:
+            self._track_helper(flow)
         if is_ending:
             flow.written_ms = ENDED_REMOTELY
         if needs_write:
             self._dirty[key] = flow
         if self._is_active_active:
             self._queue_window_check_disable(flow)
+
+    def _track_helper(self, flow: LocalFlow) -> None:
+        if has_nat_helper(flow.key, flow.value):
+            self.helper_flows[flow.key] = flow
+            self.helper_zones.add(flow.key[:2])
+        else:
+            self.helper_flows.pop(flow.key, None)
 
     def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
         """Returns whether a scanned conntrack entry was created after the given record forcibly terminated its
@@ -393,6 +410,8 @@ class LocalFlows(DirtyFlows):
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
         write the end of the flow."""
         del self._flows[flow.key]
+        if self.helper_flows:
+            self.helper_flows.pop(flow.key, None)
         self._dirty.pop(flow.key, None)
         return not self._is_standby or flow.epoch == self._epoch
 
@@ -436,6 +455,8 @@ class LocalFlows(DirtyFlows):
         if flow.epoch < 0:
             flow.epoch = NO_TRAFFIC_EPOCH
         flow.is_liberal = True
+        if len(flow.value) > WIDE_BYTES:
+            self._track_helper(flow)
 
     def apply_cut(self, key: bytes, value: bytes) -> None:
         """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A

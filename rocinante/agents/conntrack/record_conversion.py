@@ -53,6 +53,8 @@ _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
 ESTABLISHED_TIMEOUT_INDEX: Final = default_timeout_index(6, int(FlowFlag.ASSURED))
 """Index of the timeout for established TCP connections in the kernel's default timeouts (entry.py)."""
+_TCP: Final = 6
+_PROTOCOL_OFFSET: Final = 3
 _UNKNOWN_TIMEOUT_S: Final = UNKNOWN_TIMEOUTS[0]
 _STATE_SLICE: Final = slice(16, 24)
 """Byte range of a record's value that holds the mark, flags and TCP state."""
@@ -415,10 +417,26 @@ def has_newer_seqadj(value: bytes, other: bytes) -> bool:
     other_seqadj = read_extensions(other).get(ExtensionKind.SEQ_ADJUST)
     if other_seqadj is None:
         return True
-    pairs = zip(_SEQADJ.iter_unpack(seqadj), _SEQADJ.iter_unpack(other_seqadj), strict=True)
-    return any(
-        0 < (position - other_position & _SEQUENCE_MASK) < _SEQUENCE_HALF_RANGE
-        for (position, *_), (other_position, *_) in pairs
+    return any(map(_is_later_adjustment, _SEQADJ.iter_unpack(seqadj), _SEQADJ.iter_unpack(other_seqadj)))
+
+
+def _is_later_adjustment(adjustment: tuple[int, ...], other: tuple[int, ...]) -> bool:
+    """Compares the adjustments of one direction. Until a helper changes the offset, the position is not a sequence
+    number, and cannot be compared with one."""
+    position, before, after = adjustment
+    other_position, other_before, other_after = other
+    if before == after:
+        return False
+    return other_before == other_after or 0 < (position - other_position & _SEQUENCE_MASK) < _SEQUENCE_HALF_RANGE
+
+
+def has_nat_helper(key: bytes, value: bytes) -> bool:
+    """Returns whether a helper can still change the length of the connection's TCP payloads."""
+    return (
+        key[_PROTOCOL_OFFSET] == _TCP
+        and value[STICKY_FLAGS_OFFSET] & _NAT_FLAGS != 0
+        and value[STATE_OFFSET] not in CLOSED_STATES
+        and ExtensionKind.HELPER in read_extensions(value)
     )
 
 

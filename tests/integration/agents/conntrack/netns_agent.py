@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,13 +23,13 @@ import pytest
 from rocinante import limits
 from rocinante.agents import writer
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack import consistency_check, constants, ctnetlink, packet_hold
+from rocinante.agents.conntrack import consistency_check, constants, ctnetlink, helper_monitor, packet_hold
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
@@ -48,6 +48,7 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
+from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 from rocinante.flows.extensions import mark_as_cut as cut_record
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.tools.netns.gateway import SERVER, SERVER_V6
@@ -490,6 +491,95 @@ def test_first_reply_is_held_until_flow_commits(
         for host in (user, server):
             host.kill()
         subprocess.run(["/bin/sh", "-euc", FIREWALL_SCRIPT, "-D"], check=True)
+
+
+FTP_RULES = """
+table ip ftp {
+ ct helper control { type "ftp" protocol tcp; }
+ chain helpers { type filter hook prerouting priority 0; tcp dport 21 ct helper set "control"; }
+ chain sources { type nat hook postrouting priority 100; oifname "wan0" snat to 10.2.0.100; }
+}
+"""
+"""The translated address is longer than the user's, so the helper lengthens each PORT command."""
+ECHO_SERVER_SCRIPT = """
+import socket
+listener = socket.create_server(("", 21))
+print("listening", flush=True)
+connection, _ = listener.accept()
+while data := connection.recv(1000):
+    connection.sendall(data)
+"""
+ECHO_CLIENT_SCRIPT = """
+import socket, sys
+connection = socket.create_connection((sys.argv[1], 21), 30)
+for line in sys.stdin.buffer:
+    connection.sendall(line.rstrip() + b"\\r\\n")
+    print(connection.recv(1000).decode().rstrip(), flush=True)
+"""
+
+
+@pytest.fixture
+def send_ftp_command(tmp_path: Path) -> Iterator[Callable[[str], str]]:
+    """Sends a line from the user's host through the kernel's FTP helper, and returns what the server received."""
+    user, server = (NamespaceHost(name, os.environ[f"ROCINANTE_TEST_{name.upper()}"]) for name in ("user", "server"))
+    clients: list[Any] = []
+
+    def send(line: str) -> str:
+        if not clients:
+            clients.append(user.start_python("-I", "-S", "-c", ECHO_CLIENT_SCRIPT, SERVER, log=log, pipe=True))
+        clients[0].stdin.write(f"{line}\n".encode())
+        clients[0].stdin.flush()
+        return str(clients[0].stdout.readline().decode().rstrip())
+
+    log = tmp_path / "log"
+    forwarding = Path("/proc/sys/net/ipv4/ip_forward")
+    was_forwarding = forwarding.read_text()
+    subprocess.run(["nft", "-f", "-"], input=FTP_RULES, text=True, check=True)
+    subprocess.run(["ip", "address", "add", "10.2.0.100/24", "dev", "wan0"], check=True)
+    try:
+        forwarding.write_text("1")
+        listener = server.start_python("-I", "-S", "-c", ECHO_SERVER_SCRIPT, log=log, pipe=True)
+        assert listener.stdout is not None
+        assert listener.stdout.readline() == b"listening\n", log.read_text()
+        yield send
+    finally:
+        for host in (user, server):
+            host.kill()
+        forwarding.write_text(was_forwarding)
+        subprocess.run(["ip", "address", "del", "10.2.0.100/24", "dev", "wan0"], check=True)
+        subprocess.run(["nft", "delete table ip ftp"], check=True)
+
+
+@pytest.mark.parametrize(
+    "disabled",
+    [(helper_monitor, "HELPER_CHECK_BATCH_SIZE", 0), (ctnetlink, "_EVENT_GROUPS", 0b111)],
+    ids=["expectation", "turns"],
+)
+def test_adjustment_of_a_nat_helper_is_written_without_a_scan(
+    flow_server: FlowServer,
+    external_client: CtnetlinkClient,
+    send_ftp_command: Callable[[str], str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    disabled: tuple[Any, str, int],
+) -> None:
+    monkeypatch.setattr(constants, "SCAN_INTERVAL_S", 3600)
+    monkeypatch.setattr(*disabled)
+
+    def read_offsets() -> list[int]:
+        extensions = (unpack_extensions(flow.application_data) for flow in flow_server.flows())
+        return [int.from_bytes(item.get(ExtensionKind.SEQ_ADJUST, b"")[8:12]) for item in extensions]
+
+    with run_agent(flow_server, tmp_path):
+        assert send_ftp_command("USER ann") == "USER ann"
+        for count in 1, 2:
+            assert send_ftp_command(f"PORT 10,1,0,2,200,{count}") == f"PORT 10,2,0,100,200,{count}"
+            wait_until(lambda offset=2 * count: read_offsets() == [offset], "the record has the adjustment")
+    (record,) = flow_server.flows()
+    replica = record_to_entry(*pack_key_value(record), int(time.time() * 1000))
+    assert replica is not None
+    assert external_client.replace([replica]) == {}
+    assert send_ftp_command("NOOP") == "NOOP", "the connection must continue with an entry from the record"
 
 
 def test_control_and_metrics_endpoints_serve_requests(

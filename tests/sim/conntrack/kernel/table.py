@@ -349,7 +349,9 @@ class KernelModel:
             self._on_event(events, entry, port)
 
     def adjust_sequence(self, entry: KernelEntry, direction: int, delta: SeqAdjustment) -> None:
-        """Updates the sequence adjustment of a direction after a helper has lengthened its payload."""
+        """Updates the sequence adjustment of a direction after a helper has lengthened its payload.
+
+        The event stands for the lookups of `helper_monitor.py`. A real kernel sends none."""
         adjustment = entry.seq_adjustments[direction]
         adjustment.position, adjustment.old_state, adjustment.after = (
             delta.position,
