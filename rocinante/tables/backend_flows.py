@@ -87,7 +87,7 @@ def count_backend_flows(
     origin_ms = tables.links.get_origin_time_ms(row_range.origin, now_ms)
     groups = []
     for rows, backend_ids in _iter_selected_rows(store, row_range, selection):
-        roles, is_open = _classify(view_key_fields(store.keys[rows]), view_value_fields(store.slots[rows]))
+        roles, is_open = _classify(view_key_fields(store.keys.take(rows)), view_value_fields(store.slots.take(rows)))
         is_live = is_open & (store.get_deadlines(rows) > np.uint64(origin_ms))
         newest = drop_superseded_rows(tables, store, row_range.origin, rows[is_live], now_ms)
         group_ids = (backend_ids * len(FlowRole) + roles)[np.searchsorted(rows, newest)]
@@ -109,8 +109,9 @@ def _iter_selected_rows(
     is_candidate &= view_key_fields(store.keys[span])["protocol"] != SESSION_PROTOCOL
     if not is_candidate.any():
         return
+    tcp_states = values["tcp_state"].copy()
     for state in CLOSED_STATES:
-        is_candidate &= values["tcp_state"] != state
+        is_candidate &= tcp_states != state
     found, backend_ids = selection.find(values, is_candidate & (store.states[span] == INLINE))
     if found.size:
         yield found + span.start, backend_ids
@@ -128,9 +129,11 @@ def _read_backends(values: RawArray) -> tuple[U64, U64, RawArray]:
     the source of the reply tuple takes its place."""
     flags = values["flags"].astype(np.uint16)
     is_named = flags & HAS_BACKEND != 0
+    needs_reply = bool((flags & (_HAS_DNAT | HAS_BACKEND) == _HAS_DNAT).any())
 
     def read(suffix: str) -> RawArray:
-        return np.where(is_named, values[f"backend{suffix}"], values[f"reply_source{suffix}"])
+        named: RawArray = values[f"backend{suffix}"]
+        return np.where(is_named, named, values[f"reply_source{suffix}"]) if needs_reply else named
 
     first = read("").astype(np.uint64)
     if values.dtype.itemsize == NARROW_BYTES:

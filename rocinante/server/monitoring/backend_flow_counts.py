@@ -17,7 +17,7 @@ from rocinante.server.monitoring import constants
 from rocinante.tables.backend_flows import BackendFlowGroup, FlowRole
 from rocinante.tables.flow_reads import FlowReadMixin
 
-_SCAN_S_PER_ROW: Final = 6e-8
+_SCAN_S_PER_ROW: Final = 1e-7
 """The cost of a scan is estimated, because one stall during a measurement would delay a drain for minutes."""
 
 

@@ -169,7 +169,7 @@ def scans(fleet, monkeypatch):
     """The backends of each scan, on a node whose table is large enough for a pause of 12 s."""
     scans = []
     count = fleet.state.count_backend_flows
-    monkeypatch.setattr(fleet.state, "count_flow_rows", lambda: 10_100_000)
+    monkeypatch.setattr(fleet.state, "count_flow_rows", lambda: 6_100_000)
     monkeypatch.setattr(
         fleet.state, "count_backend_flows", lambda items, now_ms: scans.append(list(items)) or count(items, now_ms)
     )
