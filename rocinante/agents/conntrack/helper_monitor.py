@@ -1,6 +1,6 @@
 """Finds the TCP sequence number adjustments of NAT helpers (FTP, SIP, IRC), for which the kernel sends no event.
 
-A helper that changes the length of a payload calls `nf_ct_seqadj_set` (net/netfilter/nf_conntrack_seqadj.c), which
+A helper that changes the length of a payload calls nf_ct_seqadj_set (net/netfilter/nf_conntrack_seqadj.c), which
 only modifies the entry. A gateway that takes over without the new offset forwards wrong sequence numbers, and the
 connection hangs. The agent therefore looks up the entries that have a NAT helper:
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.flows import FlowRecord
 from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backend_records import (
     ABSENCE_MS_MAX,
@@ -14,7 +13,6 @@ from rocinante.formats.backend_records import (
     OBSERVER_LIFETIME_MS,
     PYTHON_BALANCER,
     RESTART_MS,
-    digest_intents,
     parse_backend_address,
 )
 from rocinante.formats.backend_votes import BackendEntry, Vote
@@ -23,45 +21,11 @@ from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backends import BackendDirectory
 from tests.support.balancers import make_report
-from tests.unit.server.monitoring.status_records import DEAD, PASSING, START_MS, UP, WAIT_S, A, B, C, StatusNode
+from tests.unit.server.monitoring.fleet import IDLE, Fleet
+from tests.unit.server.monitoring.status_records import DEAD, PASSING, START_MS, UP, WAIT_S, A, C, StatusNode
 
-IDLE = UP._replace(connections=0)
 LEAVING = IDLE._replace(is_draining=True)
 LB2 = "affinity agent on lb2 in dc1, pid 2"
-
-
-class Fleet(StatusNode):
-    """Two balancers that count connections, and confirm the states that `change` sets."""
-
-    digest = 0
-
-    def change(self, state):
-        intent = self.set_state(A, state)
-        self.digest = digest_intents([] if state is BackendState.ENABLED else [intent])
-
-    def confirm(self, instance, entry=IDLE, origin="dc1", **fields):
-        entries = {B: UP} if entry is None else {A: entry, B: UP}
-        defaults = {"intents_digest": self.digest, "counts_connections": True, "check_group": 1}
-        self.report(instance, entries, origin, **defaults | fields)
-
-    def add_session(self, name, lifetime_s=600, origin="dc1"):
-        deadline_ms = self.now_ms() + 1000 * lifetime_s
-        self.put(
-            [FlowRecord(session_flow("web", name), backend=parse_backend_address(A), deadline_ms=deadline_ms)], origin
-        )
-
-    def describe(self, *exclude):
-        (service,) = self.directory.list_services("web", A, counts_sessions=True, exclude=exclude)
-        return service
-
-    def is_safe(self, *exclude):
-        return self.describe(*exclude).backends[0].safe_to_stop
-
-    def forget(self, place):
-        found = self.directory.find_forgettable(place)
-        for keys in found.values():
-            self.delete(*keys)
-        return list(found)
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from rocinante.flows.key import zone_for_group
 from rocinante.formats.backend_records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER, parse_backend_address
 from rocinante.formats.backends import BackendState, BackendUsage
+from tests.unit.server.monitoring.fleet import IDLE, Fleet
 from tests.unit.server.monitoring.status_records import START_MS, A, B, StatusNode
-from tests.unit.server.monitoring.test_drain_evidence import IDLE, Fleet
 from tests.unit.state.link_helpers import import_changes, new_cluster, put, put_changes
 
 V6 = "[2001:db8:1::1]:80"
