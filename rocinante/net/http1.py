@@ -27,6 +27,7 @@ __all__ = [
     "HttpRequestParser",
     "HttpServer",
     "HttpSession",
+    "LongPoll",
     "split_request_head",
 ]
 
@@ -35,6 +36,8 @@ HEAD_BYTES_MAX: Final = 64 * KIB
 BODY_BYTES_MAX: Final = 256 * KIB
 SESSIONS_MAX: Final = 4_096
 """Maximum number of open connections."""
+LONG_POLLS_MAX: Final = 30_000
+"""Maximum number of further connections that wait for a `LongPoll`."""
 IDLE_TIMEOUT_S: Final = 75.0
 """A connection is closed after this time without a request."""
 LINGER_S: Final = 5.0
@@ -290,6 +293,12 @@ class HttpBodyReader:
 # --- connections
 
 
+class LongPoll(asyncio.Future[HttpReply]):
+    """A response that can take days, and is the last of its connection. The server cancels it if the client leaves.
+
+    The connection has no idle timeout, and does not count toward `SESSIONS_MAX`, so it cannot lock others out."""
+
+
 class HttpServer:
     """An asyncio HTTP/1 server. Use `create_session` as its protocol factory.
 
@@ -312,7 +321,8 @@ class HttpServer:
         self.idle_timeout_s = idle_timeout_s
         self.heads_only = heads_only
         self.sessions: set[HttpSession] = set()
-        """The open connections."""
+        """The open connections, apart from those in `long_polls`."""
+        self.long_polls: dict[HttpSession, LongPoll] = {}
         self.is_draining = False
 
     def create_session(self) -> HttpSession:
@@ -327,7 +337,7 @@ class HttpServer:
         await asyncio.sleep(duration_s)
 
     def close(self) -> None:
-        for session in list(self.sessions):
+        for session in [*self.sessions, *self.long_polls]:
             session.close()
 
 
@@ -360,6 +370,8 @@ class HttpSession(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
         self._server.sessions.discard(self)
+        if (poll := self._server.long_polls.pop(self, None)) is not None:
+            poll.cancel()
         self._transport = None
         if self._idle_timer is not None:
             self._idle_timer.cancel()
@@ -428,11 +440,30 @@ class HttpSession(asyncio.Protocol):
                 reply = self._server.handler(request)
                 if isinstance(reply, HttpReply):
                     self._send_reply(request, reply)
+                elif isinstance(reply, LongPoll):
+                    self._begin_long_poll(request, reply)
                 else:
                     self._pause_count += 1
                     reply.add_done_callback(partial(self._on_reply_ready, request))
         except HttpRequestError as error:
             self._send_reply(UNPARSED_REQUEST, HttpReply(error.status, f"{error}\n"))
+
+    def _begin_long_poll(self, request: HttpRequest, poll: LongPoll) -> None:
+        if len(self._server.long_polls) >= LONG_POLLS_MAX:
+            poll.cancel()
+            self._send_reply(request, HttpReply(503, f"{LONG_POLLS_MAX} requests are already waiting\n"))
+            return
+        self._is_closing = True
+        self._server.sessions.discard(self)
+        self._server.long_polls[self] = poll
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        poll.add_done_callback(partial(self._end_long_poll, request))
+
+    def _end_long_poll(self, request: HttpRequest, poll: asyncio.Future[HttpReply]) -> None:
+        if self._transport is not None and not poll.cancelled():
+            self._transport.write(poll.result().serialize(request, closes=True))
+        self.close()
 
     def _on_reply_ready(self, request: HttpRequest, reply: asyncio.Future[HttpReply]) -> None:
         self._send_reply(request, reply.result())

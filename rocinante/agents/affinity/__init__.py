@@ -8,6 +8,7 @@ server               the HTTP interface
 routing              finds the session of a proxied request, and learns it from a response
 cookies              the cookie that the agent issues, and the parsing of cookie headers
 service              the operations on one service's sessions
+backend_watches      tells a proxy when the UDP clients of a backend must move
 session_store        a service's affinity, and its replacement after a reload
 saved_state          the copy of the sessions in the state directory
 backend_record       the states of one backend

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 from rocinante.agents.affinity import constants
@@ -66,23 +66,25 @@ class ConnectionScanner:
         """Runs in a thread. Returns the outcome for each service, and the CPU time."""
         before_s = time.thread_time()
         with_idle_times = any(order.requests is not None for order in orders.values())
-        tcp, tcp_problem = self._query(list(orders.values()), socket.IPPROTO_TCP, with_idle_times)
-        udp, udp_problem = self._query([order for order in orders.values() if order.has_udp], socket.IPPROTO_UDP, False)
+        results = {
+            protocol: self._query(orders.values(), protocol, with_idle_times)
+            for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+        }
         finished_s = time.monotonic()
         outcomes = {}
         for service, order in orders.items():
-            found = {} if tcp_problem else {backend: tcp[backend] for backend in order.backends}
-            if order.has_udp:
-                found |= {backend: {**udp[backend], **found[backend]} for backend in found if udp.get(backend)}
-            scan = Scan(found, started_s, finished_s, bool(tcp_problem), order.backends if tcp_problem else ())
-            problem = tcp_problem or (udp_problem if order.has_udp else "")
-            outcomes[service] = scan, problem, service.update_holds(order, scan)
+            tables, problems = zip(*(results[protocol] for protocol in order.protocols), strict=True)
+            has_failed = bool(problems[0])  # the TCP connections of a service with both still hold their sessions
+            found = {} if has_failed else {backend: _collect(order, backend, tables) for backend in order.backends}
+            scan = Scan(found, started_s, finished_s, has_failed, order.backends if has_failed else ())
+            outcomes[service] = scan, next(filter(None, problems), ""), service.update_holds(order, scan)
         return outcomes, time.thread_time() - before_s
 
     def _query(
-        self, orders: list[ScanOrder], protocol: int, with_idle_times: bool
+        self, orders: Iterable[ScanOrder], protocol: int, with_idle_times: bool
     ) -> tuple[Mapping[Backend, Connections], str]:
-        backends = {backend for order in orders for backend in order.backends}
+        selected = (order for order in orders if protocol in order.protocols)
+        backends = {peer for order in selected for backend in order.backends for peer in order.list_peers(backend)}
         try:
             return self._table.list_connections(backends, protocol, with_idle_times=with_idle_times), ""
         except OSError as error:
@@ -120,3 +122,9 @@ class ConnectionScanner:
         await service.close(saves=is_stopping)
         may_connect = service.may_have_connections or service.leased_s > 0
         return is_stopping and (service.record_callers(time.monotonic()) or may_connect)
+
+
+def _collect(order: ScanOrder, backend: Backend, tables: Iterable[Mapping[Backend, Connections]]) -> Connections:
+    """Returns a backend's connections on all of its ports."""
+    parts = [part for table in tables for peer in order.list_peers(backend) if (part := table.get(peer))]
+    return parts[0] if len(parts) == 1 else {cookie: idle_ms for part in parts for cookie, idle_ms in part.items()}

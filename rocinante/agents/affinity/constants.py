@@ -116,6 +116,11 @@ PROXY_WAIT_S: Final = 15
 """Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
 DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
 DEFAULT_RELAY_ADDRESS: Final = "127.0.0.1:8083"
+UDP_IDLE_S_MAX: Final = 600
+"""nginx ends a UDP session after one TTL without a datagram, or after this time, which is its own default."""
+WATCH_S_MAX: Final = 7 * 24 * 3600
+"""Longest time for which a request waits for the end of a backend."""
+WATCHED_BACKENDS_MAX: Final = 4 * BACKENDS_MAX
 
 STALE_SETTLE_S: Final = 2.0
 """Time without a request from stale files after which one from current files shows that the proxy was reloaded."""

@@ -9,6 +9,7 @@
     POST /move/SERVICE        X-Affinity-Backend is the backend that failed
     POST /learn/SERVICE       X-Affinity-Backend is the backend that issued the key
     POST /release/SERVICE
+    GET  /watch/SERVICE       waits for up to X-Affinity-Wait seconds until the clients of X-Affinity-Backend must move
     GET  /ready, /metrics
 
 The client of a proxy controls the method, the rest of the path, the query and the other headers of a `/route` request,
@@ -51,7 +52,14 @@ from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
 _LEASE_KEY_HEADER: Final = LEASE_KEY_HEADER.lower().encode()
-_METHODS: Final = {"lookup": "GET", "assign": "POST", "move": "POST", "learn": "POST", "release": "POST"}
+_METHODS: Final = {
+    "lookup": "GET",
+    "assign": "POST",
+    "move": "POST",
+    "learn": "POST",
+    "release": "POST",
+    "watch": "GET",
+}
 _PROXY_OPERATIONS: Final = ("route", "retry", "observe")
 _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
@@ -123,7 +131,20 @@ class AffinityHttpHandler:
             return self._defer(_run_proxy_operation(router, operation, request))
         if request.method != (method := _METHODS[operation]):
             return self._reject(405, f"/{operation} requires {method}")._replace(headers=[("Allow", method)])
+        if operation == "watch":
+            return self._watch(router.service, request)
         return self._defer(_run_operation(router.service, operation, request))
+
+    def _watch(self, service: SessionService, request: HttpRequest) -> HttpReply | asyncio.Future[HttpReply]:
+        try:
+            wait = _require_header(request, b"x-affinity-wait")
+            if not (wait.isdigit() and len(wait) < 10 and int(wait) <= constants.WATCH_S_MAX):
+                raise InvalidArgument("X-Affinity-Wait", f"must be a number of seconds up to {constants.WATCH_S_MAX}")
+            return service.watches.add(_require_backend(request), int(wait))
+        except InvalidArgument as error:
+            return self._reject(400, str(error))
+        except Unavailable as error:
+            return self._reject(503, error.message)
 
     def _handle_status_request(self, path: str) -> HttpReply:
         if path == "/metrics":

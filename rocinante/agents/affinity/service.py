@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
+from rocinante.agents.affinity.backend_watches import BackendWatches
 from rocinante.agents.affinity.backends import Decision
 from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.selection import choose_backend, choose_replacement, gets_new_sessions
@@ -32,6 +33,7 @@ class SessionService:
         self.requests = RequestLog({}, {})
         self.request_origins: set[bool] = set()
         """Contains True after a routing request from this network namespace, and False after one from another."""
+        self.watches = BackendWatches(self.must_move)
 
     def take_requests(self) -> RequestLog:
         """Returns the requests since the previous call."""
@@ -140,6 +142,15 @@ class SessionService:
         if (current := await self.store.claim(flow, issuer)) == issuer:
             return self._record_request(flow, issuer)
         return await self._ensure_usable(flow, await self.store.replace(flow, current, issuer))
+
+    async def must_move(self, backend: Backend) -> bool:
+        """Returns whether a backend's clients would be refused, or sent elsewhere, if the proxy asked for them now."""
+        with suppress(Unavailable):
+            if self.pool.states.get(backend) is BackendState.DISABLED or not await self.monitor.is_member(backend):
+                return True
+            decision = await self.monitor.status.decide(backend)
+            return decision not in _STAYS and choose_replacement(self.pool, b"", (backend,)) is not None
+        return False
 
     async def _ensure_usable(self, flow: FlowTuple, backend: Backend) -> Backend:
         """Returns the stored backend, or moves the session if that is down, disabled or not of this service. If neither

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 import time
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_record import Membership
-from rocinante.agents.affinity.config import KEY_HEADER
+from rocinante.agents.affinity.config import KEY_HEADER, Protocol, ServiceConfig
 from rocinante.agents.affinity.saved_state import ServiceState
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.constants import (
@@ -39,11 +40,25 @@ class ScanOrder(NamedTuple):
     """What one service needs from a scan."""
 
     backends: Collection[Backend]
-    has_udp: bool
+    config: ServiceConfig
     requests: RequestLog | None = None
     """None if the scan only counts connections."""
     older_sessions: Mapping[Backend, Collection[bytes]] = {}
     renews_all: bool = False
+
+    @property
+    def protocols(self) -> tuple[int, ...]:
+        """A service without a cookie or a header of its own can be behind a handwritten `stream` block, with both."""
+        config = self.config
+        if config.protocol is Protocol.UDP:
+            return (socket.IPPROTO_UDP,)
+        if config.protocol is Protocol.TCP or config.cookie or config.header != KEY_HEADER:
+            return (socket.IPPROTO_TCP,)  # so it does not depend on the module udp_diag
+        return socket.IPPROTO_TCP, socket.IPPROTO_UDP
+
+    def list_peers(self, backend: Backend) -> list[Backend]:
+        """Returns the addresses whose connections count for a backend."""
+        return [backend, *(Backend(backend.address, port) for port in self.config.extra_ports)]
 
 
 class ServiceConnections:
@@ -102,7 +117,7 @@ class ServiceConnections:
             self._renewed_affinity = service.store.affinity
             self._holds.skip_scan(now_s)
         if self._report.counted and (is_affordable or self._report.awaits_first_scan(now_s)):
-            return ScanOrder(self._report.counted, self._has_udp)
+            return ScanOrder(self._report.counted, service.config)
         return None
 
     def plan_full_scan(self, now_s: float) -> ScanOrder:
@@ -110,18 +125,12 @@ class ServiceConnections:
         requests = service.take_requests()
         backends = self._report.list_backends().union(self._holds.backends)
         renews_all = self._has_failed_renewal or self._renewed_affinity is not service.store.affinity
-        order = ScanOrder(backends, self._has_udp, requests, self._older_sessions, renews_all)
+        order = ScanOrder(backends, service.config, requests, self._older_sessions, renews_all)
         self._older_sessions = {}
         self._has_failed_renewal = False
         self._holds_scanned_s = now_s
         self._renewed_affinity = service.store.affinity
         return order
-
-    @property
-    def _has_udp(self) -> bool:
-        """A service with a cookie or a header of its own uses HTTP, and does not depend on the module udp_diag."""
-        config = self._service.config
-        return not config.cookie and config.header == KEY_HEADER
 
     def update_holds(self, order: ScanOrder, scan: Scan) -> Renewals | None:
         """Runs in the scanner's thread, during which the event loop does not use the holds."""
@@ -198,7 +207,8 @@ class ServiceConnections:
             self._state.save_holds(self._holds.to_document())
 
     async def close(self, *, saves: bool) -> None:
-        """Stops renewing. With `saves`, completes the state of `save_holds` with the requests since."""
+        """Stops renewing and watching. With `saves`, completes the state of `save_holds` with the requests since."""
+        await self._service.watches.close()
         if self._renewer is not None:
             self._renewer.cancel()
             await asyncio.gather(self._renewer, return_exceptions=True)

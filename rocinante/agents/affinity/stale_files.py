@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.config import Protocol, ServiceConfig
-from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
+from rocinante.agents.affinity.proxy_config.options import compute_fingerprint, find_queue_target
 from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity
 from rocinante.identity import is_valid_name
 
@@ -52,7 +52,7 @@ class ProxyFiles:
         """Whether the service is learned, and no response has been reported to this process."""
         self._learning = saved
         self._save = save
-        self._fingerprint = b""
+        self._fingerprints: set[bytes] = set()
         self._mismatch: _Mismatch | None = None
         self._has_current_request = False
         self._unknown_keys = 0
@@ -61,9 +61,10 @@ class ProxyFiles:
     def configure(self, config: ServiceConfig) -> None:
         """Applies the service's settings. A new fingerprint discards the evidence of earlier requests."""
         self._config = config
-        if (fingerprint := compute_fingerprint(config).encode()) == self._fingerprint:
+        fingerprints = {compute_fingerprint(config, queue).encode() for queue in (None, find_queue_target(config))}
+        if fingerprints == self._fingerprints:
             return
-        self._fingerprint = fingerprint
+        self._fingerprints = fingerprints
         self._forget_mismatch()
         source = ("set-cookie" if config.cookie else config.header.decode()) if config.is_learned else ""
         if self._learning is None or self._learning.source != source:
@@ -79,7 +80,7 @@ class ProxyFiles:
     def is_current(self, fingerprint: bytes) -> bool:
         """Returns whether a request with the service's key header may skip `record_request`. Pass b"" if it has no
         fingerprint."""
-        if fingerprint == self._fingerprint:
+        if fingerprint in self._fingerprints:
             self._has_current_request = True
             return True
         return not fingerprint and self._config.protocol is Protocol.HTTP

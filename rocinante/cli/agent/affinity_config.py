@@ -13,6 +13,7 @@ from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.control import report_agent_error
 from rocinante.cli.common import print_result
 from rocinante.cli.help import argument, option
+from rocinante.cli.output import print_error
 from rocinante.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ class NginxPart(StrEnum):
     UPSTREAMS = "upstreams"
     HTTP = "http"
     SERVER = "server"
+    STREAM = "stream"
+    SCRIPT = "script"
 
 
 _ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
@@ -47,9 +50,10 @@ _FallbackOption = Annotated[
 _PartOption = Annotated[
     NginxPart | None,
     option(
-        "--part upstreams|http|server",
-        "nginx: use upstreams. The parts http (the default) and server are for sites that have `try_files` in place "
-        "of `proxy_pass`.",
+        "--part PART",
+        "nginx: use upstreams for HTTP services, and both stream and script for TCP and UDP services. The parts http "
+        "and server are for sites that have `try_files` in place of `proxy_pass`. The default is http, or stream if no "
+        "service uses HTTP.",
     ),
 ]
 _RelayOption = Annotated[
@@ -57,8 +61,8 @@ _RelayOption = Annotated[
     option(
         "--relay IP:PORT|PATH",
         "nginx: the address from which those of the internal listeners are derived. They use its port at other "
-        "loopback addresses, or its path with a suffix (default: the agent's address with --part upstreams, otherwise "
-        f"{constants.DEFAULT_RELAY_ADDRESS}).",
+        "loopback addresses, or its path with a suffix (default: the agent's address with --part upstreams or stream, "
+        f"otherwise {constants.DEFAULT_RELAY_ADDRESS}).",
     ),
 ]
 _KeepaliveOption = Annotated[
@@ -67,8 +71,15 @@ _KeepaliveOption = Annotated[
 _NoLeasesOption = Annotated[
     bool, option("--no-leases", "nginx and Envoy: call the agent for every request. nginx then needs no secure_link.")
 ]
+_NoQueueOption = Annotated[
+    bool,
+    option(
+        "--no-queue",
+        "nginx: let a UDP service reach backends on any port. Datagrams that arrive during the lookup are then lost.",
+    ),
+]
 _BindOption = Annotated[
-    str, option("--bind IP:PORT", f"Envoy: the address for clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
+    str, option("--bind IP:PORT", f"Envoy: the address for HTTP clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
 ]
 
 
@@ -85,18 +96,21 @@ def print_proxy_config(
     bind: _BindOption = "",
     keepalive: _KeepaliveOption = False,
     no_leases: _NoLeasesOption = False,
+    no_queue: _NoQueueOption = False,
 ) -> None:
     """Print the configuration with which a proxy uses the agent.
 
     For nginx and Caddy, the output is a part that your site includes, and its first lines show how. For nginx, use
     `--part upstreams`. For Envoy, the output is a complete configuration.
 
-    If the agent does not respond, the proxy returns 503 by default, because a wrong backend could log the user out."""
+    nginx serves TCP and UDP services with `--part stream` and `--part script`. Envoy serves TCP, and Caddy neither.
+
+    If the agent does not respond, the proxy returns 503 or closes the connection by default, because a wrong backend
+    could log the user out."""
     from rocinante.agents.affinity.config import load_services
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import caddy, envoy
+    from rocinante.agents.affinity.proxy_config import caddy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-    from rocinante.agents.control_server import parse_address_option
 
     for name, value, kind in (("--part", part, "nginx"), ("--relay", relay, "nginx"), ("--bind", bind, "envoy")):
         if value and proxy != kind:
@@ -109,18 +123,90 @@ def print_proxy_config(
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
         raise InvalidArgument("--service", f"must be one of {', '.join(configs)}")
+    if proxy is ProxyKind.NGINX and part is None:
+        part = NginxPart.STREAM if all(config.protocol.is_layer4 for config in selected) else NginxPart.HTTP
+    if no_queue and part is not NginxPart.STREAM:
+        raise InvalidArgument("--no-queue", "applies only to nginx with --part stream")
+    selected, warnings = _select_served(selected, proxy, part)
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), agent_timeout, fallback)
-        if proxy is ProxyKind.NGINX:
-            text = _render_nginx(selected, options, part or NginxPart.HTTP, relay, has_leases=not no_leases)
+        if part in (NginxPart.STREAM, NginxPart.SCRIPT):
+            text = _render_stream(selected, options, part, relay, has_queue=not no_queue)
+        elif part is not None:
+            text = _render_nginx(selected, options, part, relay, has_leases=not no_leases)
         elif proxy is ProxyKind.CADDY:
             text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
         else:
-            address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
-            text = envoy.render_config(selected[0], options, address, has_leases=not no_leases)
+            text = _render_envoy(selected[0], options, bind, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
+    for warning in warnings:
+        print_error(f"warning: {warning}")
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
+
+
+def _select_served(
+    services: list[ServiceConfig], proxy: ProxyKind, part: NginxPart | None
+) -> tuple[list[ServiceConfig], list[str]]:
+    """Returns the services that belong in the output, and warnings. Raises InvalidArgument if there are none."""
+    from rocinante.agents.affinity.config import KEY_HEADER
+
+    served, warnings = [], []
+    for service in services:
+        if cause := _explain_omission(service, proxy, part):
+            warnings.append(f"{service.name} uses {service.protocol}, {cause}")
+        else:
+            served.append(service)
+    if not served:
+        raise InvalidArgument("services", "; ".join(warnings))
+    warnings = [f"the output omits a service: {warning}" for warning in warnings if part is not NginxPart.SCRIPT]
+    warnings += [
+        f"{service.name} has no cookie or header, so this HTTP configuration takes its key from X-Affinity-Key; "
+        "for a TCP or UDP service, set protocol and listen"
+        for service in served
+        if not (service.protocol.is_layer4 or service.cookie) and service.header == KEY_HEADER
+    ]
+    return served, warnings
+
+
+def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: NginxPart | None) -> str:
+    from rocinante.agents.affinity.config import Protocol
+
+    if proxy is ProxyKind.NGINX:
+        if service.protocol.is_layer4 == (part in (NginxPart.STREAM, NginxPart.SCRIPT)):
+            return ""
+        return f"which requires --part {'stream' if service.protocol.is_layer4 else 'upstreams'}"
+    if service.protocol is Protocol.UDP or (service.protocol is Protocol.TCP and proxy is ProxyKind.CADDY):
+        return f"for which {proxy.title()} cannot call the agent; use nginx, or the conntrack agent with --services"
+    return ""
+
+
+def _render_envoy(service: ServiceConfig, options: ProxyOptions, bind: str, *, has_leases: bool) -> str:
+    from rocinante.agents.affinity.proxy_config import envoy, envoy_tcp
+    from rocinante.agents.control_server import parse_address_option
+
+    if not service.protocol.is_layer4:
+        address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
+        return envoy.render_config(service, options, address, has_leases=has_leases)
+    if bind:
+        raise InvalidArgument("--bind", f"applies only to HTTP services; {service.name} uses its listen addresses")
+    return envoy_tcp.render_tcp_config(service, options)
+
+
+def _render_stream(
+    services: list[ServiceConfig], options: ProxyOptions, part: NginxPart, relay: str, *, has_queue: bool
+) -> str:
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config import nginx_stream, nginx_stream_script
+
+    if part is NginxPart.SCRIPT:
+        return nginx_stream_script.SCRIPT
+    base = options.agent
+    if relay or isinstance(base, Path):
+        base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
+    if isinstance(base, Path):
+        raise InvalidArgument("--relay", "must be IP:PORT with --part stream")
+    return nginx_stream.render_stream_part(services, options, base, has_queue=has_queue)
 
 
 def _render_nginx(

@@ -30,7 +30,7 @@ from rocinante.agents.affinity.proxy_config.options import (
 )
 from rocinante.limits import MIB
 
-_TYPES: Final = "type.googleapis.com/envoy.extensions"
+TYPES: Final = "type.googleapis.com/envoy.extensions"
 
 _SCRIPT: Final = ConfigTemplate("""\
 local leases, leased_bytes = {}, 0
@@ -275,11 +275,11 @@ def render_config(
     """Returns a bootstrap configuration in YAML. Raises InvalidArgument."""
     protocol = service.protocol
     text = _CONFIG.substitute(
-        types=_TYPES,
+        types=TYPES,
         name=service.name,
         pooled_s=POOLED_CONNECTION_S,
-        listen=_format_address(listen),
-        agent=_format_address(options.agent),
+        listen=format_address(listen),
+        agent=format_address(options.agent),
         script=indent(_render_script(service, options, has_leases=has_leases), " " * 18),
         has_fallback=json.dumps(options.has_fallback),
         fallback_route=_FALLBACK_ROUTE if options.has_fallback else "",
@@ -291,7 +291,7 @@ def render_config(
     if options.has_fallback:
         text += _FALLBACK_CLUSTER.substitute(tls="    transport_socket: *tls\n" if protocol.uses_tls else "")
         for backend in list_fallback_backends(service):
-            address = _format_address((backend.address.host, backend.address.port))
+            address = format_address((backend.address.host, backend.address.port))
             text += f"        - {{endpoint: {{address: {address}}}, load_balancing_weight: {backend.weight}}}\n"
     return text
 
@@ -323,7 +323,7 @@ def _render_script(service: ServiceConfig, options: ProxyOptions, *, has_leases:
 
 def _render_tls(service: ServiceConfig) -> str:
     return _TLS.substitute(
-        types=_TYPES,
+        types=TYPES,
         server_name=json.dumps(service.tls.server_name),
         ca=json.dumps(str(service.tls.ca)),
         alpn="h2" if service.protocol.uses_http2 else "http/1.1",
@@ -334,7 +334,7 @@ def _format_strings(names: Iterable[str]) -> str:
     return ", ".join(f'"{name.lower()}"' for name in names)
 
 
-def _format_address(address: tuple[str, int] | Path) -> str:
+def format_address(address: tuple[str, int] | Path) -> str:
     if isinstance(address, Path):
         return f"{{pipe: {{path: {json.dumps(str(address))}}}}}"
     host, port = address

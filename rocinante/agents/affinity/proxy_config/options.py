@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from string import Template
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
+from rocinante.agents.affinity.config import BackendConfig, Protocol, ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend
 
 FINGERPRINT_HEADER: Final = "X-Affinity-Config"
 SHARED_CACHE_HEADERS: Final = ("CDN-Cache-Control", "Surrogate-Control", "X-Accel-Expires")
@@ -34,16 +36,42 @@ class ConfigTemplate(Template):
     delimiter = "%"
 
 
-def compute_fingerprint(service: ServiceConfig) -> str:
+class QueueTarget(NamedTuple):
+    """What nginx must know of all backends of a UDP service to queue datagrams during the lookup."""
+
+    port: int
+    has_ipv6: bool
+    """Whether any of them can have an IPv6 address, which costs a second lookup."""
+
+
+def find_queue_target(service: ServiceConfig) -> QueueTarget | None:
+    """Returns None unless the service uses UDP, and its backends have the same port."""
+    addresses = [item.address for item in service.backends]
+    if service.protocol is not Protocol.UDP or len({address.port for address in addresses}) != 1:
+        return None
+    is_ipv4 = all(isinstance(address, Backend) and len(address.address) == 4 for address in addresses)
+    return QueueTarget(addresses[0].port, has_ipv6=not is_ipv4)
+
+
+def compute_udp_idle_s(service: ServiceConfig) -> int:
+    return min(math.ceil(service.ttl_s), constants.UDP_IDLE_S_MAX)
+
+
+def compute_fingerprint(service: ServiceConfig, queue: QueueTarget | None = None) -> str:
     """Returns 12 hexadecimal digits that change whenever a proxy needs new files for the service.
 
-    The backends are not part of it, because a proxy also reaches those that its files do not list."""
+    The backends are not part of it, because a proxy also reaches those that its files do not list. Files
+    with a `queue` reach only those that match it."""
     settings: list[object] = [
         *(service.cookie.decode(), service.header.decode(), service.is_learned, service.is_issued),
         service.protocol,
     ]
     if service.protocol.uses_tls:
         settings += service.tls.ca, service.tls.server_name
+    if service.protocol.is_layer4:
+        settings += sorted(map(str, service.listen)), sorted(service.extra_ports), service.has_proxy_protocol
+    if service.protocol is Protocol.UDP:
+        settings += compute_udp_idle_s(service), *(queue or ())
     return sha256("\n".join(map(str, settings)).encode()).hexdigest()[:12]
 
 

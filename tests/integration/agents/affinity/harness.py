@@ -28,12 +28,12 @@ from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-MANUALS = [ROOT / "docs" / name for name in ("sessions.md", "backends.md")]
+MANUALS = [ROOT / "docs" / name for name in ("sessions.md", "backends.md", "haproxy.md")]
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
 RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
-"""The configurations in the manual of 0.6.0."""
+"""The configurations in the manual of 0.6.0, and the `stream` recipe of 0.7.0, to which `reuseport` was added."""
 INHERIT_SOCKET = """
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as manager:
