@@ -69,16 +69,27 @@ class ConnectionCounter:
             else:
                 number = sum(map(count.cookies.__contains__, cookies))
             count.cookies = cookies
-            is_due = started_s - count.reported_s >= constants.CONNECTION_REPORT_INTERVAL_S
-            is_urgent = not count.reported or not (number or backend in used)
-            if number != count.reported and (is_due or is_urgent):
-                count.reported = number
-                count.reported_s = started_s
+            _update_count(count, number, started_s, is_used=backend in used)
+
+    def record_counts(self, counts: Mapping[Backend, int], started_s: float) -> None:
+        """Records exact counts, which include no health check. An omitted backend has no connection."""
+        self.problem = ""
+        for backend, count in self._counts.items():
+            if count.watched_s + constants.CONNECTION_SETTLE_S <= started_s:
+                _update_count(count, counts.get(backend, 0), started_s, is_used=False)
 
     def record_failure(self, problem: str) -> None:
         """Makes all counts unknown until the next scan."""
         self.problem = problem
         self._counts = {backend: _Count(count.watched_s) for backend, count in self._counts.items()}
+
+
+def _update_count(count: _Count, number: int, started_s: float, *, is_used: bool) -> None:
+    is_due = started_s - count.reported_s >= constants.CONNECTION_REPORT_INTERVAL_S
+    is_urgent = not count.reported or not (number or is_used)
+    if number != count.reported and (is_due or is_urgent):
+        count.reported = number
+        count.reported_s = started_s
 
 
 def compute_scan_pause(cpu_s: float) -> float:

@@ -58,7 +58,7 @@ AGENT_FILES: Final = (
     ),
     _reload_mutant(
         "the affinity agent applies a file that was rewritten during its load",
-        ("agents/affinity/agent.py", "if not self._watcher.is_load_valid(time.monotonic()):", "if False:"),
+        ("agents/affinity/service_file.py", "if not self.watcher.is_load_valid(time.monotonic()):", "if False:"),
         "test_affinity_agent_discards_file_rewritten_during_load",
         _AGENT_TESTS,
     ),

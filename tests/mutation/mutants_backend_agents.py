@@ -197,7 +197,7 @@ _MONITOR_RULES: Final = _define(
     "tests/unit/agents/affinity/test_monitor.py",
     (
         "queued claims do not block a drain",
-        *(_MONITOR, "if self._store.affinity.problem is not None:", "if False:"),
+        *(_MONITOR, "if self._has_sessions and self._store.affinity.problem is not None:", "if False:"),
         "queued_claims_block_a_drain",
     ),
     (
@@ -207,7 +207,7 @@ _MONITOR_RULES: Final = _define(
     ),
     (
         "the listing of a guest in use expires",
-        *("agents/affinity/listings.py", "if self._pool.is_in_use(guest, time.monotonic())", "if False"),
+        *("agents/affinity/listings.py", "if renews", "if False"),
         "listing_of_a_guest_in_use_is_kept_alive",
     ),
     (

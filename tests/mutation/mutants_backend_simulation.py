@@ -26,7 +26,7 @@ BACKEND_SIMULATION: Final = (
     _mutant(
         "the listings of a lost datacenter expire",
         "agents/affinity/listings.py",
-        "self._store.find if self._pool.is_in_use(guest, time.monotonic()) else ",
+        "self._store.find if renews else ",
         "",
         seed=38,
     ),

@@ -61,7 +61,7 @@ _COUNTS: Final = _define(
     (
         "a count flaps between requests",
         _COUNTER,
-        "not (number or backend in used)",
+        "not (number or is_used)",
         "not number",
         "count_does_not_flap_while_backend_gets_requests",
     ),

@@ -65,8 +65,8 @@ _DRAINS: Final = _define(
     (
         "every lease delays every backend",
         _STATUS,
-        "if not leased.isdisjoint(self._pool.states):",
-        "if leased:",
+        "if not leased.isdisjoint(self._pool.states) or",
+        "if leased or",
         "disable_does_not_wait_for_lease_of_other_backend",
     ),
     (

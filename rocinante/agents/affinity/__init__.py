@@ -1,7 +1,10 @@
 """The affinity agent, which tells nginx, Envoy, Caddy and other programs the backend of a session over HTTP.
 
-agent                options, reloads and process lifecycle
+agent                options and process lifecycle
+service_file         reloads the file. The kernel balancers share it, and the next module
+service_runtime      creates and closes the services
 config               loads the services from a YAML file
+config_layer4        the settings of TCP and UDP services
 config_hints         explains the backends and protocols that it rejects
 listeners            the listening sockets, which outlive the process under systemd
 server               the HTTP interface

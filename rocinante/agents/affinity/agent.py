@@ -19,30 +19,25 @@ from functools import partial
 from pathlib import Path
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.config import ServiceConfig, load_services
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
 from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
-from rocinante.agents.affinity.health_check import CheckPacer
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
 from rocinante.agents.affinity.routing import RequestRouter
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.service_connections import ServiceConnections
-from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS, AffinitySettings, SessionStore
+from rocinante.agents.affinity.service_file import ServiceFile
+from rocinante.agents.affinity.service_runtime import RuntimeOptions, ServiceRuntime
+from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS
 from rocinante.agents.affinity.stale_files import ProxyFiles
 from rocinante.agents.config_watcher import ConfigWatcher
-from rocinante.agents.instance import derive_instance
 from rocinante.agents.runner import Agent
-from rocinante.agents.write_monitor import WriteMonitor
 from rocinante.client import Client
-from rocinante.errors import ConfigError
 from rocinante.net.http1 import HttpServer
-from rocinante.net.resolver import HostResolver
 
 log = logging.getLogger(__name__)
 
@@ -72,22 +67,14 @@ class AffinityAgent(Agent[Client]):
     ) -> None:
         for address in options.listen:
             parse_local_address(address)
-        self._client = client
-        self._previous_clients: list[Client] = []
         self._options = options
         self._report = report
-        self._watcher = watcher or ConfigWatcher(lambda: [options.services], WriteMonitor())
-        try:
-            self.configs = load_services(options.services)
-        except ConfigError:
-            self._watcher.close()
-            raise
-        self._config_error = ""
+        self._file = ServiceFile(options.services, load_services, watcher)
         self._warnings: list[str] = []
-        self._database = StateDatabase()
-        self._resolver = HostResolver()
-        self._pacer = CheckPacer()
-        self._instance = derive_instance(client, options.listen)
+        runtime_options = RuntimeOptions(
+            options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
+        )
+        self._runtime = ServiceRuntime(client, runtime_options, report)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
         self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_known_session)
@@ -99,7 +86,6 @@ class AffinityAgent(Agent[Client]):
         self._scanner = ConnectionScanner()
         self._listeners = ExitStack()
         self._retired_counts = Counter[str]()
-        self._reloads = 0
         self._started_s = time.monotonic()
 
     @property
@@ -107,30 +93,27 @@ class AffinityAgent(Agent[Client]):
         return [router.service for router in self._routers.values()]
 
     @property
-    def _config_problem(self) -> str:
-        cause = self._watcher.problem or self._config_error
-        return cause and f"still using the previous services: {cause}"
+    def configs(self) -> dict[str, ServiceConfig]:
+        return self._file.configs
 
     def request_reload(self) -> None:
         """Requests a reload of the file, even if it appears unchanged. Intended for signal handlers."""
-        self._watcher.request_reload()
+        self._file.watcher.request_reload()
 
     def replace_cluster(self, client: Client) -> None:
-        self._previous_clients.append(self._client)
-        self._client = client
+        self._runtime.replace_client(client)
 
     async def start(self) -> None:
         """Serves at once if all services have a saved state, and otherwise after loading the sessions."""
         self._log_warnings()
-        if self._options.state_directory is not None:
-            self._database.open(self._options.state_directory, self._client.endpoints)
+        self._runtime.open()
         self._routers.update({name: self._create_router(config) for name, config in self.configs.items()})
         self._scanner.start()
         is_restart = all(service.monitor.has_saved_state for service in self._services)
         if is_restart:
             await asyncio.gather(*(service.monitor.refresh_states() for service in self._services))
             await self._listen()
-        await asyncio.gather(*map(self._start_service, self._services))
+        await asyncio.gather(*map(self._runtime.start_service, self._services))
         if not is_restart:
             await self._listen()
 
@@ -145,27 +128,17 @@ class AffinityAgent(Agent[Client]):
 
     async def run_iteration(self) -> bool:
         await asyncio.sleep(constants.TICK_S)
-        if self._watcher.should_load(time.monotonic()):
-            await self._reload()
+        await self._file.reload_if_due(self._apply_configs, self._report)
         self._scanner.raise_if_failed()
         self._handler.missing_services.advance(self._routers, time.monotonic())
         for router in self._routers.values():
             router.proxy_files.advance(time.monotonic())
-        services = self._services
-        for service in services:
-            service.monitor.raise_if_failed()
-            service.store.prune_saved_records()
-        await asyncio.gather(*(service.store.hand_over(self._get_settings(service.config)) for service in services))
-        for client in list(self._previous_clients):
-            if not any(service.store.uses_client(client) for service in services):
-                self._previous_clients.remove(client)
-                await asyncio.to_thread(client.close)
-        self._database.save_endpoints(self._client.endpoints)
+        await self._runtime.maintain(self._services)
         return True
 
     async def stop(self, _should_abort: Callable[[], bool]) -> None:
         """Sends the last writes, completes the requests in progress, and closes the affinities."""
-        await asyncio.to_thread(self._watcher.close)  # takes milliseconds, so it goes first
+        await asyncio.to_thread(self._file.watcher.close)  # takes milliseconds, so it goes first
         await self._scanner.stop()
         await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
@@ -174,27 +147,7 @@ class AffinityAgent(Agent[Client]):
         self._http.close()
         self._foreign_http.close()
         await asyncio.gather(*self._handler.pending, *map(self._close_service, self._services))
-        self._database.close()
-        for client in (*self._previous_clients, self._client):
-            client.close()
-
-    async def _reload(self) -> None:
-        try:
-            configs = await asyncio.to_thread(load_services, self._options.services)
-        except ConfigError as error:
-            if self._watcher.is_load_valid(time.monotonic()):
-                self._config_error = error.problems[0]
-                for problem in error.problems:
-                    log.warning("failed to reload the services, keeping the previous ones: %s", problem)
-            return
-        if not self._watcher.is_load_valid(time.monotonic()):
-            return
-        self.configs = configs
-        self._log_warnings()
-        await self._apply_configs()
-        self._config_error = ""
-        self._reloads += 1
-        self._report(f"reloaded the services {', '.join(self.configs)}")
+        self._runtime.close()
 
     def _log_warnings(self) -> None:
         """Logs each warning once, because a script may rewrite the file for every change of a backend."""
@@ -204,6 +157,7 @@ class AffinityAgent(Agent[Client]):
                 log.warning("%s", warning)
 
     async def _apply_configs(self) -> None:
+        self._log_warnings()
         added = {
             name: self._create_router(config) for name, config in self.configs.items() if name not in self._routers
         }
@@ -212,7 +166,7 @@ class AffinityAgent(Agent[Client]):
             service.config = self.configs[service.config.name]
             self._routers[service.config.name].proxy_files.configure(service.config)
         await asyncio.gather(
-            *(self._start_service(router.service) for router in added.values()),
+            *(self._runtime.start_service(router.service) for router in added.values()),
             *(service.monitor.start(service.config) for service in kept),
         )
         self._routers.update(added)
@@ -221,21 +175,15 @@ class AffinityAgent(Agent[Client]):
             self._retired_counts += removed.store.count_operations()
             await removed.store.flush()
             await self._close_service(removed)
-            await asyncio.to_thread(ServiceState(self._database, name).delete)
-
-    def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
-        return AffinitySettings(self._client, config.ttl_s, config.has_mirror, self._instance)
+            await self._runtime.delete_saved_state(name)
 
     def _create_router(self, config: ServiceConfig) -> RequestRouter:
         def get_problem() -> str:
             router = self._routers.get(config.name)
             own = (self._describe_stale_files([router]) or router.service.monitor.problem) if router else ""
-            return self._config_problem or self._database.problem or own
+            return self._file.problem or self._runtime.database.problem or own
 
-        state = ServiceState(self._database, config.name)
-        store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
-        monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self._instance)
-        service = SessionService(config, store, monitor)
+        service, state = self._runtime.create_service(config, get_problem)
         self._scanner.services[config.name] = ServiceConnections(service, state)
         return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
 
@@ -246,21 +194,12 @@ class AffinityAgent(Agent[Client]):
 
     async def _close_service(self, service: SessionService) -> None:
         is_serving = await self._scanner.remove(service.config.name)
-        await service.monitor.stop(is_serving=is_serving)
-        if service.pool.is_connected and not is_serving:
-            await asyncio.to_thread(service.store.affinity.report_exit, constants.IDLE_WITHDRAW_WAIT_S)
-        await service.store.close()
-
-    async def _start_service(self, service: SessionService) -> None:
-        if not await service.store.load(self._options.startup_wait_s):
-            source = "from its saved state" if service.monitor.has_saved_state else "without its stored sessions"
-            self._report(f"serving {service.config.name} {source}: {service.problem}")
-        await service.monitor.start(service.config)
+        await self._runtime.close_service(service, is_serving=is_serving)
 
     def collect_metrics(self) -> AffinityMetrics:
         services = self._services
         problems = (f"{service.config.name}: {problem}" for service in services if (problem := service.problem))
-        why = self._config_problem or self._database.problem or next(problems, "")
+        why = self._file.problem or self._runtime.database.problem or next(problems, "")
         why = why or self._describe_stale_files(self._routers.values())
         stale = [name for name, router in self._routers.items() if router.proxy_files.problem]
         stale += self._handler.missing_services.names
@@ -291,6 +230,6 @@ class AffinityAgent(Agent[Client]):
             lag_s=round(min(age_s, time.monotonic() - self._started_s), 3),
             requests=self._handler.requests,
             errors=self._handler.errors,
-            reloads=self._reloads,
+            reloads=self._file.reloads,
             **{name: counts[name] for name in AFFINITY_COUNTERS},
         )

@@ -30,7 +30,7 @@ from rocinante.agents.affinity.listings import ServiceListings
 from rocinante.agents.affinity.saved_state import SavedBackends, ServiceState
 from rocinante.agents.affinity.session_counts import SessionCountUpdater
 from rocinante.agents.affinity.session_store import SessionStore
-from rocinante.agents.affinity.shared_status import SharedStatus
+from rocinante.agents.affinity.shared_status import KernelRules, SharedStatus
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import RocinanteError
 from rocinante.flows import Backend, FlowError
@@ -40,7 +40,9 @@ from rocinante.net.resolver import HostResolver
 
 
 class BackendMonitor:
-    """Observes the backends of one service. It starts from the saved state, so a restart waits for no check."""
+    """Observes the backends of one service. It starts from the saved state, so a restart waits for no check.
+
+    With `rules`, it serves a kernel balancer, which stores no sessions."""
 
     def __init__(
         self,
@@ -50,7 +52,9 @@ class BackendMonitor:
         resolver: HostResolver,
         pacer: CheckPacer,
         instance: int,
+        rules: KernelRules | None = None,
     ) -> None:
+        self._has_sessions = rules is None
         self._config = config
         self._store = store
         self._state = state
@@ -71,7 +75,7 @@ class BackendMonitor:
         self.connections = ConnectionReport(self.pool, previous, callers)
         self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end)
         self.status = SharedStatus(
-            self.pool, self.connections, self.leases, instance, self.checker.check_reported, self._save
+            self.pool, self.connections, self.leases, instance, self.checker.check_reported, self._save, rules
         )
         self._restore(self._saved or SavedBackends({}, []), time.monotonic())
         self.listings.update_index()
@@ -191,7 +195,7 @@ class BackendMonitor:
     async def _update_listings(self) -> None:
         now_s = time.monotonic()
         self.status.connect(self._store.client)
-        if self._store.affinity.problem is not None:  # claims may be queued
+        if self._has_sessions and self._store.affinity.problem is not None:  # claims may be queued
             for backend in self.pool.records:
                 self.pool.await_session(backend, now_s + constants.UNSTORED_SESSION_S)
         self.pool.advance(now_s)
@@ -213,7 +217,8 @@ class BackendMonitor:
         self._save()
 
     async def _update_counts(self) -> None:
-        await self._counts.update(time.monotonic())
+        if self._has_sessions:
+            await self._counts.update(time.monotonic())
 
     async def _find_standbys(self) -> None:
         """Makes guests of the backends that other hosts list, so that they are checked before they are needed."""

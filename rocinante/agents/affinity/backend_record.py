@@ -90,6 +90,10 @@ class BackendRecord:
     absent_since_s: float = math.inf
     kept_until_s: float = -math.inf
     """The time until which a backend that left the file before this process started is retiring."""
+    is_listing_renewed: bool = True
+    """Whether this host has kept the listing alive, so that only a deletion can explain its absence."""
+    is_removed: bool = False
+    """Whether the pool has dropped this record because of such a deletion."""
     is_standby: bool = False
     """Whether a guest may get new sessions."""
     used_s: float = -math.inf

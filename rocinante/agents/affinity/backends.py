@@ -241,20 +241,23 @@ class BackendPool:
         """Gives up a backend's listing. It becomes a guest, because other hosts may still list it."""
         self._set_membership(record, Membership.GUEST, now_s)
         self._withdrawn[record.backend] = record.config
+        record.is_listing_renewed = True
         record.config = None
 
     def confirm_withdrawals(self, backends: Iterable[Backend]) -> None:
         for backend in backends:
             self._withdrawn.pop(backend, None)
 
-    def record_listing(self, backend: Backend, now_s: float, *, exists: bool) -> None:
+    def record_listing(self, backend: Backend, now_s: float, *, exists: bool, renews: bool = True) -> None:
         """Records whether any host lists a backend. The listing of a guest in use cannot expire (`is_in_use`)."""
         if (record := self._records.get(backend)) is None:
             if exists and len(self.list_records(Membership.GUEST)) < constants.BACKENDS_MAX:
                 self._add_record(backend, Membership.GUEST, now_s)
         elif record.is_guest:
             record.absences = 0 if exists else record.absences + 1
+            record.is_listing_renewed = renews and (exists or record.is_listing_renewed)
             if record.absences >= constants.UNLISTED_AFTER_CHECKS:
+                record.is_removed = record.is_listing_renewed
                 del self._records[backend]
 
     def set_standbys(self, standbys: Container[Backend]) -> None:

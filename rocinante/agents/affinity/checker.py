@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 
 from rocinante.agents.affinity.backend_record import BackendRecord
 from rocinante.agents.affinity.backend_tls import TrustLoader
 from rocinante.agents.affinity.backends import BackendPool, CheckKind, Instant
-from rocinante.agents.affinity.config import TCP_CHECK, HealthCheckConfig
+from rocinante.agents.affinity.config import TCP_CHECK, HealthCheckConfig, Protocol
 from rocinante.agents.affinity.health_check import PASSED, CheckPacer, CheckResult, check_backend
 from rocinante.flows import Backend
 
@@ -25,6 +26,17 @@ class BackendChecker:
         self._running: dict[tuple[Backend, CheckKind], asyncio.Task[CheckResult]] = {}
         """The checks outside the rounds. Concurrent callers share one."""
 
+    @property
+    def _connection_check(self) -> HealthCheckConfig | None:
+        """The check that shows whether a backend takes new clients. A UDP port responds only to the service's own
+        check, so without one, nothing can be found out."""
+        config = self._pool.config
+        if config.protocol is not Protocol.UDP:
+            return TCP_CHECK
+        if config.check is None or config.check.protocol is Protocol.UDP:
+            return config.check
+        return replace(TCP_CHECK, port=config.check.port)
+
     async def run_round(self, records: Collection[BackendRecord]) -> None:
         """Runs the regular checks of these backends, and records them together."""
         config = self._pool.config
@@ -32,7 +44,8 @@ class BackendChecker:
         self._pool.record_ca(trust.ca_digest if trust else "")
         if config.check is None:
             # Only a connection attempt shows when a failure ends, and `moveAfter` counts from its beginning.
-            assumed = {record.backend: PASSED for record in records if not (config.move_after_s and record.failure)}
+            can_probe = config.move_after_s and self._connection_check
+            assumed = {record.backend: PASSED for record in records if not (can_probe and record.failure)}
             self._pool.record_checks(assumed, CheckKind.SKIPPED, _read_clocks())
             records = [record for record in records if record.backend not in assumed]
         backends = [record.backend for record in records]
@@ -47,8 +60,9 @@ class BackendChecker:
 
     def check_reported(self, backends: Iterable[Backend]) -> None:
         """Starts the checks with which this host responds to another observer's report."""
-        for backend in backends:
-            self._start_check(backend, CheckKind.REQUESTED, self._pool.config.check or TCP_CHECK)
+        if (check := self._pool.config.check or self._connection_check) is not None:
+            for backend in backends:
+                self._start_check(backend, CheckKind.REQUESTED, check)
 
     async def check_new_guest(self, backend: Backend) -> None:
         if (check := self._pool.config.check) is None:
@@ -57,8 +71,10 @@ class BackendChecker:
             await asyncio.shield(self._start_check(backend, CheckKind.FIRST, check))
 
     async def accepts_connections(self, backend: Backend) -> bool:
-        """Connects to a backend now, on the port that the proxy uses."""
-        return not (await asyncio.shield(self._start_check(backend, CheckKind.CONNECTION, TCP_CHECK))).is_failure
+        """Connects to a backend now, on the port that the proxy uses. For UDP, the service's check takes that role."""
+        if (check := self._connection_check) is None:
+            return True
+        return not (await asyncio.shield(self._start_check(backend, CheckKind.CONNECTION, check))).is_failure
 
     def _start_check(self, backend: Backend, kind: CheckKind, check: HealthCheckConfig) -> asyncio.Task[CheckResult]:
         async def run() -> CheckResult:

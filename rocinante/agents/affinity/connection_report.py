@@ -68,6 +68,11 @@ class ConnectionReport:
         self._connected = (self._connected - found.keys()) | {backend for backend in found if found[backend]}
         return self._describe() != before
 
+    def record_counts(self, counts: Mapping[Backend, int], started_s: float) -> None:
+        """Records the counts of a kernel balancer, which has every backend with a connection."""
+        self._counter.record_counts(counts, started_s)
+        self._connected = set(counts)
+
     def record_failure(self, problem: str) -> bool:
         """Records a failed scan, and returns whether the report has changed."""
         before = self._describe()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+PROGRAM: Final = "agent affinity"
 DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:8082"
 DEFAULT_TTL_S: Final = 3600.0
 STARTUP_WAIT_S: Final = 5.0
@@ -38,6 +39,7 @@ CHECK_DURATION_S_MIN: Final = 0.1
 CHECK_DURATION_S_MAX: Final = 3600.0
 CHECK_THRESHOLD_MAX: Final = 100
 CHECK_STATUSES_MAX: Final = 32
+CHECK_WRONG_DATAGRAMS_MAX: Final = 16
 CHECK_PAYLOAD_BYTES_MAX: Final = 1200
 """Size of a UDP check's datagram that no usual path fragments."""
 CHECK_DATAGRAMS: Final = 3

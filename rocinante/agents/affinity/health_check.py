@@ -37,9 +37,9 @@ class CheckOutcome(Enum):
     DRAINING = auto()
     """The backend is healthy, but asks for no new sessions."""
     REFUSED = auto()
-    """Nothing listens on the port."""
+    """Nothing listens on the port. For UDP, the host has said so with an ICMP error."""
     UNREACHABLE = auto()
-    """The connection timed out, or has no route."""
+    """The connection or all datagrams timed out, or there is no route."""
     UNHEALTHY = auto()
     """The backend accepted the connection, but its response was wrong or late."""
     UNKNOWN = auto()
@@ -148,11 +148,14 @@ async def check_backend(
     """Checks a backend. `host` is the default for the Host header without TLS. A check with TLS needs a `context`."""
     outcome = CheckOutcome.UNREACHABLE
     try:
-        connection = socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET)
+        kind = socket.SOCK_DGRAM if check.protocol is Protocol.UDP else socket.SOCK_STREAM
+        connection = socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET, kind)
         with exclude_socket(connection), connection:
             await _connect(connection, (backend.host, check.port or backend.port), check.timeout_s)
             if check.only_connects:
                 return PASSED
+            if check.protocol is Protocol.UDP:
+                return await _exchange_datagrams(connection, check)
             outcome = CheckOutcome.UNHEALTHY
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             authority = check.host or check.tls.server_name or host or str(backend)
@@ -167,6 +170,22 @@ async def check_backend(
         elif error.errno == errno.ECONNREFUSED:
             outcome = CheckOutcome.REFUSED
         return CheckResult(outcome, os.strerror(error.errno or errno.EIO).lower())
+
+
+async def _exchange_datagrams(connection: socket.socket, check: HealthCheckConfig) -> CheckResult:
+    """Repeats the datagram within the timeout, because it or its response may be lost. Raises OSError."""
+    wrong_responses = 0
+    for _ in range(constants.CHECK_DATAGRAMS):
+        connection.send(check.send)
+        deadline_s = time.monotonic() + check.timeout_s / constants.CHECK_DATAGRAMS
+        with suppress(TimeoutError, BlockingIOError):  # the latter follows a datagram with a wrong checksum
+            while wrong_responses < constants.CHECK_WRONG_DATAGRAMS_MAX:
+                if check.expect in await _receive(connection, deadline_s):
+                    return PASSED
+                wrong_responses += 1
+    if not wrong_responses:
+        raise TimeoutError
+    return CheckResult(CheckOutcome.UNHEALTHY, "the response lacks the expected bytes")
 
 
 async def _run_exchange(

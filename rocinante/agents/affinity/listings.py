@@ -52,10 +52,11 @@ class ServiceListings:
         self.update_index()
 
     async def _update_guest(self, guest: BackendRecord) -> None:
-        find = self._store.find if self._pool.is_in_use(guest, time.monotonic()) else self._store.find_without_use
+        renews = self._pool.is_in_use(guest, time.monotonic())
+        find = self._store.find if renews else self._store.find_without_use
         with suppress(Unavailable):
             exists = await find(self._get_flow(guest.backend)) is not None
-            self._pool.record_listing(guest.backend, time.monotonic(), exists=exists)
+            self._pool.record_listing(guest.backend, time.monotonic(), exists=exists, renews=renews)
 
     def update_index(self) -> None:
         records = self._pool.records.values()

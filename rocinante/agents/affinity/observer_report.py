@@ -78,5 +78,7 @@ def compute_check_group(pool: BackendPool) -> int:
     settings: tuple[object, ...] = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s
     if check.protocol is not Protocol.HTTP:
         settings += check.protocol.value, check.tls.server_name, pool.ca_digest
+    if check.send:
+        settings += check.send, check.expect
     addresses = sorted(record.address for record in pool.list_own())
     return zlib.crc32(repr((settings, addresses)).encode()) or 1

@@ -1,6 +1,7 @@
 """Keeps the agent's sessions, unconfirmed writes and backend addresses in its state directory, in LevelDB.
 
     header                 JSON: the format, and the endpoints of the cluster
+    applied                exists once a kernel balancer has derived its rules from this state
     SERVICE/backends       JSON: `SavedBackends`, without its `sources`
     SERVICE/sources        JSON: those, apart because 0.7.0 rejects a field that it does not know
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
@@ -45,6 +46,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 _FORMAT: Final = 1
 _HEADER_KEY: Final = b"header"
+_APPLIED_KEY: Final = b"applied"
 _BATCH_RECORDS: Final = 256
 """Number of records per batch of a bulk operation, during which other threads wait."""
 _WRITE_BUFFER_BYTES: Final = 1024 * KIB
@@ -137,6 +139,15 @@ class StateDatabase:
         if sorted(endpoints) != self._endpoints:
             self._endpoints = sorted(endpoints)
             self.write([(_HEADER_KEY, json.dumps({"format": _FORMAT, "endpoints": self._endpoints}).encode())])
+
+    @property
+    def describes_rules(self) -> bool:
+        """Whether the saved states are at least as new as the rules in the kernel."""
+        return self.get(_APPLIED_KEY) is not None
+
+    def mark_rules_applied(self) -> None:
+        if not self.describes_rules:
+            self.write([(_APPLIED_KEY, b"")])
 
     def get(self, key: bytes) -> bytes | None:
         return self._run(lambda: self._db.get(key, verify_checksums=True))

@@ -91,6 +91,12 @@ def list_candidates(pool: BackendPool) -> list[BackendRecord]:
     raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
 
 
+def list_family_candidates(pool: BackendPool, address_size: int) -> list[BackendRecord]:
+    """Returns the backends that get the new flows of one address family, which the kernel cannot change."""
+    others = {backend for backend in pool.records if len(backend.address) != address_size}
+    return _list_best(pool, others) or _list_last_resorts(pool, others)
+
+
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:
     """Returns a backend that is up and not among `failed`, if there is one."""
     return _rendezvous(seed, candidates).backend if (candidates := _list_best(pool, failed)) else None
@@ -102,9 +108,10 @@ def _list_best(pool: BackendPool, failed: Container[Backend]) -> list[BackendRec
     return [] if best is Rank.NONE else [record for rank, record in ranked if rank is best]
 
 
-def _list_last_resorts(pool: BackendPool) -> list[BackendRecord]:
+def _list_last_resorts(pool: BackendPool, excluded: Container[Backend] = ()) -> list[BackendRecord]:
     """If no backend is up, the fault may be this host's, so any listed one will do."""
-    enabled = [record for record in pool.list_records(Membership.LISTED) if record.state is BackendState.ENABLED]
+    listed = [record for record in pool.list_records(Membership.LISTED) if record.backend not in excluded]
+    enabled = [record for record in listed if record.state is BackendState.ENABLED]
     return [record for record in enabled if not (record.config and record.config.is_draining)] or enabled
 
 

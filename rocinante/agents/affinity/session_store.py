@@ -35,6 +35,7 @@ class AffinitySettings(NamedTuple):
     ttl_s: float
     has_mirror: bool
     status_instance: int
+    program: str = constants.PROGRAM
 
 
 class SessionStore:
@@ -264,7 +265,7 @@ class SessionStore:
             ttl=settings.ttl_s,
             timeout_s=self._wait_s,
             address=service_address(self._name),
-            program="agent affinity",
+            program=settings.program,
             get_problem=self._get_problem,
             status_instance=settings.status_instance,
             mirror=settings.has_mirror,

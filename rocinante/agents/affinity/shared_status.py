@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backends import BackendPool, Decision
@@ -29,6 +29,22 @@ from rocinante.formats.backends import BackendState
 T = TypeVar("T")
 
 
+class KernelRules(Protocol):
+    """The rules of a kernel balancer, which follow the pool with a delay. A proxy needs none, because it asks."""
+
+    kind: str
+
+    def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
+        """Notes that the pool may have changed."""
+
+    @property
+    def has_applied_states(self) -> bool:
+        """Whether the kernel follows the pool's states."""
+
+    def select_targeted(self, backends: Iterable[Backend]) -> set[Backend]:
+        """Returns the backends to which the kernel may be sending new flows."""
+
+
 class SharedStatus:
     """Runs on the event loop. `check` is called with the backends on which another observer has a new result, and
     `on_states` after the operator's states have changed."""
@@ -41,7 +57,9 @@ class SharedStatus:
         instance: int,
         check: Callable[[Sequence[Backend]], None],
         on_states: Callable[[], None],
+        rules: KernelRules | None = None,
     ) -> None:
+        self._rules = rules
         self._pool = pool
         self._connections = connections
         self._leases = leases
@@ -67,7 +85,8 @@ class SharedStatus:
 
             name = self._pool.config.name
             follower = StatusFollower(client._connection, name, self._instance, notify_loop)
-            publisher = StatusPublisher(client._connection, name, AFFINITY_AGENT, self._instance, is_persistent=True)
+            kind = self._rules.kind if self._rules else AFFINITY_AGENT
+            publisher = StatusPublisher(client._connection, name, kind, self._instance, is_persistent=True)
             self._client = client
             self._workers = follower, publisher
             self._pool.record_disconnection()
@@ -79,7 +98,8 @@ class SharedStatus:
         self._workers = self._client = None
         if workers is not None:
             workers[0].close()
-            wait_s = constants.WITHDRAW_WAIT_S if is_serving else constants.IDLE_WITHDRAW_WAIT_S
+            delays_requests = is_serving and self._rules is None
+            wait_s = constants.WITHDRAW_WAIT_S if delays_requests else constants.IDLE_WITHDRAW_WAIT_S
             workers[1].close(wait_s, withdraws=withdraws, is_serving=is_serving)
 
     async def wait_loaded(self, timeout_s: float) -> None:
@@ -115,6 +135,8 @@ class SharedStatus:
         self._changed.set()
         self._changed = asyncio.Event()
         self.cookie_scopes.set_name(self._pool.config.cookie)
+        if self._rules is not None:
+            self._rules.follow(self._pool, time.monotonic(), has_loaded_states=self._view.is_loaded)
         if self._workers is None or not self._view.is_loaded:
             return
         config = self._pool.config
@@ -123,9 +145,11 @@ class SharedStatus:
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
         leased = self._leases.select_leased(self._connections.list_backends(), time.time())
+        if self._rules is not None:
+            leased |= self._rules.select_targeted(self._connections.list_backends())
         self._connections.add_counts(entries, now_s, leased)
         digest = self._view.intents_digest
-        if not leased.isdisjoint(self._pool.states):
+        if not leased.isdisjoint(self._pool.states) or (self._rules and not self._rules.has_applied_states):
             digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
         elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members

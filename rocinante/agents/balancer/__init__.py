@@ -3,7 +3,14 @@
 A *data plane* is the part that forwards packets, such as an nftables table. A *plan* is what it must do. All decisions
 come from the affinity agent's pool and selection, so every balancer follows the same rules.
 
-data_plane   the plan, and the interface that each agent implements
+agent          adds the balancer to the conntrack or IPVS agent
+runner         its thread, its services and their reloads
+config         the services of a file that the kernel can serve
+planner        derives a service's plan from its pool
+service_rules  tracks how far the kernel has followed that plan, for the service's report
+synchronizer   applies the plans, and cuts and counts flows
+data_plane     the plan, and the interface that each agent implements
+metrics        the balancer's metrics
 """
 
 __all__: list[str] = []

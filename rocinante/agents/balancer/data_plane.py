@@ -64,7 +64,7 @@ class DataPlane(Protocol):
         """Returns why this data plane cannot serve a service as it is described, or "". The file is then invalid."""
 
     def has_rules(self) -> bool:
-        """Returns whether the rules of an earlier process are in effect."""
+        """Returns whether any rules are in effect, even those of an earlier process or plan."""
 
     def apply(self, plan: Plan) -> None:
         """Replaces all rules, atomically if possible, and returns when new flows follow them. It moves no flow."""

@@ -100,9 +100,15 @@ def add_status_commands(app: typer.Typer, kind: str) -> None:
         _, stats = call_agent(kind, "GET", "/status", control)
         lines = (
             f"{name.replace('_', ' '):<14} {', '.join(value) if isinstance(value, list) else value}"
-            for name, value in stats.items()
+            for name, value in _flatten_status(stats).items()
         )
         print_result(ctx, stats, lines)
+
+
+def _flatten_status(stats: dict[str, Any]) -> dict[str, Any]:
+    """Gives each field of the agent's balancer a line of its own."""
+    own = {name: value for name, value in stats.items() if name != "balancer"}
+    return own | {f"balancer_{name}": value for name, value in stats.get("balancer", {}).items()}
 
 
 def _get_not_ready_reason(kind: str, control: Path | None) -> str:

@@ -76,7 +76,7 @@ def test_affinity_agent_discards_file_rewritten_during_load(cluster, tmp_path, m
     options = affinity_agent.AffinityAgentOptions(path, startup_wait_s=0.01)
     agent = affinity_agent.AffinityAgent(Client(cluster.endpoints), options, print)
     load_services = affinity_agent.load_services
-    monkeypatch.setattr(affinity_agent, "load_services", load_during_rewrite)
+    monkeypatch.setattr(agent._file, "_load", load_during_rewrite)
     monkeypatch.setattr(affinity_constants, "TICK_S", 0)
     metrics = asyncio.run(reload())
     assert list(agent.configs) == ["web", "shop"]

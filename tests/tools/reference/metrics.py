@@ -50,7 +50,8 @@ def render() -> Iterator[str]:
     yield "## Agents"
     yield "An agent serves its metrics at the address of its [`--metrics` option](cli.md#rocinante-agent)."
     for agent, text in export_agent_metrics().items():
-        yield f"### `{agent}` agent"
+        is_shared = agent == "balancing"
+        yield "### `conntrack` and `ipvs` agents with `--services`" if is_shared else f"### `{agent}` agent"
         yield _render_table(map(_describe_family, text_string_to_metric_families(text)))
     yield "## Python client"
     yield (

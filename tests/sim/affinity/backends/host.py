@@ -187,8 +187,8 @@ class ProxyHost(Machine):
         self.network.is_cut = True
         self.network.close()
         if hasattr(self, "_agent"):
-            self._agent._database.close()
-            self._agent._watcher.close()
+            self._agent._runtime.database.close()
+            self._agent._file.watcher.close()
         self._scheduler.call_on_host(self, self.process.kill)
         self._scheduler.call_on_host(self, self._loop.close_pending_tasks)
         self.generation += 1

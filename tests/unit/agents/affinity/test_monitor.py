@@ -5,21 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections import Counter
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity import checker, constants, shared_status
-from rocinante.agents.affinity.backend_monitor import BackendMonitor
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, ServiceConfig
-from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.affinity.saved_state import StateDatabase
 from rocinante.agents.affinity.selection import choose_backend
 from rocinante.agents.affinity.service import SessionService
-from rocinante.client.backends.view import ServiceView
 from rocinante.errors import Unavailable
 from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backend_verdicts import CheckGroup, ServiceVerdict
@@ -28,51 +22,7 @@ from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
 from tests.unit.agents.affinity.pools import SUSPECT, A, B, C, D
-
-INSTANCE = 7
-DRAINED = ServiceView(is_loaded=True, is_current=True, states={str(B): BackendState.DRAINING})
-
-
-class Surroundings:
-    """The cluster, the backends and the state directory of one agent."""
-
-    def __init__(self, database, monkeypatch):
-        self.state = ServiceState(database, "web")
-        self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None, get=lambda _: None))
-        self.publisher = mock.Mock(problem="")
-        self.follower = mock.Mock(view=DRAINED)
-        self.checks = Counter()
-        self.dead = set()
-        monkeypatch.setattr(shared_status, "StatusFollower", self._follow)
-        monkeypatch.setattr(shared_status, "StatusPublisher", lambda *_, **_options: self.publisher)
-        monkeypatch.setattr(checker, "check_backend", self._check)
-        monkeypatch.setattr(constants, "LISTING_INTERVAL_S", 0.001)
-
-    def _follow(self, _connection, _service, _instance, on_change):
-        self.notify = self.follower.start = on_change
-        return self.follower
-
-    async def _check(self, backend, *_):
-        self.checks[backend] += 1
-        return CheckResult(CheckOutcome.REFUSED, "refused") if backend in self.dead else PASSED
-
-    def show(self, **fields):
-        self.follower.view = self.follower.view._replace(**fields)
-        self.notify()
-
-    def get_entry(self, backend):
-        return self.publisher.publish.call_args.args[0][str(backend)]
-
-    @asynccontextmanager
-    async def run(self, *backends, **settings):
-        settings = {"check": HealthCheckConfig(interval_s=3600)} | settings
-        config = ServiceConfig("web", tuple(map(BackendConfig, backends)), **settings)
-        monitor = BackendMonitor(config, self.store, self.state, mock.Mock(), CheckPacer(), INSTANCE)
-        await monitor.start(config)
-        try:
-            yield monitor
-        finally:
-            await monitor.stop()
+from tests.unit.agents.affinity.surroundings import DRAINED, INSTANCE, Surroundings
 
 
 @pytest.fixture

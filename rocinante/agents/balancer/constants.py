@@ -1,0 +1,19 @@
+"""Intervals and limits of the kernel balancer. Each name includes its unit."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SYNC_TICK_S: Final = 0.1
+"""Interval at which the balancer checks whether an operation on the data plane is due. A new plan does not wait."""
+VERIFY_INTERVAL_S: Final = 0.5
+"""Interval at which it verifies that its rules are in effect, and retries a failed operation."""
+OPERATION_TIMEOUT_S: Final = 60.0
+"""Time after which an operation on the data plane counts as failed."""
+URGENT_COUNT_PAUSE_S: Final = 0.5
+URGENT_COUNT_TIME_SHARE: Final = 0.2
+"""The pause between counts on which a drain may wait, and the share of the time that they may take."""
+ROUTINE_COUNT_PAUSE_S: Final = 2.0
+ROUTINE_COUNT_TIME_SHARE: Final = 0.02
+"""The same for the other counts, which find the flows that another balancer has created."""
+COUNT_PAUSE_S_MAX: Final = 30.0

@@ -1,0 +1,53 @@
+"""The metrics of a kernel balancer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, ClassVar
+
+from rocinante.agents.health import AgentHealth
+from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
+
+
+@dataclass(frozen=True, slots=True)
+class BalancingMetrics(AgentMetrics):
+    agent: ClassVar[str] = "balancing"
+
+    ready: Annotated[
+        bool, Gauge("1 if the file is valid and applied, flows are counted, and each service has a backend that is up.")
+    ] = False
+    why: str = "the backends have not been checked yet"
+    forwarding: Annotated[bool, Gauge("1 if rules are in effect, even if they are not current.")] = False
+    services: tuple[str, ...] = ()
+    targets: tuple[str, ...] = ()
+    """The backends that get new flows by the applied rules, as SERVICE/IP:PORT."""
+    down: tuple[str, ...] = ()
+    """The backends that have not passed their last check, in the same form."""
+    out_of_service: tuple[str, ...] = ()
+    """The backends that this agent treats as drained or disabled, in the same form."""
+    backends: Annotated[int, Gauge("Backends of the TCP and UDP services in the file.")] = 0
+    backends_up: Annotated[int, Gauge("Those of them that passed their last check.")] = 0
+    reloads: Annotated[int, Counter("Successful reloads of the file.")] = 0
+    applies: Annotated[int, Counter("Updates of the kernel's rules.")] = 0
+    restores: Annotated[int, Counter("Times that the rules were found missing or changed.")] = 0
+    cuts: Annotated[int, Counter("Flows ended because their backend was disabled, removed or dead.")] = 0
+    errors: Annotated[int, Counter("Failed attempts to update the rules, or to count or end flows.")] = 0
+
+    @property
+    def rate_counters(self) -> tuple[int, ...]:
+        return ()
+
+    @property
+    def summary(self) -> str:
+        return f"{self.backends_up} of {self.backends} backends up" if self.services else "no TCP or UDP service"
+
+    def format_line(self, *_rates: float) -> str:
+        return self.summary
+
+    def health(self) -> AgentHealth:
+        """Fails only without rules, because keepalived then moves the address to a host that may have the same
+        problem."""
+        return AgentHealth(self.forwarding, "" if self.forwarding else self.why, self.summary, 0, 0.0)
+
+    def reported_health(self) -> AgentHealth:
+        return AgentHealth(self.ready, self.why, self.summary, 0, 0.0)

@@ -1,0 +1,74 @@
+"""Derives a service's plan from its `BackendPool`. Performs no I/O, and takes the time as an argument.
+
+**A backend's flows end only if it is disabled, removed, or agreed dead**, which is when a session would move. A backend
+that nobody is known to list keeps its flows, because its listing may have expired while its datacenter was silent."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from rocinante.agents.affinity.backend_record import BackendRecord, Health
+from rocinante.agents.affinity.backends import BackendPool, Decision
+from rocinante.agents.affinity.config import Frontend, Removal, ServiceConfig
+from rocinante.agents.affinity.selection import list_family_candidates
+from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+
+_ADDRESS_SIZES: Final = (4, 16)
+
+
+class ServicePlanner:
+    """Remembers what the pool does not: which backends have flows, and which of those it has seen removed."""
+
+    def __init__(self, config: ServiceConfig) -> None:
+        self._config = config
+        self._former_frontends: tuple[Frontend, ...] = ()
+        self.connected: frozenset[Backend] = frozenset()
+        """The backends that had flows in the last count."""
+        self._previous_records: list[BackendRecord] = []
+        self._removed: set[Backend] = set()
+
+    def configure(self, config: ServiceConfig, all_frontends: Collection[Frontend]) -> None:
+        """Applies a reload. A frontend that has left the service is still counted, unless another one has it now."""
+        taken = {(frontend.protocol, frontend.address) for frontend in all_frontends}
+        previous = (*self._former_frontends, *self._config.frontends)
+        self._former_frontends = tuple(item for item in previous if (item.protocol, item.address) not in taken)
+        self._config = config
+
+    def record_count(self, connected: Collection[Backend], ended: Collection[Backend]) -> None:
+        """Records the backends that have flows. `ended` has those whose flows were cut before the count."""
+        self.connected = frozenset(connected)
+        self._removed -= set(ended) - self.connected
+
+    def plan(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> ServicePlan:
+        """Returns the current plan, and notes the backends that it uses. Saved states may be outdated, so without
+        `has_loaded_states` a disabled backend only gets no new flows."""
+        candidates = {size: list_family_candidates(pool, size) for size in _ADDRESS_SIZES}
+        chosen = sorted((record for records in candidates.values() for record in records), key=lambda item: item.packed)
+        targets = {record.backend: record.weight for record in chosen}
+        for backend in (*targets, *self.connected):
+            pool.record_use(backend)
+        self._find_removals(pool)
+        healthy_sizes = {len(record.backend.address) for record in chosen if record.health is Health.UP}
+        ending = {*self._removed, *_list_agreed_dead(pool, healthy_sizes, now_s)}
+        if has_loaded_states:
+            ending.update(backend for backend, state in pool.states.items() if state is BackendState.DISABLED)
+        kept = {*pool.records, *pool.states} - targets.keys() - ending
+        return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends)
+
+    def _find_removals(self, pool: BackendPool) -> None:
+        """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""
+        if pool.config.removal is Removal.MOVE:
+            self._removed.update(record.backend for record in self._previous_records if record.is_removed)
+        self._removed -= pool.records.keys()
+        self._previous_records = list(pool.records.values())
+
+
+def _list_agreed_dead(pool: BackendPool, healthy_sizes: Collection[int], now_s: float) -> Iterator[Backend]:
+    """Yields the dead backends whose clients have a better one to go to. Otherwise the fault may be this host's."""
+    for backend, record in pool.records.items():
+        can_move = record.state is not BackendState.DISABLED and len(backend.address) in healthy_sizes
+        if can_move and pool.decide(backend, now_s, reaches_observers=True) is Decision.MOVE:
+            yield backend

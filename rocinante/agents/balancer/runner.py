@@ -1,0 +1,259 @@
+"""Runs the services of a kernel balancer on the thread `balancer`, so that neither they nor the data plane can delay
+the agent's replication."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import uvloop
+
+from rocinante.agents.affinity import constants as affinity_constants
+from rocinante.agents.affinity.backend_record import Health, Membership
+from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.service_file import ServiceFile
+from rocinante.agents.affinity.service_runtime import RuntimeOptions, ServiceRuntime
+from rocinante.agents.balancer import constants
+from rocinante.agents.balancer.config import load_balanced_services
+from rocinante.agents.balancer.data_plane import DataPlane
+from rocinante.agents.balancer.metrics import BalancingMetrics
+from rocinante.agents.balancer.service_rules import ServiceRules
+from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
+from rocinante.client import Client
+from rocinante.errors import ConfigError, RocinanteError, Unavailable
+from rocinante.flows import Backend
+
+
+@dataclass(frozen=True, slots=True)
+class BalancerOptions:
+    services: Path
+    kind: str
+    """The kind of balancer in the reports, such as `CONNTRACK_AGENT`."""
+    location: str = ""
+    """What tells apart several agents of one kind on a host. It must be the same after a restart."""
+    state_directory: Path | None = None
+    startup_wait_s: float = affinity_constants.STARTUP_WAIT_S
+
+
+class BalancerRunner:
+    """Balances the TCP and UDP services of a file through a data plane. `report` receives messages for the operator.
+
+    The constructor raises ConfigError if the file is invalid. The public methods are for the agent's own thread."""
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        options: BalancerOptions,
+        make_client: Callable[[], Client],
+        report: Callable[[str], None],
+    ) -> None:
+        self._kind = options.kind
+        self._make_client = make_client
+        self._report = report
+        load = partial(load_balanced_services, explain_unsupported=plane.explain_unsupported)
+        self._file = ServiceFile(options.services, load)
+        runtime_options = RuntimeOptions(
+            [options.kind, options.location],
+            options.startup_wait_s,
+            state_directory=options.state_directory,
+            program=options.kind,
+            has_sessions=False,
+        )
+        self._runtime = ServiceRuntime(make_client(), runtime_options, report)
+        self._synchronizer = DataPlaneSynchronizer(plane, self._runtime.database)
+        self._services: dict[str, SessionService] = {}
+        self._rules: dict[str, ServiceRules] = {}
+        self._loop = uvloop.new_event_loop()
+        self._result: Future[None] | None = None
+        self._plan_changed = asyncio.Event()
+        self._stepped = asyncio.Event()
+        self._stopping = asyncio.Event()
+        self.is_started = False
+        """Whether the first plan has been applied, has failed, or must wait for the cluster."""
+        self.metrics = BalancingMetrics(services=tuple(self.configs))
+
+    @property
+    def configs(self) -> dict[str, ServiceConfig]:
+        return self._file.configs
+
+    def start(self) -> None:
+        """Returns at once. Raises AgentError for an unusable state directory."""
+        self._runtime.open()
+        executor = ThreadPoolExecutor(1, thread_name_prefix="balancer")
+        self._result = executor.submit(self._run_event_loop)
+        executor.shutdown(wait=False)
+
+    def raise_if_failed(self) -> None:
+        """Raises the exception that has ended the thread, so that the agent never runs on with frozen rules."""
+        if self._result is not None and self._result.done():
+            self._result.result()
+
+    def request_reload(self) -> None:
+        """Requests a reload of the file, even if it appears unchanged. Safe in a signal handler."""
+        self._file.watcher.request_reload()
+
+    def replace_client(self) -> None:
+        """Switches to a new client, because the cluster's address or credentials have changed."""
+        try:
+            client = self._make_client()
+        except (ConfigError, RocinanteError) as error:
+            self._report(f"the services keep the previous cluster configuration: {error}")
+        else:
+            self._call_on_loop(partial(self._runtime.replace_client, client))
+
+    def recount(self) -> None:
+        """Discards the counts, because flows have been added at once, as by a takeover. Thread-safe."""
+        self._call_on_loop(self._synchronizer.recount)
+
+    async def stop(self) -> None:
+        """Stops the thread, and leaves the rules in effect. It may be called without `start`."""
+        if self._result is None:
+            self._loop.close()
+        elif not self._result.done():
+            self._call_on_loop(self._stopping.set)
+            await asyncio.wait([asyncio.wrap_future(self._result)])
+        self._synchronizer.close()
+        self._file.watcher.close()
+        self._runtime.close()
+
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop has been closed
+            self._loop.call_soon_threadsafe(callback)
+
+    # --- the balancer's thread
+
+    def _run_event_loop(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(self._serve())
+
+    async def _serve(self) -> None:
+        tasks = [asyncio.create_task(self._balance()), asyncio.create_task(self._stopping.wait())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            # The rules keep sending new flows, so drains must wait for the next process.
+            await asyncio.gather(*(self._close_service(name, is_serving=True) for name in list(self._services)))
+
+    async def _balance(self) -> None:
+        await self._synchronizer.inspect_rules()
+        self._update_metrics()
+        await self._start_services()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._synchronize())
+            group.create_task(self._find_guests())
+            while True:
+                await asyncio.sleep(affinity_constants.TICK_S)
+                await self._file.reload_if_due(self._reload_services, self._report)
+                await self._runtime.maintain(list(self._services.values()))
+                self._update_metrics()
+
+    async def _synchronize(self) -> None:
+        while True:
+            self._plan_changed.clear()
+            stepped = self._stepped
+            self._stepped = asyncio.Event()
+            await self._synchronizer.step()
+            stepped.set()
+            if not self.is_started:
+                self._update_metrics()
+                self.is_started = True
+            with suppress(TimeoutError):
+                async with asyncio.timeout(constants.SYNC_TICK_S):
+                    await self._plan_changed.wait()
+
+    async def _find_guests(self) -> None:
+        """Adds the backends that have flows here and that another host lists, so that they are checked too."""
+        while True:
+            await asyncio.sleep(affinity_constants.LISTING_INTERVAL_S)
+            for service in list(self._synchronizer.services.values()):
+                unknown = service.rules.planner.connected - service.monitor.pool.records.keys()
+                with suppress(Unavailable):
+                    for backend in sorted(unknown, key=str)[: affinity_constants.BACKENDS_MAX]:
+                        await service.monitor.listings.look_up(backend)
+
+    async def _start_services(self) -> None:
+        """Applies the file. The frontends of all services change together, and only after the first checks."""
+        configs = self.configs
+        added = [self._create_service(config) for name, config in configs.items() if name not in self._services]
+        kept = [service for name, service in self._services.items() if name in configs and service not in added]
+        for service in kept:
+            service.config = configs[service.config.name]
+        await asyncio.gather(
+            *map(self._runtime.start_service, added), *(service.monitor.start(service.config) for service in kept)
+        )
+        frontends = [frontend for config in configs.values() for frontend in config.frontends]
+        for name, config in configs.items():
+            self._rules[name].planner.configure(config, frontends)
+            self._services[name].monitor.status.publish()
+        self._synchronizer.set_services(
+            {name: BalancedService(self._services[name].monitor, self._rules[name]) for name in configs}
+        )
+
+    async def _reload_services(self) -> None:
+        await self._start_services()
+        await self._stepped.wait()
+        for name in self._services.keys() - self.configs.keys():
+            is_serving = await self._synchronizer.may_have_flows(name, self._rules[name].plan)
+            await self._close_service(name, is_serving=is_serving)
+            await self._runtime.delete_saved_state(name)
+
+    def _create_service(self, config: ServiceConfig) -> SessionService:
+        def get_problem() -> str:
+            service = self._services.get(config.name)
+            return self._find_shared_problem() or (service.monitor.problem if service else "")
+
+        rules = self._rules[config.name] = ServiceRules(config, self._kind, self._plan_changed.set)
+        service, _ = self._runtime.create_service(config, get_problem, rules)
+        service.monitor.connections.record_failure(NOT_COUNTED)
+        self._services[config.name] = service
+        return service
+
+    async def _close_service(self, name: str, *, is_serving: bool) -> None:
+        service = self._services[name]
+        await service.store.flush()
+        await self._runtime.close_service(service, is_serving=is_serving)
+        del self._services[name], self._rules[name]
+
+    def _find_shared_problem(self) -> str:
+        return self._synchronizer.problem or self._file.problem or self._runtime.database.problem
+
+    def _update_metrics(self) -> None:
+        services = self._services
+        synchronizer = self._synchronizer
+        problems = (f"{name}: {problem}" for name, service in services.items() if (problem := service.problem))
+        why = self._find_shared_problem() or next(problems, "")
+        if not why and synchronizer.applied is None:
+            why = "the rules have not been applied yet"
+        listed = {name: service.pool.list_records(Membership.LISTED) for name, service in services.items()}
+        down = _format_backends(
+            {name: [item.backend for item in items if item.health is not Health.UP] for name, items in listed.items()}
+        )
+        backends = sum(map(len, listed.values()))
+        self.metrics = BalancingMetrics(
+            ready=not why,
+            why=why,
+            forwarding=synchronizer.has_rules,
+            services=tuple(self.configs),
+            targets=_format_backends({name: plan.targets for name, plan in (synchronizer.applied or {}).items()}),
+            down=down,
+            out_of_service=_format_backends({name: service.pool.states for name, service in services.items()}),
+            backends=backends,
+            backends_up=backends - len(down),
+            reloads=self._file.reloads,
+            **synchronizer.totals,
+        )
+
+
+def _format_backends(by_service: Mapping[str, Collection[Backend]]) -> tuple[str, ...]:
+    return tuple(sorted(f"{name}/{backend}" for name, backends in by_service.items() for backend in backends))

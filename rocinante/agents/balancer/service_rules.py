@@ -1,0 +1,68 @@
+"""Tracks how far the kernel has followed one service's plan. Performs no I/O, and takes the time as an argument.
+
+The report of a balancer describes its rules, and not its intentions. For example, a backend is drained at 0 s, and the
+plan without it is applied at 0.1 s. The balancer confirms the drain then, and counts its connections from 0.6 s on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.agents.balancer.planner import ServicePlanner
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+
+
+class ServiceRules:
+    """Implements `KernelRules`. `on_change` is called when `plan` has changed."""
+
+    def __init__(self, config: ServiceConfig, kind: str, on_change: Callable[[], None]) -> None:
+        self.kind = kind
+        self._on_change = on_change
+        self.planner = ServicePlanner(config)
+        self.plan = ServicePlan(config, {})
+        self.has_loaded_states = False
+        self._states: Mapping[Backend, BackendState] = {}
+        """The states from which `plan` was derived."""
+        self._applied: ServicePlan | None = None
+        """None while it is unknown what the kernel does."""
+        self._applied_states: Mapping[Backend, BackendState] | None = None
+        self._applying: ServicePlan | None = None
+
+    def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
+        previous = self.plan
+        self.plan = self.planner.plan(pool, now_s, has_loaded_states=has_loaded_states)
+        self.has_loaded_states = has_loaded_states
+        self._states = pool.states
+        if self.plan == self._applied and self._applying is None:
+            self._applied_states = pool.states
+        if self.plan != previous:
+            self._on_change()
+
+    def begin_apply(self) -> Callable[[], None]:
+        """Records that `plan` is about to be applied. Returns the function to call once that has succeeded."""
+        plan = self._applying = self.plan
+        states = self._states
+
+        def finish() -> None:
+            self._applied = plan
+            self._applied_states = states
+            self._applying = None
+
+        return finish
+
+    def record_loss(self) -> None:
+        """Records that the rules are gone, or that applying them has failed."""
+        self._applied = self._applied_states = self._applying = None
+
+    @property
+    def has_applied_states(self) -> bool:
+        return self._applied_states == self._states
+
+    def select_targeted(self, backends: Iterable[Backend]) -> set[Backend]:
+        if self._applied is None:
+            return set(backends)
+        plans = (self._applied, self._applying or self._applied)
+        return {backend for backend in backends if any(backend in plan.targets for plan in plans)}

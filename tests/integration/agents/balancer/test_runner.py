@@ -1,0 +1,208 @@
+"""Tests kernel balancers with a real cluster, real checks and a data plane in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import threading
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.metrics import AffinityMetrics
+from rocinante.agents.balancer.agent import BalancingAgent
+from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
+from rocinante.agents.health import AgentHealth
+from rocinante.client import Client
+from rocinante.flows import Backend
+from rocinante.flows.session import SESSION_ZONE
+from rocinante.formats.backend_records import CONNTRACK_AGENT
+from tests.integration.links.sites import TIMERS
+from tests.support.cluster import Cluster
+from tests.support.polling import TIMEOUT_S, wait_until
+from tests.support.ports import refused_endpoint
+from tests.unit.agents.balancer.fake_plane import FakePlane
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster"), 1, timers=TIMERS) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+class Gateway:
+    """One host, whose kernel and state directory outlive its agent."""
+
+    def __init__(self, directory, endpoints):
+        directory.mkdir()
+        self.directory = directory
+        self.endpoints = endpoints
+        self.plane = FakePlane()
+        self.runner = None
+
+    def write(self, backends, name="web", **settings):
+        check = {"interval": "100ms", "timeout": "30s"}
+        service = {"protocol": "tcp", "listen": "192.0.2.1:80", "backends": list(map(str, backends)), "check": check}
+        (self.directory / "new").write_text(json.dumps({"services": {name: service | settings}}))
+        (self.directory / "new").replace(self.directory / "services.yaml")
+
+    def create_runner(self, startup_wait_s=TIMEOUT_S):
+        path = self.directory
+        options = BalancerOptions(path / "services.yaml", CONNTRACK_AGENT, path.name, path, startup_wait_s)
+        self.runner = BalancerRunner(self.plane, options, lambda: Client(self.endpoints), print)
+        return self.runner
+
+    def start(self, **options):
+        self.create_runner(**options).start()
+        self.wait(lambda: self.runner.is_started)
+
+    def stop(self):
+        if self.runner is not None:
+            asyncio.run(self.runner.stop())
+            self.runner.raise_if_failed()
+            self.runner = None
+
+    def wait(self, condition):
+        wait_until(lambda: self.runner.raise_if_failed() or condition(), lambda: str(self.runner.metrics), poll_s=0.05)
+
+
+class Site(ExitStack):
+    def __init__(self, directory, cluster):
+        super().__init__()
+        self.directory = directory
+        self.client = self.enter_context(Client(cluster.endpoints()))
+        self.listeners = {}
+
+    def start_backend(self):
+        listener = self.enter_context(socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN))
+        backend = Backend(*listener.getsockname())
+        self.listeners[backend] = listener
+        return backend
+
+    def add_gateway(self, name, backends, **settings):
+        gateway = Gateway(self.directory / name, self.client.endpoints)
+        self.callback(gateway.stop)
+        gateway.write(backends, **settings)
+        return gateway
+
+    def describe(self, backend):
+        (service,) = self.client.backends.list("web", backend)
+        return service.backends[0]
+
+    def wait_listed(self, backend):
+        wait_until(lambda: self.client.backends.list("web", backend) and self.describe(backend).gets_new_sessions)
+
+
+@pytest.fixture
+def site(tmp_path, cluster, monkeypatch):
+    monkeypatch.setattr(constants, "IDLE_WITHDRAW_WAIT_S", TIMEOUT_S)
+    with Site(tmp_path, cluster) as site:
+        site.client.flows.delete_where(everything=True)
+        site.client.flows.delete_where(zone=SESSION_ZONE)
+        yield site
+
+
+def test_drain_waits_for_flows_and_for_a_stopped_agent(site):
+    old, new = site.start_backend(), site.start_backend()
+    gateway = site.add_gateway("one", [old, new])
+    gateway.plane.flows[old] = 3
+    gateway.start()
+    assert gateway.plane.targets == {old, new}
+    site.wait_listed(old)
+
+    site.client.backends.set_state(old, "draining")
+    gateway.wait(lambda: site.describe(old).connections == 3)
+    assert gateway.plane.targets == {new}
+    assert site.describe(old).remaining[0].place.startswith("conntrack agent on ")
+    assert not site.describe(old).safe_to_stop
+    gateway.plane.flows.clear()
+    gateway.wait(lambda: site.describe(old).safe_to_stop)
+
+    gateway.plane.failing.add("count")
+    gateway.wait(lambda: not site.describe(old).safe_to_stop and not gateway.runner.metrics.ready)
+    gateway.plane.failing.clear()
+    gateway.runner.replace_client()
+    gateway.wait(lambda: site.describe(old).safe_to_stop and gateway.runner.metrics.ready)
+
+    gateway.stop()
+    assert gateway.plane.targets == {new}
+    assert not site.describe(old).safe_to_stop
+
+    gateway.plane.plan = None
+    gateway.endpoints = [*gateway.endpoints, site.enter_context(refused_endpoint())]
+    gateway.start()
+    assert gateway.plane.targets == {new}
+
+
+def test_flows_to_the_backend_of_a_lost_host_stay_until_it_is_disabled(site):
+    own, guest = site.start_backend(), site.start_backend()
+    lost = site.add_gateway("lost", [guest])
+    gateway = site.add_gateway("one", [own])
+    lost.start()
+    gateway.plane.flows[guest] = 2
+    gateway.start()
+    gateway.wait(lambda: guest in gateway.plane.plan["web"].kept)
+    lost.stop()
+
+    site.client.backends.set_state(guest, "draining", force=True)
+    gateway.wait(lambda: any(item.connections == 2 for item in site.describe(guest).remaining))
+    assert gateway.plane.targets == {own}
+    assert not gateway.plane.calls["cut"]
+    site.client.backends.set_state(guest, "disabled", force=True)
+    gateway.wait(lambda: not gateway.plane.flows)
+
+
+def test_flows_end_when_their_backend_dies_or_leaves_the_file(site, monkeypatch):
+    monkeypatch.setattr(constants, "LISTING_INTERVAL_S", 0.1)
+    stays, dies, leaves, added = (site.start_backend() for _ in range(4))
+    gateway = site.add_gateway("one", [stays, dies, leaves])
+    gateway.plane.flows.update({stays: 1, dies: 1, leaves: 1})
+    gateway.start()
+    site.listeners[dies].shutdown(socket.SHUT_RD)
+    gateway.write([stays, dies, added])
+    gateway.wait(lambda: gateway.plane.flows.keys() == {stays} and gateway.plane.targets == {stays, added})
+
+    gateway.write([stays], proxyProtocol=True)
+    gateway.wait(lambda: "proxyProtocol requires a proxy" in gateway.runner.metrics.why)
+    assert gateway.plane.targets == {stays, added}
+
+    gateway.write([stays], name="other")
+    gateway.wait(lambda: gateway.runner.metrics.reloads == 2)
+    assert list(gateway.plane.plan) == ["other"]
+    (removed,) = site.client.backends.list("web")
+    assert any("stopped for" in cause for cause in removed.unconfirmed)
+
+
+def test_agent_keeps_iterating_while_its_data_plane_blocks(site):
+    gateway = site.add_gateway("one", [site.start_backend()])
+    gateway.endpoints = [site.enter_context(refused_endpoint())]
+    entered, resumed = threading.Event(), threading.Event()
+    gateway.plane.hooks["apply"] = lambda: (entered.set(), resumed.wait(TIMEOUT_S))
+    host_metrics = mock.Mock(spec=AffinityMetrics)
+    host_metrics.health.return_value = host_metrics.reported_health.return_value = AgentHealth(True, "", "idle", 0, 0)
+    host_metrics.to_json.return_value = '{"ready": true}'
+    host_metrics.format_prometheus.return_value = "host_ready 1\n"
+    host = mock.AsyncMock(collect_metrics=lambda: host_metrics)
+    agent = BalancingAgent(host, gateway.create_runner(startup_wait_s=0.01))
+
+    asyncio.run(agent.start())
+    assert entered.wait(TIMEOUT_S)
+    assert asyncio.run(agent.run_iteration())
+    assert not agent.is_started
+    assert not agent.collect_metrics().health().ready
+    resumed.set()
+    gateway.wait(lambda: agent.is_started)
+
+    metrics = agent.collect_metrics()
+    assert metrics.health() == AgentHealth(True, "", "idle, 1 of 1 backends up", 0, 0)
+    assert not metrics.reported_health().ready  # the cluster is unreachable
+    assert json.loads(metrics.to_json())["balancer"]["applies"] == 1
+    assert metrics.format_prometheus().startswith("host_ready 1\n")
+    assert "rocinante_balancing_forwarding 1.0" in metrics.format_prometheus()

@@ -1,0 +1,152 @@
+"""Tests which backends get new flows, and whose flows end."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.backends import CheckKind, Instant
+from rocinante.agents.affinity.config import BackendConfig, Protocol, Removal
+from rocinante.agents.affinity.health_check import PASSED
+from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.agents.balancer.planner import ServicePlanner
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+from tests.unit.agents.affinity.pools import DOWN, SUSPECT, TTL_S, A, B, C, Host
+
+V6 = Backend("2001:db8::5", 80)
+LISTEN = Backend("192.0.2.1", 80)
+
+
+class Gateway(Host):
+    def __init__(self, *entries, **settings):
+        super().__init__(*entries, protocol=Protocol.TCP, listen=(LISTEN,), **settings)
+        self.planner = ServicePlanner(self.config)
+        self.check("++")
+        self.plan()
+
+    def plan(self, *, has_loaded_states=True):
+        plan = self.planner.plan(self.pool, self.now_s, has_loaded_states=has_loaded_states)
+        assert len({*plan.targets, *plan.kept, *plan.ending}) == len(plan.targets) + len(plan.kept) + len(plan.ending)
+        return plan
+
+    def miss_listing(self, backend, times=constants.UNLISTED_AFTER_CHECKS, *, renews=True):
+        for _ in range(times):
+            self.plan()
+            self.pool.record_listing(backend, self.now_s, exists=False, renews=renews)
+
+
+def test_new_flows_go_to_the_usable_backends_by_weight():
+    host = Gateway(BackendConfig(A, weight=3), B, C)
+    assert host.plan() == ServicePlan(host.config, {A: 3, B: 1}, kept=frozenset({C}))
+
+
+@pytest.mark.parametrize(("state", "ending"), [(BackendState.DRAINING, set()), (BackendState.DISABLED, {B, C})])
+def test_only_disabling_ends_flows_even_of_an_unlisted_backend(state, ending):
+    host = Gateway(A, B)
+    host.pool.apply_states({B: state, C: state})
+    assert host.plan().targets == {A: 1}
+    assert host.plan().ending == ending
+
+
+def test_saved_state_ends_no_flow():
+    host = Gateway(A, B)
+    host.pool.apply_states({B: BackendState.DISABLED})
+    assert host.plan(has_loaded_states=False).kept == {B}
+
+
+def test_flows_of_a_dead_backend_end_when_the_observers_agree():
+    host = Gateway(A, B)
+    host.hear({B: SUSPECT})
+    host.check("+r", times=2)
+    assert host.plan().kept == {B}
+    host.hear({B: DOWN})
+    assert host.plan().ending == {B}
+    host.check("++")
+    assert not host.plan().ending
+
+
+def test_silence_of_the_cluster_ends_no_flow():
+    host = Gateway(A, B)
+    host.hear({})
+    host.pool.record_disconnection()
+    host.check("+r", times=100)
+    assert host.plan().kept == {B}
+
+
+def test_flows_stay_while_no_backend_of_their_family_is_up():
+    host = Gateway(A, B, V6)
+    host.pool.record_checks({V6: PASSED}, CheckKind.REGULAR, Instant(host.now_s, 1))
+    host.check("rr", times=2)
+    assert host.plan().targets.keys() == {A, B, V6}
+    assert not host.plan().ending
+
+
+def test_removed_backend_ends_until_its_flows_are_gone():
+    host = Gateway(A, B)
+    host.reload(A)
+    host.miss_listing(B, times=constants.UNLISTED_AFTER_CHECKS - 1)
+    assert host.plan().kept == {B}
+    host.miss_listing(B, times=1)
+    assert host.plan().ending == {B}
+    host.planner.record_count([], ended=[])
+    host.planner.record_count([B], ended=[B])
+    assert host.plan().ending == {B}
+    host.planner.record_count([], ended=[B])
+    assert not host.plan().ending
+
+
+def test_removal_ends_when_the_backend_is_listed_again():
+    host = Gateway(A, B)
+    host.reload(A)
+    host.miss_listing(B)
+    assert host.plan().ending == {B}
+    host.pool.record_listing(B, host.now_s, exists=True)
+    assert host.plan().kept == {B}
+
+
+def test_deleted_listing_ends_no_flow_if_removal_drains():
+    host = Gateway(A, removal=Removal.DRAIN)
+    host.pool.record_listing(C, host.now_s, exists=True)
+    host.miss_listing(C)
+    assert not host.plan().ending
+
+
+def test_listing_that_may_have_expired_ends_no_flow():
+    host = Gateway(A)
+    host.pool.record_listing(C, host.now_s, exists=True)
+    host.pool.record_listing(C, host.now_s, exists=True, renews=False)
+    host.planner.record_count([C], ended=[])
+    host.miss_listing(C)
+    assert C not in host.pool
+    assert not host.plan().ending
+
+
+def test_flows_keep_a_guest_in_the_pool():
+    host = Gateway(A)
+    host.pool.record_listing(C, host.now_s, exists=True)
+    host.planner.record_count([C], ended=[])
+    for _ in range(5):
+        assert host.plan().kept == {C}
+        host.wait(TTL_S)
+
+
+def test_former_frontend_is_counted_until_a_service_has_it():
+    host = Gateway(A)
+    moved = replace(host.config, listen=(Backend("192.0.2.2", 80),))
+    host.planner.configure(moved, moved.frontends)
+    assert host.plan().counted_frontends == (*moved.frontends, *host.config.frontends)
+    host.planner.configure(moved, (*moved.frontends, *host.config.frontends))
+    assert host.plan().counted_frontends == moved.frontends
+
+
+def test_flow_on_an_extra_port_belongs_to_the_backend_on_its_host():
+    other = Backend("10.0.0.9", 81)
+    plan = Gateway(A, other, V6, extra_ports=(4500,)).plan()
+    main, extra = plan.config.frontends
+    assert plan.select_targets(main) == {A: 1}
+    assert plan.identify_backend(main, Backend(A.address, 82)) == "10.0.0.5:82"
+    assert plan.identify_backend(extra, Backend(other.address, 4500)) == other
+    assert plan.identify_backend(extra, Backend(C.address, 4500)) == C

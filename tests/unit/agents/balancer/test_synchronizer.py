@@ -1,0 +1,327 @@
+"""Tests when a kernel balancer applies, cuts and counts, and what it reports meanwhile. The time is virtual."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from contextlib import asynccontextmanager, closing
+from types import SimpleNamespace
+
+import pytest
+
+from rocinante.agents.affinity import constants as affinity_constants
+from rocinante.agents.affinity import shared_status
+from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.saved_state import StateDatabase
+from rocinante.agents.balancer import constants
+from rocinante.agents.balancer.service_rules import ServiceRules
+from rocinante.agents.balancer.synchronizer import BalancedService, DataPlaneSynchronizer
+from rocinante.client.backends.view import ServiceView
+from rocinante.errors import Unavailable
+from rocinante.formats.backends import BackendState
+from tests.support.event_loop import on_event_loop
+from tests.support.polling import TIMEOUT_S
+from tests.unit.agents.affinity.pools import A, B, C
+from tests.unit.agents.affinity.surroundings import Surroundings
+from tests.unit.agents.balancer.fake_plane import FakePlane
+
+DRAINING, DISABLED = BackendState.DRAINING, BackendState.DISABLED
+
+
+class Gateway(Surroundings):
+    def __init__(self, database, monkeypatch):
+        super().__init__(database, monkeypatch)
+        self.follower.view = ServiceView(is_loaded=True, is_current=True)
+        self.database = database
+        self.plane = FakePlane()
+        self.now_s = time.monotonic()
+        monkeypatch.setattr(affinity_constants, "LISTING_INTERVAL_S", 3600)
+        monkeypatch.setattr(shared_status, "time", SimpleNamespace(monotonic=lambda: self.now_s, time=time.time))
+
+    @asynccontextmanager
+    async def start(self, **settings):
+        """Runs one process of the agent."""
+        self.store.affinity.ready = self.follower.view.is_loaded
+        rules = ServiceRules(ServiceConfig("web", ()), "test agent", list)
+        async with self.run(A, B, rules=rules, **settings) as monitor:
+            with closing(DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s)) as self.sync:
+                self.sync.set_services({"web": BalancedService(monitor, rules)})
+                await self.step()
+                yield
+
+    async def step(self, seconds=0.0):
+        self.now_s += seconds
+        await self.sync.step()
+
+    async def set_states(self, states):
+        digest = self.follower.view.intents_digest + 2
+        self.show(states={str(key): value for key, value in states.items()}, intents_digest=digest)
+        await asyncio.sleep(0)
+
+    @asynccontextmanager
+    async def pause_in(self, operation, seconds=0.0):
+        """Runs a step, which stays in an operation of the data plane during the context."""
+        entered, resumed = threading.Event(), threading.Event()
+        self.plane.hooks[operation] = lambda: (entered.set(), resumed.wait(TIMEOUT_S))
+        step = asyncio.create_task(self.step(seconds))
+        try:
+            assert await asyncio.to_thread(entered.wait, TIMEOUT_S)
+            yield
+        finally:
+            del self.plane.hooks[operation]
+            resumed.set()
+            await step
+
+    @property
+    def is_confirmed(self):
+        return self.publisher.publish.call_args.args[1] == self.follower.view.intents_digest
+
+    def get_count(self, backend):
+        entries = self.publisher.publish.call_args.args[0]
+        if self.publisher.publish.call_args.kwargs["problem"]:
+            return None
+        return entries[str(backend)].connections if str(backend) in entries else 0
+
+
+@pytest.fixture
+def gateway(tmp_path, monkeypatch):
+    with closing(StateDatabase()) as database:
+        database.open(tmp_path, ["127.0.0.1:1"])
+        yield Gateway(database, monkeypatch)
+
+
+@on_event_loop
+async def test_drain_is_confirmed_and_counted_only_after_it_is_applied(gateway):
+    async with gateway.start():
+        gateway.plane.flows[B] = 2
+        await gateway.set_states({B: DRAINING})
+        async with gateway.pause_in("apply", seconds=10):
+            assert not gateway.is_confirmed
+        assert gateway.is_confirmed
+        assert gateway.get_count(B) is None
+        await gateway.step(0.6)
+        assert gateway.get_count(B) == 2
+        gateway.plane.flows.clear()
+        await gateway.step(0.6)
+        assert gateway.get_count(B) == 0
+        assert not gateway.plane.calls["cut"]
+
+
+@on_event_loop
+async def test_enabling_is_confirmed_only_after_it_is_applied(gateway):
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+        await gateway.step()
+        await gateway.set_states({})
+        assert not gateway.is_confirmed
+        await gateway.step()
+        assert gateway.is_confirmed
+
+
+@on_event_loop
+async def test_state_that_changes_no_rule_is_confirmed_at_once(gateway):
+    gateway.dead.add(B)
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+        assert gateway.is_confirmed
+
+
+@on_event_loop
+async def test_second_drain_is_not_confirmed_while_the_enabling_is_applied(gateway):
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+        await gateway.step()
+        await gateway.set_states({})
+        async with gateway.pause_in("apply"):
+            await gateway.set_states({B: DRAINING})
+            assert not gateway.is_confirmed
+        assert not gateway.is_confirmed
+        await gateway.step()
+        assert gateway.is_confirmed
+
+
+@on_event_loop
+async def test_failed_apply_confirms_and_cuts_nothing_until_a_retry_succeeds(gateway):
+    async with gateway.start():
+        gateway.plane.flows[B] = 2
+        gateway.plane.failing.add("apply")
+        await gateway.set_states({B: DISABLED})
+        await gateway.step(1)
+        await gateway.step(0.1)
+        assert gateway.plane.calls["apply"] == 2
+        assert gateway.sync.problem == "cannot apply the rules: apply is broken"
+        assert not gateway.is_confirmed
+        assert gateway.get_count(C) is None
+        assert gateway.plane.flows[B] == 2
+        gateway.plane.failing.clear()
+        await gateway.step(1)
+        assert not gateway.sync.problem
+        assert gateway.is_confirmed
+        assert not gateway.plane.flows
+
+
+@on_event_loop
+async def test_operation_that_hangs_counts_as_failed(gateway, monkeypatch):
+    async with gateway.start():
+        released = threading.Event()
+        gateway.plane.hooks["count"] = lambda: released.wait(TIMEOUT_S)
+        monkeypatch.setattr(constants, "OPERATION_TIMEOUT_S", 0.01)
+        gateway.sync.recount()
+        await gateway.step()
+        released.set()
+        assert "no result within" in gateway.sync.problem
+
+
+@on_event_loop
+async def test_lost_rules_are_restored(gateway):
+    async with gateway.start():
+        gateway.plane.plan = None
+        await gateway.step(0.6)
+        assert gateway.plane.targets == {A, B}
+        assert gateway.sync.totals["restores"] == 1
+
+
+@on_event_loop
+async def test_failed_count_is_unknown(gateway):
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+        await gateway.step()
+        await gateway.step(0.6)
+        assert gateway.get_count(B) == 0
+        gateway.plane.failing.add("count")
+        await gateway.step(3)
+        assert gateway.get_count(B) is None
+        assert "count is broken" in gateway.sync.problem
+        gateway.plane.failing.clear()
+        await gateway.step(0.6)
+        assert gateway.get_count(B) == 0
+        assert not gateway.sync.problem
+
+
+@on_event_loop
+async def test_recount_discards_a_count_in_progress(gateway):
+    async with gateway.start():
+        async with gateway.pause_in("count", seconds=3):
+            gateway.sync.recount()
+        assert gateway.get_count(C) is None
+        await gateway.step()
+        assert gateway.get_count(C) == 0
+
+
+@on_event_loop
+async def test_flows_of_an_unknown_backend_count_and_stay(gateway):
+    gateway.plane.flows[C] = 5
+    async with gateway.start():
+        assert gateway.get_count(C) is None
+        await gateway.step(0.6)
+        assert gateway.get_count(C) == 5
+
+
+@on_event_loop
+async def test_flows_that_reappear_are_cut_again(gateway):
+    async with gateway.start():
+        await gateway.set_states({C: DISABLED})
+        for seconds in (0, 0.6, 3):
+            await gateway.step(seconds)
+        assert gateway.plane.calls["cut"] == 1
+        gateway.plane.flows[C] = 5
+        await gateway.step(3)
+        await gateway.step()
+        assert gateway.sync.totals["cuts"] == 5
+
+
+@on_event_loop
+async def test_failed_cut_is_retried(gateway):
+    async with gateway.start():
+        gateway.plane.flows[B] = 2
+        gateway.plane.failing.add("cut")
+        await gateway.set_states({B: DISABLED})
+        await gateway.step()
+        assert "cut is broken" in gateway.sync.problem
+        gateway.plane.failing.clear()
+        await gateway.step(0.6)
+        assert not gateway.plane.flows
+        assert not gateway.sync.problem
+
+
+@on_event_loop
+async def test_backend_that_is_enabled_before_the_cut_keeps_its_flows(gateway):
+    async with gateway.start():
+        gateway.plane.flows[B] = 2
+        await gateway.set_states({B: DISABLED})
+        async with gateway.pause_in("apply"):
+            await gateway.set_states({})
+        assert gateway.plane.flows[B] == 2
+
+
+@on_event_loop
+async def test_slow_counts_are_rare_unless_a_drain_waits(gateway):
+    def take_a_while():
+        gateway.now_s += 0.4
+
+    async def count_counts(steps):
+        before = gateway.plane.calls["count"]
+        for _ in range(steps):
+            await gateway.step(1.1)
+        return gateway.plane.calls["count"] - before
+
+    gateway.plane.hooks["count"] = take_a_while
+    gateway.plane.flows.update({B: 1, C: 1})
+    async with gateway.start():
+        assert await count_counts(20) == 2
+        await gateway.set_states({B: DRAINING})
+        assert await count_counts(20) == 10
+
+
+@on_event_loop
+async def test_outage_awaits_no_sessions(gateway):
+    gateway.store.affinity.problem = Unavailable("the cluster is slow")
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+        await gateway.step()
+        assert not gateway.get_entry(B).awaits_sessions
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+@on_event_loop
+async def test_start_without_states_keeps_the_previous_rules(gateway, is_readable):
+    gateway.follower.view = ServiceView()
+    gateway.plane.plan = previous = {}
+    gateway.plane.failing = set() if is_readable else {"inspect"}
+    for _ in range(2):  # the first process saves a state, but has never known the operator's
+        async with gateway.start():
+            assert gateway.plane.plan is previous
+    async with gateway.start():
+        gateway.show(is_loaded=True, is_current=True)
+        await gateway.set_states({B: DRAINING})
+        await gateway.step()
+        assert gateway.plane.targets == {A}
+        assert not gateway.sync.problem
+
+
+@on_event_loop
+async def test_start_without_states_or_rules_serves(gateway):
+    gateway.follower.view = ServiceView()
+    async with gateway.start():
+        assert gateway.plane.targets == {A, B}
+
+
+@on_event_loop
+async def test_start_during_an_outage_uses_the_saved_state(gateway):
+    async with gateway.start():
+        await gateway.set_states({B: DRAINING})
+    gateway.follower.view = ServiceView()
+    async with gateway.start():
+        assert gateway.plane.targets == {A}
+
+
+@on_event_loop
+async def test_start_during_an_outage_keeps_rules_that_may_use_standbys(gateway):
+    async with gateway.start():
+        previous = gateway.plane.plan
+    gateway.follower.view = ServiceView()
+    gateway.dead = {A, B}
+    gateway.store.client.backends.list = lambda *_, **_options: []
+    async with gateway.start(has_failover=True):
+        assert gateway.plane.plan is previous
