@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from rocinante.client import BackendState, Client
@@ -41,7 +41,8 @@ DEADLINE_S = 2 * TTL_S + 1
 DATACENTER_COUNT = 2
 """The nodes add up the connections of all hosts. This machine is a host of each datacenter, so it counts twice."""
 THREADS_MAX = 600
-"""Each stream has one. The agents' weights differ, so it can take many logins to reach every backend."""
+"""Each stream has one."""
+NODE_NICENESS = -15
 RESTART_APP = 'restart_app() { echo "restart $1"; read -r _; }\n'
 
 
@@ -50,6 +51,15 @@ def count_complete_reports(client: Client, addresses: set[str]) -> int:
     entries = client.flows.list(zone=SESSION_ZONE, port=int(StatusKind.REPORT))
     reports = [decode_report(entry.record.application_data) for entry in entries]
     return len({report.instance for report in reports if report.entries.keys() >= addresses})
+
+
+def reserve_cpu(sites: Datacenters) -> None:
+    """Gives the nodes the CPU time that they would have on hosts of their own. Otherwise they share two cores equally
+    with dozens of proxies and applications, and a burst of writes can wait longer than the `ttl`. Requires root."""
+    for name in sites:
+        for thread in Path(f"/proc/{sites[name].pid(1)}/task").iterdir():
+            with suppress(PermissionError, ProcessLookupError):
+                os.setpriority(os.PRIO_PROCESS, int(thread.name), NODE_NICENESS)
 
 
 def start_shop(site: Site) -> Server:
@@ -83,6 +93,7 @@ class Deployment:
     @contextmanager
     def running(self, sites: Datacenters, agents: Mapping[str, Agent]) -> Iterator[None]:
         """Deploys in the background, because that is mostly waiting. The agents and clusters must stay up."""
+        reserve_cpu(sites)
         self._start_proxies(sites, agents)
         result = self._pool.submit(lambda: (self._replace_backends(), self._cut_at_deadline()))
         try:
@@ -102,7 +113,7 @@ class Deployment:
         self._routes = [proxies[start:] + proxies[:start] for start in range(len(proxies))]
         self._routes += [[port] for port in haproxies]
         endpoints = sites["dc1"].endpoints()
-        self._client = site.enter_context(Client(endpoints, timeout_s=60))
+        self._client = site.enter_context(Client(endpoints))
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = os.environ | {"ROCINANTE_CLUSTER": ",".join(endpoints), "PATH": path}
         # HAProxy names its servers one by one. Until it has, a drain could look like that of its last backend.

@@ -46,7 +46,8 @@ class Scenario:
         realtime = {"backends": list_backends(self.realtime)}
         services = {name: key | php for name, key in PHP_SERVICES.items()}
         services |= {name: key | realtime for name, key in REALTIME_SERVICES.items()}
-        services |= {"shop": SHOP | php | {"backends": list_backends(self.deployment.servers)}}
+        # With equal weights, a few logins reach every backend through every proxy.
+        services |= {"shop": SHOP | php | {"backends": [server.address for server in self.deployment.servers]}}
         return {name: service | {"mirror": kind != "envoy"} for name, service in services.items()}
 
     def wait_until_shared(self, browsers):
