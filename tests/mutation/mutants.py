@@ -17,6 +17,7 @@ from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
+from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
@@ -63,6 +64,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *SESSION_ENDS,
         *COOKIES,
         *TAKE_OVERS,
+        *GATEWAY_BALANCING,
         *PROXY_REQUESTS,
         *ENDS,
         *BALANCERS,

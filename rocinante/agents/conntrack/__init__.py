@@ -13,6 +13,9 @@
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
+| balancing_agent, prerequisites | the agent with `--services`; what the host must provide for it |
+| data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; telling the clients |
+| buckets, ruleset, nftables | which client gets which backend; the rules for that; their table in the kernel |
 | addresses, sysctl | the host's IP addresses; kernel settings |
 """
 

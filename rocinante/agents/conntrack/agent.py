@@ -43,6 +43,9 @@ class ConntrackOptions:
     """IP:PORT on which Prometheus metrics are served."""
     hold_queue: int | None = None
     """NFQUEUE number for `--hold`. A connection's first reply waits in this queue until its flow is committed."""
+    services: Path | None = None
+    """The file with the services to balance."""
+    state_directory: Path | None = None
 
 
 class ConntrackAgent(Agent[ClientFlowCluster]):

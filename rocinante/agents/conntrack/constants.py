@@ -81,3 +81,17 @@ POLICY_CHECK_BATCH_SIZE: Final = 256
 POLICY_CHECK_INTERVAL_S_MIN: Final = 1.0
 POLICY_CHECK_INTERVAL_S_MAX: Final = 10.0
 """Upper and lower limits of the interval between checks of an entry that has a policy timeout."""
+PREREQUISITES_INTERVAL_S: Final = 1.0
+"""Interval at which an agent with `--services` checks the host's settings."""
+NFT_TIMEOUT_S: Final = 60.0
+"""Time limit of one run of `nft`."""
+NFTABLES_EVENTS_BUFFER_BYTES: Final = 8 * MIB
+"""Size of the socket receive buffer for changes of any nftables table. On overflow, the agent replaces its own."""
+FILTERED_FLUSHES_MAX: Final = 8
+"""Maximum number of filtered flushes for one cut. Each walks the whole table, so more are slower than deletions."""
+DELETIONS_PER_SEND: Final = 1_024
+"""Number of deletions in one system call of a cut. They fit into a socket's default send buffer."""
+RESET_CONNECTIONS_MAX: Final = 1_000_000
+"""Maximum number of cut TCP connections that wait for their probe, and of those whose packets get a reset."""
+RESET_RETENTION_S: Final = 900
+"""Time after a cut during which the packets of the connection get a reset."""

@@ -20,7 +20,7 @@ from rocinante.agents.conntrack.ctnetlink import (
     NetlinkSocketFactory,
     open_netfilter_socket,
 )
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
@@ -71,6 +71,12 @@ class Gateway:
     """Whether this gateway has received all of the cluster's flows, with no gap since the last outage."""
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
+    _awaits_install = True
+    """Whether the bulk install after the start or a takeover has yet to finish."""
+    finished_takeovers = 0
+    """Number of times that this bulk install has finished."""
+    on_deleted: Callable[[ConntrackEntry, int], None] | None = None
+    """Receives each entry that a process has deleted, with the netlink port ID of that process."""
 
     def __init__(
         self,
@@ -196,6 +202,9 @@ class Gateway:
         if now >= self._flush_at:  # flush first, because other gateways depend on it
             self._flush_pending_flows(now)
         self._flow_installer.run_step()
+        if self._awaits_install and self._has_scanned and not self._flow_installer.is_installing:
+            self._awaits_install = False
+            self.finished_takeovers += 1
         self._timeout_refresher.refresh_due_entries(now)
         if self._reply_holder is not None:
             self._reply_holder.release_due_packets(release_all=self._is_cluster_unavailable)
@@ -283,6 +292,17 @@ class Gateway:
     def _is_active(self) -> bool:
         return self._local_flows.role.is_active
 
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether the kernel may still lack flows of other gateways that this gateway must forward."""
+        return self._awaits_install or (bool(self._scope.held_virtual) and not self._is_active)
+
+    def carries_traffic(self, address: bytes) -> bool:
+        """Returns whether the packets for a destination address may arrive at this gateway."""
+        if address in self._scope.virtual:
+            return address in self._scope.held_virtual or self._local_flows.role is GatewayRole.FORCED_ACTIVE
+        return address in self._scope.local_addresses or self._local_flows.role.ends_flows
+
     def close(self) -> None:
         if self._reply_holder is not None:
             self._reply_holder.close()
@@ -307,6 +327,7 @@ class Gateway:
         """Makes this gateway active because it now carries the traffic. `run_due_work` then installs the remote flows.
 
         `forced` means that a command, rather than a virtual address, triggered the takeover."""
+        self._awaits_install = True
         self._local_flows.set_role(
             GatewayRole.FORCED_ACTIVE
             if forced
@@ -481,7 +502,8 @@ class Gateway:
         on_update = (
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
-        event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
+        on_destroy = self._local_flows.on_destroy if self.on_deleted is None else self._handle_observed_destroy
+        event_count = self._events.read(on_update, on_destroy, self._helper_monitor.on_expectation)
         self._local_flows.counters.events += event_count
         self._has_event_backlog = event_count == constants.READ_EVENTS_MAX
         if not self._has_event_backlog:
@@ -490,6 +512,11 @@ class Gateway:
         if self._events.overrun:
             self._events.overrun = False
             self._scan_at = self._monotonic() + constants.RESCAN_DELAY_S  # wait for the event rate to drop
+
+    def _handle_observed_destroy(self, entry: ConntrackEntry, deleter_port: int) -> None:
+        self._local_flows.on_destroy(entry, deleter_port)
+        if deleter_port and self.on_deleted is not None:
+            self.on_deleted(entry, deleter_port)
 
     def _is_scan_due(self, now: float) -> bool:
         """Returns whether a table scan should start now.
@@ -583,6 +610,7 @@ class Gateway:
             self.release("the virtual address was removed and added again")
         elif self._scope.holds_all_virtual_addresses and not self._local_flows.is_sole_forwarder:
             self._local_flows.set_role(GatewayRole.ACTIVE)
+            self._awaits_install = True
             if self._has_scanned:
                 self._install_missing_flows()
 

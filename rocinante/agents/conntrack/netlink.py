@@ -108,6 +108,7 @@ def iter_errors(datagram: bytes) -> Iterator[tuple[int, int]]:
 
 ATTRIBUTE: Final = struct.Struct("=HH")
 """Attribute header: the length, including this header, and the type. All netlink headers use host byte order."""
+_NESTED: Final = 0x8000
 _TYPE_MASK: Final = 0x3FFF
 """Mask that removes the NLA_F_NESTED and NLA_F_NET_BYTEORDER flags from an attribute type."""
 
@@ -232,6 +233,10 @@ def _walk_attributes(
 def encode_attribute(kind: int, value: bytes) -> bytes:
     length = ATTRIBUTE.size + len(value)
     return (ATTRIBUTE.pack(length, kind) + value).ljust(align_length(length), b"\0")
+
+
+def encode_nested(kind: int, attributes: Sequence[bytes]) -> bytes:
+    return encode_attribute(kind | _NESTED, b"".join(attributes))
 
 
 def align_length(length: int) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -136,6 +137,16 @@ _SYSCTL_WARNINGS: Final = {
 def check_sysctls() -> list[str]:
     """Returns a warning, including the remedy, for each sysctl whose value causes problems for the agent."""
     return [text for (name, value), text in _SYSCTL_WARNINGS.items() if _read_sysctl(name) == value]
+
+
+def is_forwarding_enabled(ip_version: int) -> bool:
+    """Returns whether the host may forward packets. IPv4 has a switch for each interface, and IPv6 a global one."""
+    switches = _SYSCTL_DIR.parent.glob("ipv4/conf/*/forwarding" if ip_version == 4 else "ipv6/conf/all/forwarding")
+    for path in switches:
+        with suppress(OSError):  # the interface was just removed
+            if path.read_text().strip() != "0":
+                return True
+    return False
 
 
 def _read_sysctl(name: str) -> str:

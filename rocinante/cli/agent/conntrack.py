@@ -3,6 +3,8 @@ subcommands query or control the running agent."""
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +23,7 @@ from rocinante.cli.agent.control import (
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import option
 from rocinante.cli.param_types import parse_ports
+from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -28,6 +31,7 @@ app = typer.Typer(
     epilog=format_examples(
         "rocinante agent conntrack --virtual-address 192.0.2.1",
         "rocinante -c 192.0.2.11:35001 agent conntrack --install always --exclude 10.9.0.0/16",
+        "rocinante agent conntrack --virtual-address 192.0.2.1 --services services.yaml",
         "rocinante agent conntrack ready",
     ),
 )
@@ -41,11 +45,11 @@ VirtualAddressesOption = Annotated[
     ),
 ]
 InstallOption = Annotated[
-    InstallMode,
+    InstallMode | None,
     option(
         "--install",
-        "When to install other gateways' flows in the local kernel: on takeover, "
-        "or always (if all gateways forward traffic at the same time).",
+        "When to install other gateways' flows in the local kernel: on takeover (the default), "
+        "or always (if all gateways forward traffic at the same time; the default with --services).",
     ),
 ]
 AddressesOption = Annotated[
@@ -84,13 +88,25 @@ HoldOption = Annotated[
         max=0xFFFF,
     ),
 ]
+ServicesOption = Annotated[
+    Path | None,
+    option("--services FILE", "Also balance the TCP and UDP services of this file, in the nftables table rocinante."),
+]
+StateOption = Annotated[
+    Path | None,
+    option(
+        "--state-dir DIR",
+        "Directory in which --services keeps the backends' status across restarts (default $STATE_DIRECTORY, which "
+        "systemd sets).",
+    ),
+]
 
 
 @app.callback(invoke_without_command=True)
 def conntrack(
     ctx: typer.Context,
     virtual_address: VirtualAddressesOption = None,
-    install: InstallOption = InstallMode.ON_TAKEOVER,
+    install: InstallOption = None,
     address: AddressesOption = None,
     port: PortsOption = None,
     protocol: ProtocolsOption = None,
@@ -102,12 +118,17 @@ def conntrack(
     control: ControlSocketOption = None,
     metrics: MetricsOption = "",
     quiet: QuietOption = False,
+    services: ServicesOption = None,
+    state_dir: StateOption = None,
 ) -> None:
     """Share this gateway's connections so that other gateways can take them over if it fails.
 
     The agent writes the flows that this host forwards to the cluster, and installs the other gateways' flows in the
     local kernel. It requires root or CAP_NET_ADMIN. SIGINT and SIGTERM stop the agent after a final write. SIGHUP
-    reloads the access token and the cluster configuration."""
+    reloads the access token and the cluster configuration.
+
+    With --services, the gateway is also a load balancer. It checks the backends, follows `rocinante backend`, and
+    reloads a changed file. Its rules remain when it stops. Without this option, it changes no rule."""
     if ctx.invoked_subcommand is not None:
         return
     from rocinante.agents.conntrack.agent import ConntrackOptions
@@ -117,7 +138,14 @@ def conntrack(
     scope = conntrack_run.build_replication_scope(
         virtual_address or [], include_filters, exclude or [], _flatten_ports(exclude_port), group
     )
-    options = ConntrackOptions(scope, install, control or default_socket_path("conntrack"), metrics, hold)
+    if install is None:  # a datagram that arrives before its entry would be balanced again, as a new flow
+        install = InstallMode.ON_TAKEOVER if services is None else InstallMode.ALWAYS
+    if state_dir is not None and services is None:
+        raise InvalidArgument("--state-dir", "requires --services")
+    if state_dir is None and (directories := os.environ.get("STATE_DIRECTORY")):
+        state_dir = Path(directories.partition(":")[0])
+    control = control or default_socket_path("conntrack")
+    options = ConntrackOptions(scope, install, control, metrics, hold, services, state_dir)
     conntrack_run.run_conntrack_agent(get_settings(ctx), options, group, quiet=quiet)
 
 

@@ -8,12 +8,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from rocinante.agents.balancer.agent import BalancingAgent
+from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
+from rocinante.agents.conntrack.balancing_agent import BalancingGatewayAgent
 from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
+from rocinante.agents.runner import Agent
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent.groups import check_zone_collision, format_location
 from rocinante.cli.agent.run import AgentRunner
@@ -22,6 +27,7 @@ from rocinante.client import Client
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter, parse_address
 from rocinante.flows.key import zone_for_group
+from rocinante.formats.backend_records import CONNTRACK_AGENT
 
 
 def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, group: str, *, quiet: bool) -> None:
@@ -45,9 +51,29 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
         if group:
             check_zone_collision(cli_settings, "conntrack", group)
             runner.report.print_line(f"group {group}: its flows are stored in cluster zone {zone_for_group(group)}")
-        agent = ConntrackAgent(runner.open_cluster_connection(), options, runner.report.print_line, HostClock())
+        agent = _create_agent(runner, options)
         title = f"sharing this host's connections through {', '.join(cli_settings.resolve_endpoints())}"
-        runner.run(agent, title, check_sysctls(), control=options.control, metrics=options.metrics)
+        notes = check_sysctls()
+        if options.services is not None and options.install is InstallMode.ON_TAKEOVER:
+            notes.append("a takeover can move UDP clients to other backends: use --install always with --services")
+        runner.run(agent, title, notes, control=options.control, metrics=options.metrics)
+
+
+def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOptions) -> Agent[ClientFlowCluster]:
+    log_line = runner.report.print_line
+    if options.services is None:
+        return ConntrackAgent(runner.open_cluster_connection(), options, log_line, HostClock())
+    agent = BalancingGatewayAgent(runner.open_cluster_connection(), options, log_line, HostClock())
+    settings = BalancerOptions(
+        services=options.services,
+        kind=CONNTRACK_AGENT,
+        location=str(options.control),
+        state_directory=options.state_directory,
+    )
+    balancer = BalancerRunner(agent.data_plane, settings, runner.cli_settings.create_client, log_line)
+    agent.on_takeover = balancer.recount
+    runner.reload_files = balancer.request_reload
+    return BalancingAgent(agent, balancer)
 
 
 def build_replication_scope(

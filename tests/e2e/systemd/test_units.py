@@ -158,11 +158,11 @@ def test_sniffer_runs_with_only_cap_net_raw(host: SystemdHost) -> None:
     host.sh(f"systemctl stop {unit}; ip link delete br-lan")
 
 
-def test_conntrack_agent_runs_with_only_cap_net_admin(host: SystemdHost) -> None:
+def test_conntrack_agent_runs_with_only_network_capabilities(host: SystemdHost) -> None:
     unit = "rocinante-conntrack"
     host.sh(f"systemctl start {unit}")
     pid = host.unit_property("MainPID", unit)
-    assert "CapEff:\t0000000000001000" in host.sh(f"cat /proc/{pid}/status")
+    assert "CapEff:\t0000000000003000" in host.sh(f"cat /proc/{pid}/status")
     assert '"flows": ' in host.sh("rocinante agent conntrack status -o json")
     host.sh(f"systemctl stop {unit}")
 

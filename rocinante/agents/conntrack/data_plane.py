@@ -1,0 +1,155 @@
+"""The gateway as a load balancer: applies the plans of `agents/balancer` with nftables, and counts and cuts flows in
+the conntrack table.
+
+Counts come from a dump, not from the agent's mirror of the table, which lacks the connections that are not replicated
+and can miss events. A cut deletes entries as `conntrack -D` does, so the replication logic writes the records that end
+these flows on all other gateways."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final, Protocol
+
+from rocinante.agents.affinity import config as services
+from rocinante.agents.affinity.config import Frontend, ServiceConfig
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError, Plan
+from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable, get_route
+from rocinante.agents.conntrack.nftables import NftablesTable
+from rocinante.agents.conntrack.record_conversion import CLOSED_STATES, HALF_OPEN_STATES
+from rocinante.agents.conntrack.ruleset import build_chains
+from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.flows import Backend
+
+_PROTOCOL_NUMBERS: Final = {services.Protocol.TCP: 6, services.Protocol.UDP: 17}
+_TCP: Final = 6
+_SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
+_NO_CLIENT_STATES: Final = CLOSED_STATES | HALF_OPEN_STATES
+"""The client has closed the connection, or will repeat its SYN and so reach another backend."""
+
+
+class GatewayView(Protocol):
+    """The failover state of the gateway. It is read from another thread."""
+
+    @property
+    def is_taking_over(self) -> bool: ...
+
+    def carries_traffic(self, address: bytes) -> bool: ...
+
+
+class NftablesDataPlane:
+    """Implements `DataPlane`."""
+
+    def __init__(self, gateway: GatewayView, table: NftablesTable, entries: FilteredTable, resets: ResetSender) -> None:
+        self._gateway = gateway
+        self._table = table
+        self._entries = entries
+        self._resets = resets
+        self._frontends: frozenset[EntryFilter] = frozenset()
+        """The frontends of the last applied plan."""
+        self._swept: frozenset[EntryFilter] = frozenset()
+        """The frontends that have had rules since their unbalanced entries were deleted."""
+
+    @property
+    def addresses(self) -> frozenset[bytes]:
+        """The IP addresses that the rules balance. Thread-safe."""
+        return frozenset(frontend.address for frontend in self._frontends)
+
+    @property
+    def lacks_resets(self) -> bool:
+        """Whether there is a TCP service, but no permission to reset its clients. Thread-safe."""
+        return not self._resets.is_permitted and any(frontend.protocol == _TCP for frontend in self._frontends)
+
+    def explain_unsupported(self, config: ServiceConfig) -> str:
+        for backend in config.backends:
+            if backend.address in config.listen:
+                return f"{backend.address} cannot be both a listen address and a backend"
+        return ""
+
+    def has_rules(self) -> bool:
+        return self._table.exists()
+
+    def is_intact(self) -> bool:
+        return self._table.is_intact()
+
+    def apply(self, plan: Plan) -> None:
+        frontends = frozenset(_make_filter(item) for service in plan.values() for item in service.config.frontends)
+        if self._table.update(build_chains(plan)):
+            self._swept = frozenset()
+        self._frontends = frontends
+        self._delete_unbalanced_entries(frontends - self._swept)
+        self._swept = frontends
+
+    def count_connections(self, plan: Plan) -> ConnectionCounts:
+        """A standby counts nothing, because its entries are copies that outlast their connections."""
+        served = {
+            _make_filter(frontend): (name, frontend)
+            for name, service in plan.items()
+            for frontend in service.counted_frontends
+            if self._gateway.carries_traffic(frontend.address.address)
+        }
+        if served and self._gateway.is_taking_over:
+            raise DataPlaneError("the flows of other gateways are not installed yet")
+        entries = self._entries.list_entries(served)
+        totals = Counter(get_route(entry) for entry in entries if entry.tcp_state not in CLOSED_STATES)
+        counts = {name: Counter[Backend]() for name in plan}
+        for (protocol, address, port, *target), count in totals.items():
+            if (owner := served.get(EntryFilter(protocol, address, port))) is not None and target != [address, port]:
+                name, frontend = owner
+                counts[name][plan[name].identify_backend(frontend, Backend(*target))] += count
+        return counts
+
+    def cut(self, plan: Plan) -> int:
+        deleted = self._entries.delete_matching(set(list_ending_filters(plan)))
+        self._reset_clients(deleted)
+        return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
+
+    def on_deleted(self, entry: ConntrackEntry, deleter_port: int) -> None:
+        """Resets the client of a connection that something else has cut, such as `flow cut`. Thread-safe."""
+        if deleter_port == self._entries.port:
+            return
+        if EntryFilter(entry.protocol, entry.destination, entry.destination_port) in self._frontends:
+            self._reset_clients([entry])
+
+    def close(self) -> None:
+        for resource in (self._resets, self._entries, self._table):
+            resource.close()
+
+    def _reset_clients(self, deleted: list[ConntrackEntry]) -> None:
+        served = set(filter(self._gateway.carries_traffic, {entry.destination for entry in deleted}))
+        self._resets.submit(
+            [
+                entry
+                for entry in deleted
+                if entry.protocol == _TCP and entry.tcp_state not in _NO_CLIENT_STATES and entry.destination in served
+            ]
+        )
+
+    def _delete_unbalanced_entries(self, frontends: Iterable[EntryFilter]) -> None:
+        """Deletes the entries of flows that began while their frontend had no rule. Only the first packet of a flow
+        passes the rules, so a client that keeps sending would never get a backend. A TCP connection that some other
+        server has accepted stays."""
+        filters = {item._replace(target_address=item.address, target_port=item.port) for item in frontends}
+        self._entries.delete(
+            [
+                entry
+                for entry in self._entries.list_entries(filters)
+                if get_route(entry) in filters and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)
+            ]
+        )
+
+
+def list_ending_filters(plan: Plan) -> Iterator[EntryFilter]:
+    """Yields a filter for each frontend and each of its backends whose flows must end."""
+    for service in plan.values():
+        for frontend in service.counted_frontends:
+            for backend in service.ending:
+                target = Backend(backend.address, frontend.address.port) if frontend.is_extra else backend
+                is_same_family = len(target.address) == len(frontend.address.address)
+                if is_same_family and service.identify_backend(frontend, target) in service.ending:
+                    yield _make_filter(frontend)._replace(target_address=target.address, target_port=target.port)
+
+
+def _make_filter(frontend: Frontend) -> EntryFilter:
+    return EntryFilter(_PROTOCOL_NUMBERS[frontend.protocol], frontend.address.address, frontend.address.port)

@@ -1,0 +1,119 @@
+"""Clients and backends in network namespaces, whose sockets all belong to the test's own thread."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import select
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from rocinante.flows import Backend
+from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNetwork
+from tests.support.gateway_plans import parse_backend
+from tests.support.polling import TIMEOUT_S
+
+CLIENTS_V4: Final = tuple(f"10.1.0.{number}" for number in range(100, 140))
+CLIENTS_V6: Final = tuple(f"fd00:1::{number}" for number in range(100, 140))
+_BACKEND_HOSTS: Final = ("10.2.0.21", "10.2.0.22", "fd00:2::21", "fd00:2::22")
+_PORTS: Final = (8000, 4500)
+
+
+@contextmanager
+def enter_namespace(host: NamespaceHost) -> Iterator[None]:
+    """Moves this thread into a host's network namespace. Its new sockets, threads and processes stay there."""
+
+    def switch(descriptor: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+    with Path("/proc/thread-self/ns/net").open() as previous, (NETNS_DIR / host.namespace).open() as target:
+        switch(target.fileno())
+        try:
+            yield
+        finally:
+            switch(previous.fileno())
+
+
+class Connection(NamedTuple):
+    client: socket.socket
+    server: socket.socket
+
+    @property
+    def backend(self) -> Backend:
+        return Backend(*self.server.getsockname()[:2])
+
+    def assert_works(self) -> None:
+        for sender, receiver in (self, self[::-1]):
+            sender.sendall(b"x")
+            assert receiver.recv(1) == b"x"
+
+
+class BalancingLab(ExitStack):
+    """The clients use 10.1.0.1 and fd00:1::1 as their gateway, and the backends 10.2.0.1 and fd00:2::1. Each backend
+    host serves TCP and UDP on the ports 8000 and 4500."""
+
+    def __enter__(self) -> BalancingLab:
+        self.network = self.enter_context(NamespaceNetwork())
+        self.network.add_bridges("lan", "wan", "admin")
+        self._clients = self._add_host("clients", "lan", 1, (*CLIENTS_V4, *CLIENTS_V6))
+        self._backends = self._add_host("backends", "wan", 2, _BACKEND_HOSTS)
+        self._listeners: dict[int, list[socket.socket]] = {socket.SOCK_STREAM: [], socket.SOCK_DGRAM: []}
+        with enter_namespace(self._backends):
+            for kind, listeners in self._listeners.items():
+                listeners += [self._bind(kind, host, port) for host in _BACKEND_HOSTS for port in _PORTS]
+        for listener in self._listeners[socket.SOCK_STREAM]:
+            listener.listen()
+        return self
+
+    def open_client(self, kind: int, source: str, frontend: str) -> socket.socket:
+        with enter_namespace(self._clients):
+            client = self._bind(kind, source, 0)
+        address = parse_backend(frontend)
+        client.connect((address.host, address.port))
+        return client
+
+    def connect(self, source: str, frontend: str) -> Connection:
+        client = self.open_client(socket.SOCK_STREAM, source, frontend)
+        while True:  # health checks connect too
+            server, peer = self._wait_for_listener(socket.SOCK_STREAM).accept()
+            self.enter_context(server).settimeout(TIMEOUT_S)
+            if peer[:2] == client.getsockname()[:2]:
+                return Connection(client, server)
+
+    def exchange(self, client: socket.socket) -> Backend:
+        """Sends one datagram and its response, and returns the backend."""
+        client.send(b"request")
+        server = self._wait_for_listener(socket.SOCK_DGRAM)
+        server.sendto(b"response", server.recvfrom(100)[1])
+        assert client.recv(100) == b"response"
+        return Backend(*server.getsockname()[:2])
+
+    def flush_neighbors(self) -> None:
+        """Makes the hosts find the new holder of their gateway's address."""
+        for host in (self._clients, self._backends):
+            host.run_ip_batch("neighbor flush dev eth0")
+
+    def _wait_for_listener(self, kind: int) -> socket.socket:
+        poller = select.poll()
+        listeners = {listener.fileno(): listener for listener in self._listeners[kind]}
+        for descriptor in listeners:
+            poller.register(descriptor, select.POLLIN)
+        events = poller.poll(1000 * TIMEOUT_S)
+        assert events, "no backend was reached"
+        return listeners[events[0][0]]
+
+    def _add_host(self, name: str, bridge: str, subnet: int, addresses: tuple[str, ...]) -> NamespaceHost:
+        prefixes = (f"{address}/{64 if ':' in address else 24}" for address in addresses)
+        host = self.network.add_host(name, eth0=(bridge, *prefixes))
+        host.run_ip_batch(f"route add default via 10.{subnet}.0.1", f"route add ::/0 via fd00:{subnet}::1")
+        return host
+
+    def _bind(self, kind: int, host: str, port: int) -> socket.socket:
+        sock = self.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
+        sock.settimeout(TIMEOUT_S)
+        sock.bind((host, port))
+        return sock

@@ -1,0 +1,234 @@
+"""Tests of the gateway's data plane with real packets, nftables and conntrack, and no other rules on the gateway."""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+
+import pytest
+
+from rocinante.agents.balancer.data_plane import DataPlaneError, Plan
+from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.data_plane import NftablesDataPlane
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.conntrack.nftables import NftablesTable
+from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.tools.netns.network import NamespaceHost
+from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab, enter_namespace
+from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
+from tests.support.polling import wait_until
+from tests.support.tools import requires
+
+pytestmark = [pytest.mark.root, requires("ip", "nft")]
+
+
+class Family(NamedTuple):
+    clients: tuple[str, ...]
+    frontend: str
+    first: str
+    second: str
+
+    def plan(self, targets: dict[str, int], **options: Any) -> Plan:
+        return {name: plan_service(name, [self.frontend], targets, **options) for name in ("tcp", "udp")}
+
+
+IPV4 = Family(CLIENTS_V4, "10.1.0.1:80", "10.2.0.21:8000", "10.2.0.22:8000")
+IPV6 = Family(CLIENTS_V6, "[fd00:1::1]:80", "[fd00:2::21]:8000", "[fd00:2::22]:8000")
+both_families = pytest.mark.parametrize("family", [IPV4, IPV6], ids=["ipv4", "ipv6"])
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[BalancingLab]:
+    with BalancingLab() as lab:
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def gateway(lab: BalancingLab) -> NamespaceHost:
+    host = lab.network.add_host(
+        "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")
+    )
+    host.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+    return host
+
+
+@pytest.fixture
+def plane(gateway: NamespaceHost) -> Iterator[NftablesDataPlane]:
+    with enter_namespace(gateway):
+        with closing(create_plane()) as plane:
+            yield plane
+        gateway.run("nft", "flush", "ruleset")
+        with closing(FilteredTable()) as table:
+            table.delete(list_entries())
+
+
+def create_plane() -> NftablesDataPlane:
+    return NftablesDataPlane(FakeGateway(), NftablesTable(), FilteredTable(), ResetSender())
+
+
+def list_entries() -> list[ConntrackEntry]:
+    filters = [EntryFilter(protocol, bytes([n] * size), 0) for protocol in (6, 17) for size in (4, 16) for n in (1, 2)]
+    with closing(FilteredTable()) as table:
+        return list(table.list_entries(filters))
+
+
+@both_families
+def test_clients_are_spread_by_weight_and_keep_one_host_on_all_ports(
+    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+) -> None:
+    plan = family.plan({family.first: 3, family.second: 1}, extra_ports=(4500,))
+    plane.apply(plan)
+    extra = family.frontend.replace(":80", ":4500")
+    backends = Counter[object]()
+    for source in family.clients:
+        backend = lab.connect(source, family.frontend).backend
+        backends[backend] += 1
+        assert lab.exchange(lab.open_client(socket.SOCK_DGRAM, source, family.frontend)) == backend
+        assert lab.exchange(lab.open_client(socket.SOCK_DGRAM, source, extra)) == (backend.host, 4500)
+    assert backends[family.first] > 1.5 * backends[family.second] > 0
+    assert plane.count_connections(plan) == {"tcp": backends, "udp": backends + backends}
+
+
+@both_families
+def test_drained_backend_keeps_its_flows_and_counts_until_they_close(
+    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+) -> None:
+    plane.apply(family.plan({family.first: 1}))
+    connection = lab.connect(family.clients[0], family.frontend)
+    client = lab.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend)
+    lab.exchange(client)
+    plane.apply(plan := family.plan({family.second: 1}, kept=[family.first]))
+    assert plane.cut(plan) == 0
+    connection.assert_works()
+    assert lab.exchange(client) == family.first
+    assert lab.connect(family.clients[0], family.frontend).backend == family.second
+    assert plane.count_connections(plan)["tcp"] == {family.first: 1, family.second: 1}
+    connection.client.close()
+    connection.server.close()
+    wait_until(lambda: plane.count_connections(plan)["tcp"] == {family.second: 1})
+
+
+@pytest.mark.parametrize(("family", "flushes"), [(IPV4, 8), (IPV4, 0), (IPV6, 8)], ids=["flush", "deletions", "ipv6"])
+def test_cut_resets_idle_tcp_clients_and_moves_udp_clients(
+    lab: BalancingLab, plane: NftablesDataPlane, family: Family, flushes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(constants, "FILTERED_FLUSHES_MAX", flushes)
+    other = {"other": plan_service("tcp", [family.frontend + "80"], {family.first: 1})}
+    plane.apply({**family.plan({family.first: 1, family.second: 1}, extra_ports=(4500,)), **other})
+    connections = [lab.connect(source, family.frontend) for source in family.clients]
+    bystander = lab.connect(family.clients[0], family.frontend + "80")
+    extra = family.frontend.replace(":80", ":4500")
+    clients = [lab.open_client(socket.SOCK_DGRAM, source, extra) for source in family.clients]
+    assert len(set(map(lab.exchange, clients))) == 2
+    plane.apply(plan := {**family.plan({family.second: 1}, ending=[family.first], extra_ports=(4500,)), **other})
+    ending = [connection for connection in connections if connection.backend == family.first]
+    assert plane.cut(plan) == 2 * len(ending)
+    for connection in ending:
+        with pytest.raises(ConnectionResetError):
+            connection.client.recv(1)
+    for connection in {*connections, bystander} - set(ending):
+        connection.assert_works()
+    assert {lab.exchange(client).host for client in clients} == {parse_backend(family.second).host}
+
+
+@both_families
+def test_service_without_backend_refuses_clients_and_pins_none(
+    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+) -> None:
+    with socket.create_server(("", 80), family=socket.AF_INET6, dualstack_ipv6=True):  # must not get the clients
+        plane.apply(family.plan({}, ending=[family.first]))
+        with pytest.raises(ConnectionRefusedError):
+            lab.open_client(socket.SOCK_STREAM, family.clients[0], family.frontend)
+    client = lab.open_client(socket.SOCK_DGRAM, family.clients[1], family.frontend)
+    client.send(b"request")
+    with pytest.raises(ConnectionRefusedError):
+        client.recv(1)
+    plane.apply(family.plan({family.first: 1}))
+    assert lab.exchange(client) == family.first
+
+
+@both_families
+def test_flush_ruleset_breaks_no_flow_and_pins_no_early_client(
+    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
+) -> None:
+    plane.apply(plan := family.plan({family.first: 1}))
+    connection = lab.connect(family.clients[0], family.frontend)
+    gateway.run("nft", "flush", "ruleset")
+    assert not plane.is_intact()
+    assert not plane.has_rules()
+    connection.assert_works()
+    client = lab.open_client(socket.SOCK_DGRAM, family.clients[2], family.frontend)
+    client.send(b"too early")
+    with pytest.raises(ConnectionRefusedError):
+        client.recv(1)
+    plane.apply(plan)
+    assert plane.is_intact()
+    assert lab.exchange(client) == family.first
+    connection.assert_works()
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "flush chain inet rocinante ipv4_tcp",
+        "insert rule inet rocinante balance accept",
+        "add table inet rocinante { flags dormant; }",
+    ],
+)
+def test_foreign_edit_is_undone_and_other_tables_are_ignored(
+    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, edit: str
+) -> None:
+    plane.apply(plan := IPV4.plan({IPV4.first: 1}))
+    gateway.run("nft", "add table inet firewall; add chain inet firewall rules; add table ip rocinante")
+    assert plane.is_intact()
+    before = sorted(gateway.run("nft", "list", "ruleset").splitlines())
+    gateway.run("nft", edit)
+    assert not plane.is_intact()
+    plane.apply(plan)
+    assert sorted(gateway.run("nft", "list", "ruleset").splitlines()) == before
+    assert lab.connect(CLIENTS_V4[0], IPV4.frontend).backend == IPV4.first
+
+
+def test_partial_updates_give_the_same_table_as_a_replacement(gateway: NamespaceHost, plane: NftablesDataPlane) -> None:
+    plane.apply(IPV4.plan({IPV4.first: 1}, extra_ports=(4500,)))
+    plan = {"a.b-c": plan_service("tcp", [IPV4.frontend, IPV6.frontend], {IPV4.second: 1, IPV6.first: 1})}
+    plane.apply(plan)
+    updated = sorted(gateway.run("nft", "list", "table", "inet", "rocinante").splitlines())
+    gateway.run("nft", "flush", "ruleset")
+    plane.apply(plan)
+    assert sorted(gateway.run("nft", "list", "table", "inet", "rocinante").splitlines()) == updated
+
+
+def test_packet_that_precedes_its_entry_does_not_break_the_connection(
+    lab: BalancingLab, plane: NftablesDataPlane
+) -> None:
+    plane.apply(IPV4.plan({IPV4.first: 1}))
+    connection = lab.connect(CLIENTS_V4[0], IPV4.frontend)
+    plane.apply(IPV4.plan({IPV4.second: 1}, kept=[IPV4.first]))
+    with closing(CtnetlinkClient()) as kernel:
+        entries = [item for item in list_entries() if item.source_port == connection.client.getsockname()[1]]
+        kernel.delete(entries)
+        connection.client.sendall(b"y")
+        lab.connect(CLIENTS_V4[0], IPV4.frontend)  # passes the gateway after that packet
+        assert not kernel.create(entries)
+    assert connection.server.recv(1) == b"y"
+
+
+def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
+    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane
+) -> None:
+    with closing(create_plane()) as previous:
+        assert not gateway.run("nft", "list", "ruleset")
+        previous.apply(plan := IPV4.plan({IPV4.first: 1}))
+        with pytest.raises(DataPlaneError, match="run only one agent with --services"):
+            plane.apply(plan)
+    assert gateway.run("nft", "list", "tables") == "table inet rocinante\n"
+    connection = lab.connect(CLIENTS_V4[0], IPV4.frontend)
+    assert plane.has_rules()
+    plane.apply(plan)
+    connection.assert_works()

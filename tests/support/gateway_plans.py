@@ -1,0 +1,46 @@
+"""Plans for the data plane of a gateway, and a stand-in for the gateway's failover state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from rocinante.agents.affinity.config import BackendConfig, Protocol, ServiceConfig
+from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.flows import Backend, parse_address
+
+
+@dataclass
+class FakeGateway:
+    is_active: bool = True
+    is_taking_over: bool = False
+
+    def carries_traffic(self, _address: bytes) -> bool:
+        return self.is_active
+
+
+def parse_backend(text: str) -> Backend:
+    host, _, port = text.rpartition(":")
+    return Backend(parse_address(host.strip("[]"), "host"), int(port))
+
+
+def plan_service(
+    protocol: str,
+    listen: Iterable[str],
+    targets: Mapping[str, int],
+    *,
+    kept: Iterable[str] = (),
+    ending: Iterable[str] = (),
+    extra_ports: tuple[int, ...] = (),
+) -> ServicePlan:
+    weights = {parse_backend(text): weight for text, weight in targets.items()}
+    kept_backends = frozenset(map(parse_backend, kept))
+    ending_backends = frozenset(map(parse_backend, ending))
+    config = ServiceConfig(
+        name="service",
+        backends=tuple(map(BackendConfig, (*weights, *kept_backends, *ending_backends))),
+        protocol=Protocol(protocol),
+        listen=tuple(map(parse_backend, listen)),
+        extra_ports=extra_ports,
+    )
+    return ServicePlan(config, weights, kept_backends, ending_backends)

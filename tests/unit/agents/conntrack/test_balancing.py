@@ -1,0 +1,176 @@
+"""Tests of the decisions of a gateway that balances services."""
+
+from __future__ import annotations
+
+import socket
+import zlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import pytest
+
+from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.conntrack.buckets import BUCKETS, assign_buckets
+from rocinante.agents.conntrack.data_plane import NftablesDataPlane, list_ending_filters
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry_filter import EntryFilter, get_route, merge_filters
+from rocinante.agents.conntrack.prerequisites import find_missing_prerequisites
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.ruleset import build_chains, render_changes
+from rocinante.flows import TcpState
+from tests.support.conntrack_entries import entry
+from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
+
+FRONTEND = "192.0.2.1:80"
+FIRST, SECOND, THIRD = (parse_backend(f"10.0.0.{number}:8000") for number in (1, 2, 3))
+PLAN = {"db": plan_service("tcp", [FRONTEND], {str(SECOND): 1}, ending=[str(FIRST)])}
+
+
+class FakeKernel:
+    """The nftables table, the conntrack table and the sender of resets."""
+
+    port = 7
+
+    def __init__(self, *entries: ConntrackEntry) -> None:
+        self.entries = list(entries)
+        self.resets: list[ConntrackEntry] = []
+        self.was_lost = False
+        self.gateway = FakeGateway()
+        stand_in: Any = self
+        self.plane = NftablesDataPlane(self.gateway, stand_in, stand_in, stand_in)
+
+    def update(self, _chains: object) -> bool:
+        return self.was_lost
+
+    def list_entries(self, _filters: object) -> list[ConntrackEntry]:
+        return self.entries
+
+    def delete_matching(self, filters: Collection[EntryFilter]) -> list[ConntrackEntry]:
+        self.delete(matches := [item for item in self.entries if get_route(item) in filters])
+        return matches
+
+    def delete(self, entries: Sequence[ConntrackEntry]) -> None:
+        self.entries = [item for item in self.entries if item not in entries]
+
+    def submit(self, entries: Iterable[ConntrackEntry]) -> None:
+        self.resets += entries
+
+
+def flow(target: object, frontend: str = FRONTEND, **fields: Any) -> ConntrackEntry:
+    address, port = parse_backend(str(target))
+    return entry(f"198.51.100.7:4000 > {frontend}", reply_source=address, reply_source_port=port, **fields)
+
+
+def test_buckets_follow_the_weights() -> None:
+    shares = Counter(assign_buckets({FIRST: 1, SECOND: 2, THIRD: 5}))
+    assert [8 * shares[backend] / BUCKETS for backend in (FIRST, SECOND, THIRD)] == pytest.approx([1, 2, 5], abs=0.2)
+
+
+def test_buckets_move_only_to_a_new_backend() -> None:
+    before = assign_buckets({FIRST: 1, SECOND: 2})
+    after = assign_buckets({THIRD: 1, SECOND: 2, FIRST: 1})
+    assert {new for old, new in zip(before, after, strict=True) if old != new} == {THIRD}
+
+
+def test_gateways_of_all_releases_choose_the_same_backends() -> None:
+    plan = {"db": plan_service("tcp", [FRONTEND], {str(FIRST): 1, str(SECOND): 2})}
+    rule = build_chains(plan)["ipv4_db"][0]
+    assert "jhash ip saddr mod 4096 seed 0x526f6369 map" in rule
+    assert zlib.crc32(rule.partition(" map ")[2].encode()) == 2290838590
+
+
+def test_update_contains_only_the_service_that_changed() -> None:
+    web = {"web": plan_service("tcp", ["192.0.2.1:443"], {str(FIRST): 1})}
+    before = build_chains({**PLAN, **web})
+    after = build_chains({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web})
+    assert {line.split()[4] for line in render_changes(after, before).splitlines()} == {"ipv4_db"}
+    assert render_changes(after, after) == ""
+
+
+def test_count_includes_only_open_balanced_connections() -> None:
+    opened = [flow(FIRST, tcp_state=state) for state in (TcpState.SYN_SENT, TcpState.ESTABLISHED, TcpState.FIN_WAIT)]
+    closed = [flow(FIRST, tcp_state=state) for state in (TcpState.TIME_WAIT, TcpState.CLOSE)]
+    foreign = [flow(FRONTEND), flow(FIRST, "192.0.2.1:81"), flow(FIRST, protocol=17)]
+    kernel = FakeKernel(*opened, *closed, *foreign, flow(THIRD))
+    assert kernel.plane.count_connections(PLAN) == {"db": {FIRST: 3, THIRD: 1}}
+
+
+def test_copies_count_only_after_the_takeover() -> None:
+    kernel = FakeKernel(flow(FIRST))
+    kernel.gateway.is_active = False
+    assert kernel.plane.count_connections(PLAN) == {"db": {}}
+    kernel.gateway.is_active = kernel.gateway.is_taking_over = True
+    with pytest.raises(DataPlaneError, match="not installed yet"):
+        kernel.plane.count_connections(PLAN)
+    kernel.gateway.is_taking_over = False
+    assert kernel.plane.count_connections(PLAN) == {"db": {FIRST: 1}}
+
+
+def test_cut_resets_only_the_clients_of_open_connections() -> None:
+    others = [flow(FIRST, tcp_state=state) for state in (TcpState.SYN_SENT, TcpState.TIME_WAIT)]
+    kernel = FakeKernel(flow(FIRST), flow(SECOND), *others)
+    assert kernel.plane.cut(PLAN) == 2
+    assert kernel.entries == [flow(SECOND)]
+    assert kernel.resets == [flow(FIRST)]
+
+
+def test_standby_cuts_its_copies_without_resets() -> None:
+    kernel = FakeKernel(flow(FIRST))
+    kernel.gateway.is_active = False
+    kernel.plane.cut(PLAN)
+    assert not kernel.entries
+    assert not kernel.resets
+
+
+def test_foreign_deletion_resets_only_the_clients_of_a_frontend() -> None:
+    kernel = FakeKernel()
+    kernel.plane.apply(PLAN)
+    kernel.plane.on_deleted(flow(FIRST), kernel.port)
+    kernel.plane.on_deleted(flow(SECOND), 99)
+    kernel.plane.on_deleted(flow(SECOND, "192.0.2.1:81"), 99)
+    assert kernel.resets == [flow(SECOND)]
+
+
+def test_extra_port_is_not_cut_while_its_host_has_a_usable_backend() -> None:
+    service = plan_service("udp", [FRONTEND], {"10.0.0.1:8001": 1}, ending=[str(FIRST), str(SECOND)], extra_ports=(9,))
+    targets = {(item.target_address, item.target_port) for item in list_ending_filters({"vpn": service})}
+    assert targets == {tuple(FIRST), tuple(SECOND), (SECOND.address, 9)}
+
+
+def test_unbalanced_entries_are_deleted_whenever_rules_were_missing() -> None:
+    unanswered = flow(FRONTEND, status=8, tcp_state=TcpState.SYN_SENT)
+    staying = [flow(FRONTEND), flow(SECOND, status=8)]
+    kernel = FakeKernel(unanswered, *staying)
+    kernel.plane.apply(PLAN)
+    assert kernel.entries == staying
+    kernel.entries.append(unanswered)
+    kernel.was_lost = True
+    kernel.plane.apply(PLAN)
+    assert kernel.entries == staying
+
+
+def test_kernel_filter_has_common_fields_and_no_ipv6_address() -> None:
+    ipv4 = EntryFilter(6, bytes(4), 80, FIRST.address, 8000)
+    ipv6 = EntryFilter(6, bytes(16), 80, bytes(16), 8000)
+    assert list(merge_filters([ipv4, ipv4._replace(port=81, target_address=SECOND.address), ipv6])) == [
+        (socket.AF_INET, EntryFilter(6, bytes(4), 0, b"", 8000)),
+        (socket.AF_INET6, EntryFilter(6, b"", 80, b"", 8000)),
+    ]
+
+
+def test_backend_must_differ_from_the_listen_address() -> None:
+    plane = FakeKernel().plane
+    assert "cannot be both" in plane.explain_unsupported(plan_service("tcp", [FRONTEND], {FRONTEND: 1}).config)
+    assert plane.explain_unsupported(PLAN["db"].config) == ""
+
+
+def test_prerequisites_name_their_remedy_and_only_forwarding_blocks() -> None:
+    ipv4, ipv6 = bytes(4), bytes(16)
+    scope = ReplicationScope(local_addresses=frozenset({ipv6}))
+    assert find_missing_prerequisites([ipv6], scope, lambda version: version == 6, lacks_resets=False) == []
+    forwarding, address, resets = find_missing_prerequisites([ipv4, ipv6], scope, (4).__eq__, lacks_resets=True)
+    assert "net.ipv6.conf.all.forwarding=1" in forwarding.message
+    assert "0.0.0.0 is neither" in address.message
+    assert "CAP_NET_RAW" in resets.message
+    assert [item.blocks_traffic for item in (forwarding, address, resets)] == [True, False, False]
