@@ -165,7 +165,7 @@ class ClusterClient:
         self._connection.discover(deadline)
         responses: list[R] = []
         best_error: RocinanteError | None = None
-        for endpoint in self._connection.router.endpoints:
+        for endpoint in self._connection.router.list_failed_last():  # nodes that are gone could use up the timeout
             try:
                 node_timeout_s = max(0.001, min(deadline.remaining_s(), _PER_NODE_TIMEOUT_S))
                 responses.append(self._connection.query_node(method, request, endpoint, node_timeout_s))

@@ -8,6 +8,7 @@ import random
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -15,10 +16,12 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Protocol, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
-from rocinante.client import atfork
+from rocinante.client import atfork, constants
 from rocinante.client.constants import CLIENT_CLOSE_TIMEOUT_S, CLIENT_FIRST_CONNECT_TIMEOUT_S
 from rocinante.client.endpoints import EndpointSelector, parse_endpoint, parse_endpoints
+from rocinante.client.member_refresher import MemberRefresher
 from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, ClientMethod
+from rocinante.client.placement import StreamPlacement
 from rocinante.client.retry import (
     AttemptFailed,
     AttemptParams,
@@ -133,6 +136,7 @@ class Connection:
         )
         self.transport = self._create_transport()
         self._sessions = SessionTracker(self.open_session)
+        self._member_refresher = MemberRefresher(self.caller, self._refresh_members)
 
     def _create_transport(self) -> GrpcClientTransport:
         return GrpcClientTransport(self.router, self._token, self._tls)
@@ -141,6 +145,7 @@ class Connection:
         """Gives a forked child process its own client session and gRPC channels, without affecting those of the parent
         process."""
         was_closed = self.caller.closed
+        self._member_refresher.remove_users()  # with gevent, its thread survives the fork
         self._reset_state()
         if was_closed:
             self.caller.close()
@@ -264,8 +269,37 @@ class Connection:
         anyway. With `needs_members`, also fetches the list while another thread is still waiting for the first one."""
         if first_contact := self.router.first_contact:
             self._check_first_contact(first_contact, deadline)
-        if not (self.router.claim_discovery() or (needs_members and self.router.awaits_first_discovery)):
-            return
+        if self.router.claim_discovery() or (needs_members and self.router.awaits_first_discovery):
+            self._fetch_members(deadline)
+
+    def following_members(self) -> AbstractContextManager[None]:
+        """Keeps the member list current until the block ends, even if the client sends no request."""
+        return self._member_refresher.running() if self._discover else nullcontext()
+
+    def follow_members(self) -> None:
+        """Keeps the member list current until the client is closed."""
+        self._member_refresher.add_user(self)
+
+    def create_placement(self) -> StreamPlacement:
+        return StreamPlacement(self.router, self.caller.rng)
+
+    def _refresh_members(self) -> None:
+        """Makes a discovery that would be due before the next call, so that no request has to wait for it."""
+        if self.router.claim_discovery(constants.CLIENT_DISCOVERY_POLL_RANGE_S[1]) and not self._confirm_members():
+            self._fetch_members(self.caller.deadline())
+
+    def _confirm_members(self) -> bool:
+        """Returns whether the node of a stream reports the known members. A different list is not adopted from there,
+        because that node may lag."""
+        try:
+            response = self.transport.call_beside_stream(
+                MEMBERS, cluster_pb2.MembersRequest(), CLIENT_ATTEMPT_TIMEOUT_S
+            )
+        except AttemptFailed:
+            return False
+        return response is not None and set(map(self.endpoint_of, response.members)) == set(self.router.members)
+
+    def _fetch_members(self, deadline: Deadline) -> None:
         try:
             discovery_deadline = self.caller.deadline(
                 max(0.001, min(deadline.remaining_s() / 2, CLIENT_ATTEMPT_TIMEOUT_S))
@@ -283,7 +317,7 @@ class Connection:
         """Makes the client prefer the other nodes unless this one accepts a connection at once. A host that is down
         would otherwise delay the client's start by the whole connect timeout."""
         if not self.transport.is_reachable(endpoint, min(CLIENT_FIRST_CONNECT_TIMEOUT_S, deadline.remaining_s() / 2)):
-            self.router.record_failure(endpoint)
+            self.router.record_failure(endpoint, is_certain=False)
 
     def update_members(self, answer: cluster_pb2.MembersResponse) -> None:
         """Updates the known endpoints and the leader from a member list, and closes the connections to former

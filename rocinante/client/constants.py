@@ -24,6 +24,8 @@ CLIENT_NODE_COOLDOWN_S: Final = 0.5
 `CLIENT_NODE_COOLDOWN_S_MAX`."""
 CLIENT_NODE_COOLDOWN_S_MAX: Final = 5.0
 CLIENT_DISCOVERY_INTERVAL_S: Final = 30.0
+CLIENT_DISCOVERY_POLL_RANGE_S: Final = (1.0, 3.0)
+"""Bounds of the random interval at which an idle client checks whether a discovery is about to be due."""
 CLIENT_CLOSE_TIMEOUT_S: Final = 0.5
 """Timeout for closing the session on the cluster when a client is closed. An idle session eventually expires anyway."""
 CLIENT_CONNECT_TIMEOUT_S: Final = 1.0
@@ -126,6 +128,15 @@ LAG_CHECK_TIMEOUT_S: Final = 0.6
 """Time in which a node must confirm that it is up to date."""
 LAG_CHECK_TIMEOUT_S_MAX: Final = 2.0
 """The same while no node is that fast. A watch reports a problem once its checks have failed for this long."""
+REBALANCE_INTERVAL_RANGE_S: Final = (5.0, 15.0)
+"""Bounds of the random interval at which a mirror checks whether it belongs on another follower."""
+REBALANCE_AGE_S_MAX: Final = 1.25
+"""A mirror that is older does not move for balance, because the move could make it stale or cost it a reload."""
+REBALANCE_STABLE_S: Final = 300.0
+"""Time that a stream must stay on a node for its move there to count as a success."""
+REBALANCE_BACKOFF_S: Final = 30.0
+"""Time for which a stream avoids a node after the first move that was not."""
+REBALANCE_BACKOFF_DOUBLINGS_MAX: Final = 5
 MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""
 MIRROR_UPDATE_PAUSE_S_MAX: Final = 0.1

@@ -62,6 +62,8 @@ class _EndpointHealth:
 
     failures: int = 0
     cooldown_until_s: float = 0.0
+    is_certain: bool = False
+    """Whether any of the failures had the full connect timeout."""
 
 
 class EndpointSelector:
@@ -72,6 +74,9 @@ class EndpointSelector:
         self._lock = threading.Lock()
         self._seeds = tuple(seeds)
         self._discovered: tuple[str, ...] = ()
+        self.members: tuple[str, ...] = ()
+        """The last member list that a node has reported."""
+        self._fallbacks: tuple[str, ...] = ()
         self._health: dict[str, _EndpointHealth] = {}
         self._leader = ""
         self._discover = discover
@@ -134,16 +139,27 @@ class EndpointSelector:
     def pick_follower(self, tried: Collection[str] = ()) -> str | None:
         """Returns a random healthy member other than the leader, or else the result of `pick_endpoint`."""
         with self._lock:
-            # A seed may be another name for the leader.
-            members = self._discovered if self._discover and self._discovered else self._seeds
             followers = [
-                endpoint
-                for endpoint in members
-                if endpoint != self._leader and endpoint not in tried and self._is_healthy(endpoint)
+                endpoint for endpoint in self.list_followers() if endpoint not in tried and self._is_healthy(endpoint)
             ]
             if followers:
                 return self._rng.choice(followers)
         return self.pick_endpoint(tried)
+
+    def list_followers(self) -> list[str]:
+        """Returns the members other than the leader, or the seeds while no member is known."""
+        # A seed may be another name for the leader.
+        members = self._discovered if self._discover and self._discovered else self._seeds
+        return [endpoint for endpoint in members if endpoint != self._leader]
+
+    def list_failed_last(self) -> list[str]:
+        """Returns all known endpoints, ending with those whose last attempt has failed."""
+        return sorted(self.endpoints, key=lambda endpoint: endpoint in self._health)
+
+    def is_down(self, endpoint: str) -> bool:
+        """Returns whether a node is in its cooldown after a failure that was certain."""
+        health = self._health.get(endpoint)
+        return health is not None and health.is_certain and self._clock() < health.cooldown_until_s
 
     def _is_healthy(self, endpoint: str) -> bool:
         return endpoint not in self._health or self._health[endpoint].cooldown_until_s <= self._clock()
@@ -156,13 +172,19 @@ class EndpointSelector:
             with self._lock:
                 self._health.pop(endpoint, None)
 
-    def record_failure(self, endpoint: str, connect_error: BaseException | None = None) -> None:
+    def record_failure(
+        self, endpoint: str, connect_error: BaseException | None = None, *, is_certain: bool = True
+    ) -> None:
         """Records that a node did not respond: it is tried last during a cooldown, and a discovery is scheduled.
-        `connect_error` is the cause if no connection could be established."""
+        `connect_error` is the cause if no connection could be established.
+
+        A failure within the short timeout of a first connection is not certain, because a garbage collection in this
+        process can cause it. Requests then prefer other nodes, but new streams still try this one."""
         with self._lock:
             self.first_contact = ""
             health = self._health.setdefault(endpoint, _EndpointHealth())
             health.failures += 1
+            health.is_certain |= is_certain
             cooldown_s = min(
                 constants.CLIENT_NODE_COOLDOWN_S_MAX,
                 constants.CLIENT_NODE_COOLDOWN_S * 2.0 ** min(health.failures - 1, 10),
@@ -173,10 +195,19 @@ class EndpointSelector:
             self._discovery_due_s = min(self._discovery_due_s, self._clock() + constants.CLIENT_NODE_COOLDOWN_S)
             if connect_error is not None:
                 self._connect_errors[endpoint] = connect_error
+            if self._fallbacks and self._health.keys() >= set(self._known_endpoints()):
+                self._discovered = tuple(dict.fromkeys((*self._fallbacks, *self._discovered)))
+                self._fallbacks = ()
         if (on_seeds_unreachable := self.on_seeds_unreachable) is not None and self._connect_errors.keys() >= set(
             self._seeds
         ):
             on_seeds_unreachable(self._connect_errors)
+
+    def set_fallback_endpoints(self, endpoints: Iterable[str]) -> None:
+        """Sets the members that an earlier client has discovered. They are used if all known nodes fail before one of
+        them has reported the members."""
+        if self._discover:
+            self._fallbacks = tuple(endpoints)
 
     def record_leader(self, endpoint: str) -> None:
         """Records the leader that a node reported. If discovery is disabled, the endpoint is used only if the user
@@ -199,15 +230,16 @@ class EndpointSelector:
         """Records that a discovery has succeeded or failed."""
         self._has_tried_discovery = True
 
-    def is_discovery_due(self) -> bool:
-        return self._discover and self._clock() >= self._discovery_due_s
+    def is_discovery_due(self, within_s: float = 0.0) -> bool:
+        return self._discover and self._clock() + within_s >= self._discovery_due_s
 
-    def claim_discovery(self) -> bool:
-        """Returns whether the member list should be refreshed now. Only one caller per interval gets True."""
-        if not self.is_discovery_due():
+    def claim_discovery(self, within_s: float = 0.0) -> bool:
+        """Returns whether the member list should be refreshed now, or within `within_s`. Only one caller per interval
+        gets True."""
+        if not self.is_discovery_due(within_s):
             return False
         with self._lock:
-            if self._clock() < self._discovery_due_s:
+            if not self.is_discovery_due(within_s):
                 return False
             self._discovery_due_s = self._clock() + constants.CLIENT_DISCOVERY_INTERVAL_S
             return True
@@ -215,7 +247,8 @@ class EndpointSelector:
     def set_discovered_endpoints(self, endpoints: Iterable[str]) -> None:
         """Replaces the discovered endpoints with the member list that a node reported."""
         with self._lock:
-            self._discovered = tuple(dict.fromkeys(endpoints))[: constants.CLIENT_ENDPOINTS_MAX]
+            self._discovered = self.members = tuple(dict.fromkeys(endpoints))[: constants.CLIENT_ENDPOINTS_MAX]
+            self._fallbacks = ()
             known = set(self._known_endpoints())
             self._health = {e: health for e, health in self._health.items() if e in known}
             if self._leader not in known:

@@ -72,7 +72,12 @@ class KvWatch(ResumableWatch[KvEvent, rpc_pb2.WatchResponse]):
         self._cursor.reset_stream()
         request = rpc_pb2.WatchRequest(create_request=self._create_request)
         return self._connection.transport.open_stream(
-            KV_WATCH, request, endpoint, metadata=RESUMABLE_METADATA, is_open=True
+            KV_WATCH,
+            request,
+            endpoint,
+            metadata=RESUMABLE_METADATA,
+            is_open=True,
+            connect_timeout_s=self.stream.connect_timeout_s,
         )
 
     def request_progress(self) -> None:

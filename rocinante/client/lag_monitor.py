@@ -5,7 +5,9 @@ examines the node: one that completes a linearizable read in time has all earlie
 read, so the monitor sends its own only while the stream has no recent heartbeat.
 
 The stream moves only to a node that has just passed the same check, so it stays in place while the whole cluster is
-slow. The random interval between checks keeps the clients of a node from moving at once."""
+slow. The random interval between checks keeps the clients of a node from moving at once.
+
+The same check precedes a move that only spreads the load (`placement.py`)."""
 
 from __future__ import annotations
 
@@ -46,6 +48,8 @@ class MovableStream(Protocol):
     def pick_node(self, excluded: Collection[str]) -> str | None: ...
 
     def move_to_node(self, endpoint: str) -> None: ...
+
+    def rebalance(self, is_current: Callable[[str], bool]) -> None: ...
 
 
 class LagMonitor:
@@ -104,6 +108,7 @@ class LagMonitor:
             if self._checked_s == checked_s:
                 self._checked_s = time.monotonic()
                 self._check_node()
+            self._stream.rebalance(self._is_current)
 
     def _check_node(self) -> None:
         started_s = time.monotonic()

@@ -23,7 +23,9 @@ from google.protobuf.message import Message
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
+from rocinante.client.constants import CLIENT_FIRST_CONNECT_TIMEOUT_S
 from rocinante.client.lag_monitor import LagMonitor, LagProbe
+from rocinante.client.placement import StreamPlacement
 from rocinante.client.retry import (
     CLIENT_CLOSED_MESSAGE,
     AttemptFailed,
@@ -59,7 +61,7 @@ class ResumableStream(Generic[R]):
         *,
         prefers_follower: bool = False,
     ) -> None:
-        self._prefers_follower = prefers_follower
+        self._placement: StreamPlacement | None = connection.create_placement() if prefers_follower else None
         self._tried_nodes: set[str] = set()
         """Nodes that have failed or were at capacity since the last message. All others are tried before them."""
         self._connection, self._open_call = connection, open_call
@@ -86,6 +88,7 @@ class ResumableStream(Generic[R]):
         self._next_endpoint = ""
         """The node to which the stream is moving, if it is a particular one."""
         self.lag_monitor: LagMonitor | None = None
+        self._is_caught_up: Callable[[], bool] = lambda: False
         self.messages_received = 0
         self._is_inherited = False
         atfork.register_fork_reset(self)
@@ -129,10 +132,41 @@ class ResumableStream(Generic[R]):
         self._next_endpoint = endpoint
         self.move_to_preferred_node()
 
-    def monitor_lag(self, probe: LagProbe, is_loading: Callable[[], bool] = lambda: False) -> LagMonitor:
-        """Makes the stream leave nodes that lag behind the cluster. Call it before the stream is read."""
+    def prefer_followers(self) -> None:
+        """Makes the stream use the leader last, like `prefers_follower`. Call it before the stream is read."""
+        self._placement = self._connection.create_placement()
+
+    @property
+    def connect_timeout_s(self) -> float | None:
+        """The timeout for connecting in `open_call`, if it differs from the usual one. It is short for the first
+        follower, which is a random choice and may be down."""
+        is_first_choice = self._placement is not None and self.calls_started == 1
+        return (
+            CLIENT_FIRST_CONNECT_TIMEOUT_S if is_first_choice and len(self._connection.router.endpoints) > 1 else None
+        )
+
+    def monitor_lag(
+        self,
+        probe: LagProbe,
+        is_loading: Callable[[], bool] = lambda: False,
+        is_caught_up: Callable[[], bool] = lambda: False,
+    ) -> LagMonitor:
+        """Makes the stream leave nodes that lag behind the cluster. While `is_caught_up` returns True, a stream that
+        prefers followers also returns to the one on which it belongs. Call it before the stream is read."""
+        self._is_caught_up = is_caught_up
         self.lag_monitor = LagMonitor(self._connection, self, probe, is_loading)
         return self.lag_monitor
+
+    def rebalance(self, is_current: Callable[[str], bool]) -> None:
+        """Moves the stream if it belongs on another follower, which must pass `is_current`."""
+        endpoint = self.endpoint
+        calls_started = self.calls_started
+        if self._placement is None or not self._is_caught_up():
+            return
+        target = self._placement.find_move(endpoint, time.monotonic(), is_current)
+        if target is not None and self.calls_started == calls_started and self._is_caught_up():
+            logger.info("moving the watch from %s to %s, to spread the load", endpoint, target)
+            self.move_to_node(target)
 
     def reject_node(self, error: RocinanteError) -> None:
         """Abandons the current node because its last message shows that it cannot serve the reader. Each other node is
@@ -151,7 +185,10 @@ class ResumableStream(Generic[R]):
         self._rejection = None
         self._rejected_nodes.clear()
         try:
-            with self.lag_monitor.running() if self.lag_monitor else nullcontext():
+            with (
+                self._connection.following_members(),
+                self.lag_monitor.running() if self.lag_monitor else nullcontext(),
+            ):
                 yield from self._read_with_retries()
         except RocinanteError:
             if not self.is_closed():
@@ -196,19 +233,22 @@ class ResumableStream(Generic[R]):
                 self._has_started, self._is_waiting = True, False
             backoff = backoff or self._connection.caller.create_backoff()
             deadline = deadline or self._connection.caller.deadline(self._timeout_s)
-            self._handle_failure(endpoint, failed, backoff, deadline)
+            is_certain = started_s < math.inf or self.connect_timeout_s is None
+            self._handle_failure(endpoint, failed, backoff, deadline, is_certain=is_certain)
 
     def pick_node(self, excluded: Collection[str]) -> str | None:
         """Returns the best node for this stream that is not excluded, if there is one."""
-        router = self._connection.router
-        return router.pick_follower(excluded) if self._prefers_follower else router.pick_endpoint(excluded)
+        if self._placement is None:
+            return self._connection.router.pick_endpoint(excluded)
+        return self._placement.pick_node(excluded, time.monotonic())
 
     def _pick_endpoint(self, deadline: Deadline | None) -> str:
         if target := self._next_endpoint:
             self._next_endpoint = ""
             return target
         # discover the other members now, so that they are known if this node fails
-        self._connection.discover(deadline or self._connection.caller.deadline(), needs_members=self._prefers_follower)
+        needs_members = self._placement is not None
+        self._connection.discover(deadline or self._connection.caller.deadline(), needs_members=needs_members)
         if endpoint := self.pick_node(self._rejected_nodes | self._tried_nodes):
             return endpoint
         self._tried_nodes.clear()
@@ -225,7 +265,9 @@ class ResumableStream(Generic[R]):
             self._call = call
         return call
 
-    def _handle_failure(self, endpoint: str, failed: AttemptFailed, backoff: Backoff, deadline: Deadline) -> None:
+    def _handle_failure(
+        self, endpoint: str, failed: AttemptFailed, backoff: Backoff, deadline: Deadline, *, is_certain: bool
+    ) -> None:
         """Backs off before the stream is reopened, or raises the final error."""
         if self._rejection is not None:
             failed = AttemptFailed(self._rejection, RetryAction.TRY_EACH_NODE_ONCE, node_down=failed.node_down)
@@ -237,7 +279,7 @@ class ResumableStream(Generic[R]):
         if resolve_retry_action(failed, router, self._rejected_nodes) is RetryAction.STOP:
             raise failed.error
         if is_node_failure:
-            router.record_failure(endpoint, failed.__cause__)
+            router.record_failure(endpoint, failed.__cause__, is_certain=is_certain)
             if self._disconnect_reason != failed.error.message:
                 self._disconnect_reason = failed.error.message
                 logger.info("watch disconnected from %s: %s", endpoint, self._disconnect_reason)

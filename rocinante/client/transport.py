@@ -238,6 +238,19 @@ class GrpcClientTransport:
         """Makes one attempt of a unary call and returns the response. Raises `AttemptFailed`."""
         metadata = self._metadata if attempt.ref is None else (*attempt.ref.metadata(), *self._metadata)
         call = self._start_call(attempt, method.path, _encode_request(request), metadata, timeout_s=attempt.timeout_s)
+        return self._receive_response(method, call)
+
+    def call_beside_stream(self, method: ClientMethod[Q, R], request: Q, timeout_s: float) -> R | None:
+        """Makes one attempt of a unary call on the dedicated connection of any stream, which spares an idle client and
+        its node a new connection. Returns None if there is no such connection. Raises `AttemptFailed`."""
+        with self._lock:
+            channels = [channel for channel in self._dedicated_channels if type(channel) is ClientChannel]
+        for channel in channels:
+            if call := channel.call(method.path, _encode_request(request), self._metadata, timeout_s=timeout_s):
+                return self._receive_response(method, call)
+        return None
+
+    def _receive_response(self, method: ClientMethod[Any, R], call: ClientCall) -> R:
         response: bytes | None = None
         try:
             while isinstance(item := call.receive(), bytes):

@@ -32,6 +32,7 @@ from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_nginx_relay import NGINX_RELAY
 from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
@@ -69,6 +70,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *ENDS,
         *BALANCERS,
         *LOST_PROXIES,
+        *PLACEMENT,
         *HAPROXY_DRAINS,
         *AFFINITY,
         *BACKEND_AGENTS,

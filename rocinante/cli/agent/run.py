@@ -15,11 +15,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
 from typing import Generic, Self, TypeVar
+from weakref import WeakSet
 
 from rocinante.agents.errors import AgentError
 from rocinante.agents.health import AgentHealth, HealthReporter
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import Agent, AgentDriver
+from rocinante.agents.saved_members import SavedMembers
 from rocinante.cli.agent.control import report_agent_error
 from rocinante.cli.agent.preload import preload_modules
 from rocinante.cli.common import CliSettings
@@ -60,7 +62,9 @@ class AgentRunner(Generic[Cluster]):
         self._kind = kind
         self._output = ExitStack()
         self.report = ProgressPrinter(sys.stderr, interval_s=float("inf") if quiet else report_interval_s)
-        self._health_reporter = HealthReporter(kind, location, cli_settings.create_client)
+        self._health_reporter = HealthReporter(kind, location, self.create_client)
+        self._members = SavedMembers()
+        self._clients: WeakSet[Client] = WeakSet()
         self._has_terminal = _has_terminal()
         self._reload_requested = False
         self._client: Client | None = None
@@ -88,11 +92,20 @@ class AgentRunner(Generic[Cluster]):
     def endpoints(self) -> tuple[str, ...]:
         return self._client.endpoints if self._client is not None else ()
 
+    def create_client(self) -> Client:
+        """Creates a client that follows the cluster's members even while it is idle, and starts with those that the
+        agent knows."""
+        client = self.cli_settings.create_client()
+        self._clients.add(client)
+        self._members.restore(client)
+        client._connection.follow_members()
+        return client
+
     def open_cluster_connection(self) -> Cluster:
         """Creates a client for the configured cluster and returns the agent's wrapper for it. Raises InvalidArgument or
         ConfigError."""
         self._client_config = self.cli_settings.resolve_endpoints(), resolve_client_token(None), _tls_fingerprint()
-        self._client = self.cli_settings.create_client()
+        self._client = self.create_client()
         return self._wrap_client(self._client)
 
     def reload_cluster(self) -> Cluster | None:
@@ -111,7 +124,7 @@ class AgentRunner(Generic[Cluster]):
                 return None
             if files := resolve_client_tls_files():
                 create_client_context(files)  # raises ConfigError if the files are unusable
-            client = self.cli_settings.create_client()
+            client = self.create_client()
         except (ConfigError, RocinanteError) as error:
             self.report.print_line(f"reload failed, keeping the previous configuration: {error}")
             return None
@@ -129,13 +142,21 @@ class AgentRunner(Generic[Cluster]):
         control: Path | None = None,
         metrics: str = "",
         reports_health: bool = True,
+        state_directory: Path | None = None,
     ) -> None:
         """Runs the agent until a signal stops it or it runs out of work.
 
         `title` and `notes` are printed at startup. `control` and `metrics` are passed to `AgentDriver`. If
-        `reports_health` is true, the agent reports its health to the cluster."""
+        `reports_health` is true, the agent reports its health to the cluster. The cluster's members are saved in
+        `state_directory`, or else next to the control socket."""
+        if state_directory is not None:
+            self._members = SavedMembers(state_directory / "members.json")
+        elif control is not None:
+            self._members = SavedMembers(control.with_name(f"{control.name}-members.json"))
+        for client in list(self._clients):
+            self._members.restore(client)
         report, report_health = self.report, self._health_reporter.report if reports_health else _discard_health
-        frame = AgentDriver(agent, report, control, metrics, self.reload_cluster, report_health)
+        frame = AgentDriver(agent, report, control, metrics, self._poll_cluster, report_health)
         self._stop = frame.stop
         with stop_on_signal(frame.stop, report):
             report.start(title)
@@ -151,6 +172,11 @@ class AgentRunner(Generic[Cluster]):
                 report.end(None)
         if self.cli_settings.is_json_or_yaml:
             print_json(agent.collect_metrics().totals())
+
+    def _poll_cluster(self) -> Cluster | None:
+        if self._client is not None:
+            self._members.save(self._client)
+        return self.reload_cluster()
 
     def _wrap_client(self, client: Client) -> Cluster:
         return self._make_cluster(client, self.cli_settings.timeout_s or SNIFF_WRITE_TIMEOUT_S)

@@ -323,6 +323,11 @@ class StreamingMirror(BaseMirror, Generic[T]):
             find_staleness_error(time.monotonic() - self._fresh_as_of_s) if is_running else None
         )
 
+    def _is_caught_up(self) -> bool:
+        """Returns whether the stream can resume on another node without a reload, and before the mirror is stale."""
+        age_s = time.monotonic() - self._fresh_as_of_s
+        return not self._needs_full_load and age_s <= constants.REBALANCE_AGE_S_MAX
+
     @property
     def _update_error(self) -> RocinanteError | None:
         return (
@@ -426,7 +431,8 @@ class StreamingMirror(BaseMirror, Generic[T]):
         while not self.closed:
             started_s = time.monotonic()
             try:
-                self._consume_stream()
+                with self._connection.following_members():  # also while it has no stream, after an overflow
+                    self._consume_stream()
             except RocinanteError as error:
                 self._stream_error = error
             except Exception as error:

@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
-from rocinante.client.constants import CLIENT_FIRST_CONNECT_TIMEOUT_S, MIRROR_APPLY_BYTES_MAX
+from rocinante.client.constants import MIRROR_APPLY_BYTES_MAX
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
     FLOW_GET,
@@ -179,6 +179,9 @@ class StreamingFlowMirror(StreamingMirror[T]):
         self._overflow_flows = flows  # applies if this reload fails too
         return True
 
+    def _is_caught_up(self) -> bool:
+        return self._loading_table is None and super()._is_caught_up()
+
     # --- `mirror` thread
 
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
@@ -199,15 +202,12 @@ class StreamingFlowMirror(StreamingMirror[T]):
         self._request.snapshot = self._needs_full_load and not self._request.reassignments
         self._request.may_reload = self._request.merged and not self._request.reassignments
         self._request.from_index = 0 if self._needs_full_load else table.index
-        # The follower is a random choice, and may be down.
-        is_first = self._stream is not None and self._stream.calls_started == 1
-        has_choice = len(self._connection.router.endpoints) > 1
         stream = self._connection.transport.open_stream(
             FLOW_WATCH,
             self._request,
             endpoint,
             metadata=RESUMABLE_METADATA,
-            connect_timeout_s=CLIENT_FIRST_CONNECT_TIMEOUT_S if is_first and has_choice else None,
+            connect_timeout_s=None if self._stream is None else self._stream.connect_timeout_s,
         )
         if self._request.merged:
             stream.is_valid_merge = _has_only_events
@@ -219,7 +219,7 @@ class StreamingFlowMirror(StreamingMirror[T]):
         stream: ResumableStream[flow_pb2.WatchFlowsResponse] = ResumableStream(
             self._connection, self._open_stream, timeout_s, prefers_follower=True
         )
-        stream.monitor_lag(FLOW_LAG_PROBE, lambda: self._needs_full_load and self._request.snapshot)
+        stream.monitor_lag(FLOW_LAG_PROBE, lambda: self._needs_full_load and self._request.snapshot, self._is_caught_up)
         try:
             for response in self._iter_messages(stream, stream.messages()):
                 if response.history_changed:

@@ -188,7 +188,8 @@ class KeyMirror(StreamingMirror[_KeyTable]):
         self._watch = watch = self._kv.watch(
             self._prefix, prefix=True, from_revision=keys.revision + 1, timeout_s=self._connection.caller.timeout_s
         )
-        watch.stream.monitor_lag(LagProbe(KV_RANGE, _REVISION_PROBE_REQUEST))
+        watch.stream.prefer_followers()
+        watch.stream.monitor_lag(LagProbe(KV_RANGE, _REVISION_PROBE_REQUEST), is_caught_up=self._is_caught_up)
         events: list[KvEvent] = []
         try:
             for new_events in self._iter_messages(watch.stream, watch.iter_responses()):

@@ -62,6 +62,20 @@ class InProcessCluster:
         """Stops a node's gRPC server and closes all its connections."""
         self.grpc.pop(node_index).stop(0)
 
+    def add_node(self) -> None:
+        """Adds a member with a gRPC server, which gets the next index."""
+        (port,) = free_ports(1)
+        self.grpc_ports.append(port)
+        self.start_server(len(self.grpc_ports) - 1)
+        member = ClusterMember(server_id(HOST, port), f"node{len(self.grpc_ports)}", HOST, port, 0)
+        self.node.add_member(member, voter=True).result()
+
+    def remove_node(self, node_index: int) -> None:
+        """Removes a member and stops its server. The last node becomes the leader."""
+        self.stop_server(node_index)
+        self.transfer_leadership(-1)
+        self.node.remove_member(server_id(HOST, self.grpc_ports[node_index])).result()
+
     def transfer_leadership(self, node_index: int) -> None:
         """Transfers leadership to the node at `node_index`."""
         self.node.transfer_leader(server_id(HOST, self.grpc_ports[node_index])).result()

@@ -95,6 +95,11 @@ def keep_stalled_connections(monkeypatch):
     monkeypatch.setattr(channel, "_KEEPALIVE", channel.KeepaliveOptions(600.0, 600.0))
 
 
+@pytest.fixture(autouse=True)
+def disable_rebalancing(monkeypatch):
+    monkeypatch.setattr(constants, "REBALANCE_INTERVAL_RANGE_S", (600.0, 600.0))
+
+
 @pytest.fixture
 def list_moves(caplog):
     caplog.set_level(logging.INFO, lag_monitor.__name__)

@@ -11,8 +11,10 @@ from contextlib import ExitStack
 import pytest
 
 from rocinante.client import Client, constants
+from rocinante.client.channel import ClientChannel
 from rocinante.client.connection import Connection
 from rocinante.client.mirror.node_clock import NodeClock
+from rocinante.client.placement import StreamPlacement
 from rocinante.errors import ResourceExhausted
 from rocinante.server.api.grpc import constants as grpc_constants
 from rocinante.server.api.grpc.watch.stream import WatchPool
@@ -26,6 +28,11 @@ def count_calls(cluster, method, metric="started_total"):
     return [server.metrics().get(name, 0) for server in cluster.grpc.values()]
 
 
+def prefer_last_node(monkeypatch):
+    monkeypatch.setattr("rocinante.client.endpoints.random.Random.choice", lambda _, choices: choices[-1])
+    monkeypatch.setattr(StreamPlacement, "_rank_followers", lambda self: self._router.list_followers()[::-1])
+
+
 @pytest.mark.slow
 def test_mirrors_spread_over_the_followers_and_use_the_leader_last(three_nodes, monkeypatch):
     with Client(three_nodes.endpoints[0], timeout_s=WAIT_TIMEOUT_S) as client, ExitStack() as stack:
@@ -37,6 +44,30 @@ def test_mirrors_spread_over_the_followers_and_use_the_leader_last(three_nodes, 
         three_nodes.stop_server(2)
         written = client.flows.put(tcp_record(1))
         assert all(mirror.wait(written) and len(mirror) == 1 for mirror in mirrors)
+
+
+@pytest.mark.parametrize("seed_count", [1, 3], ids=["first stream", "first contact"])
+def test_stall_during_a_first_connection_does_not_divert_other_mirrors(three_nodes, monkeypatch, seed_count):
+    """The cooldown lasts for the whole test, as it does for mirrors that are opened in quick succession."""
+    stalled, connect = [three_nodes.endpoints[2]], ClientChannel.open
+
+    def time_out_once(endpoint, timeout_s, *arguments):
+        if endpoint in stalled:
+            stalled.clear()
+            assert timeout_s <= constants.CLIENT_FIRST_CONNECT_TIMEOUT_S
+            raise TimeoutError
+        return connect(endpoint, WAIT_TIMEOUT_S, *arguments)
+
+    monkeypatch.setattr(ClientChannel, "open", time_out_once)
+    monkeypatch.setattr(constants, "CLIENT_NODE_COOLDOWN_S", 1000)
+    monkeypatch.setattr(constants, "CLIENT_NODE_COOLDOWN_S_MAX", 1000)
+    monkeypatch.setattr(constants, "REBALANCE_INTERVAL_RANGE_S", (1000, 1000))
+    prefer_last_node(monkeypatch)
+    with Client(three_nodes.endpoints[:seed_count], timeout_s=WAIT_TIMEOUT_S) as client:
+        client.flows.mirror()
+        assert not stalled
+        second = client.flows.mirror()
+        assert second._stream.endpoint == three_nodes.endpoints[2]
 
 
 def test_mirror_avoids_the_leader_while_another_thread_discovers_the_members(three_nodes, monkeypatch):
@@ -138,7 +169,7 @@ def test_dead_node_does_not_cost_a_new_client_the_connect_timeout(three_nodes, m
     """The dead node accepts connections and never responds. A client that waited for it would time out."""
     monkeypatch.setattr("rocinante.client.transport.CLIENT_CONNECT_TIMEOUT_S", 1000)
     monkeypatch.setattr("rocinante.client.transport.CLIENT_CONNECT_TIMEOUT_S_MAX", 1000)
-    monkeypatch.setattr("rocinante.client.endpoints.random.Random.choice", lambda _, choices: choices[-1])
+    prefer_last_node(monkeypatch)
     three_nodes.stop_server(2)
     with socket.create_server(("127.0.0.1", three_nodes.grpc_ports[2])):
         with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S, try_timeout_s=1000, discover=False) as client:

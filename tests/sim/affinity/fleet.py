@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from ipaddress import IPv4Address
 from types import SimpleNamespace
 from typing import Any, Final
@@ -15,6 +15,7 @@ from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.connection import Connection
 from rocinante.client.flows import FlowTableClient
 from rocinante.client.mirror import base
+from rocinante.client.placement import StreamPlacement
 from rocinante.flows import FlowTuple
 from rocinante.runtime_env import RuntimeEnv
 from tests.sim.affinity.process import Process, simulated_threads
@@ -36,7 +37,21 @@ def client_flow(number: int) -> FlowTuple:
     return FlowTuple(0, 6, (0x6440_0000 + number).to_bytes(4), 0, SERVICE_ADDRESS.packed, 443)
 
 
+class _RandomPlacement(StreamPlacement):
+    """Puts each call on a random follower, and leaves it there."""
+
+    def pick_node(self, excluded: Collection[str], now_s: float) -> str | None:
+        return self._router.pick_follower(excluded)
+
+    def find_move(self, current: str, now_s: float, is_current: Callable[[str], bool]) -> None:
+        return None
+
+
 class SimConnection(Connection):
+    follows_cluster = False
+    """Whether streams rebalance and idle clients refresh their members. Both draw random numbers, so the recorded seeds
+    run without them, and test_rebalancing.py runs with them."""
+
     def __init__(self, network: SimTransport) -> None:
         self._network = network
         super().__init__(ENDPOINTS)
@@ -44,6 +59,12 @@ class SimConnection(Connection):
     def _create_transport(self) -> Any:
         self._network.router = self.router
         return self._network
+
+    def following_members(self) -> AbstractContextManager[None]:
+        return super().following_members() if self.follows_cluster else nullcontext()
+
+    def create_placement(self) -> StreamPlacement:
+        return super().create_placement() if self.follows_cluster else _RandomPlacement(self.router, self.caller.rng)
 
 
 class Balancer:

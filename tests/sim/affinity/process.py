@@ -25,6 +25,7 @@ _CLIENT_MODULES: Final = (
     "affinity.workers",
     "connection",
     "lag_monitor",
+    "member_refresher",
     "mirror.base",
     "mirror.flow_stream",
     "streams",

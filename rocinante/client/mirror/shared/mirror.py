@@ -4,6 +4,7 @@ current for all processes (`SharedMirrorUpdater`).
     DIRECTORY/rocinante-UID/        accessible only to this user
         NAME.users                  locked by every process that uses the mirror
         NAME.head                   the header page (header.py); locked by the updater process
+        NAME.members                the cluster's members, for the next updater process
         NAME.1                      the table; each new table gets the next number
 
 Both locks use flock, so the kernel releases them however a process exits. The last process to leave removes the files.
@@ -24,6 +25,7 @@ import stat
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import IO, Final, cast
@@ -32,6 +34,7 @@ from rocinante.client import atfork, shutdown
 from rocinante.client.blocking_primitives import run_blocking
 from rocinante.client.connection import Connection
 from rocinante.client.constants import MIRROR_TAKEOVER_POLL_S
+from rocinante.client.endpoints import parse_endpoints
 from rocinante.client.flow_messages import Flow, FlowSelection, pack_flow_key, selection_to_pb
 from rocinante.client.mirror.base import (
     TRANSIENT_ERRORS,
@@ -62,6 +65,7 @@ class SharedMirrorFiles:
         """Registers this process as a user of the mirror. Raises SharedMemoryFull, or FailedPrecondition if the
         directory is unusable."""
         self._directory, self._name = directory / f"rocinante-{os.geteuid()}", name
+        self._saved_members: tuple[str, ...] = ()
         try:
             self._check_directory()
             self._users_file = self._lock_users_file()
@@ -127,6 +131,22 @@ class SharedMirrorFiles:
         """Closes the lock files in a forked child process, because the locks belong to the parent process."""
         self._updater_lock_file.close()
         self._users_file.close()
+
+    # --- the cluster's members, which only the updater's process follows
+
+    def save_members(self, members: tuple[str, ...]) -> None:
+        """Saves the members for the next updater, if they have changed. Tries again at the next call after an error."""
+        if members and members != self._saved_members:
+            with suppress(OSError):
+                self._get_path("members-new").write_text(",".join(members))
+                self._get_path("members-new").replace(self._get_path("members"))
+                self._saved_members = members
+
+    def load_members(self) -> tuple[str, ...]:
+        try:
+            return parse_endpoints(self._get_path("members").read_text())
+        except (OSError, ValueError, InvalidArgument):
+            return ()
 
     # --- table files
 
@@ -326,9 +346,15 @@ class SharedFlowMirror(FlowMirror):
         """Starts the updater in this process if no other process is running it."""
         with self._lock:
             if self._updater is None and not self._closed_event.is_set() and self._files.try_acquire_updater_lock():
+                self._connection.router.set_fallback_endpoints(self._files.load_members())
                 self._updater = SharedMirrorUpdater(
                     self._connection, self._selection, self._files, self._detach_table, bytes_max=self._bytes_max
                 )
+
+    def _save_members(self) -> None:
+        with self._lock:
+            if self._updater is not None and not self.closed:
+                self._files.save_members(self._connection.router.members)
 
     def _detach_table(self) -> None:
         """Makes further reads fail, because the next updater process may replace the table."""
@@ -342,6 +368,7 @@ class SharedFlowMirror(FlowMirror):
         while not closed_event.wait(MIRROR_TAKEOVER_POLL_S * rng.uniform(0.75, 1.25)) and not self.closed:
             try:
                 self._try_become_updater()
+                self._save_members()
                 table.release_stale_table()
             except (RocinanteError, OSError):
                 logger.exception("failed to take over as the shared mirror's updater")
