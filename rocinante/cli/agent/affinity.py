@@ -3,7 +3,6 @@ subcommands query the running agent, validate its file, or print the configurati
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Annotated
 
@@ -104,14 +103,15 @@ def affinity(
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     with permanent_allocations():
         from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+        from rocinante.agents.state_directory import claim_state_directory
         from rocinante.cli.agent.run import AgentRunner
 
     settings = get_settings(ctx)
-    if state_dir is None and (directories := os.environ.get("STATE_DIRECTORY")):
-        state_dir = Path(directories.partition(":")[0])
+    addresses = tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS])
+    state_dir = ctx.with_resource(claim_state_directory(state_dir, addresses))
     options = AffinityAgentOptions(
         services=services,
-        listen=tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS]),
+        listen=addresses,
         startup_wait_s=wait,
         cluster_wait_s=settings.timeout_s or constants.CLUSTER_WAIT_S,
         state_directory=state_dir,
@@ -128,7 +128,9 @@ def affinity(
         control = control or default_control_socket("affinity")
         notes = [] if state_dir else ["without --state-dir, a restart during a cluster outage loses the sessions"]
         # Each service's affinity reports as a load balancer, so a report of the runner would list the agent twice.
-        runner.run(agent, title, notes, control=control, metrics=metrics, reports_health=False)
+        runner.run(
+            agent, title, notes, control=control, metrics=metrics, reports_health=False, state_directory=state_dir
+        )
 
 
 @subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
