@@ -114,6 +114,15 @@ def test_explicit_lifetime_is_only_shortened_by_closing_state(records, source, e
     assert update(cluster, records, changes, STATE) == {NOW_MS + 1000 * lifetime_s}
 
 
+def test_update_that_lists_the_deadline_returns_a_renewed_flow_to_its_default_lifetime(records):
+    cluster = cluster_with([replace(record, tcp_state=TcpState.SYN_SENT) for record in records])
+    established = {"tcp_state": TcpState.ESTABLISHED}
+    update(cluster, records, {}, {"ttl_ms": 60_000, "fields": ("deadline_ms",), "if_present": True})
+    assert update(cluster, records, established, STATE) == {NOW_MS + 60_000}
+    assert update(cluster, records, established, {"fields": ("tcp_state", "deadline_ms")}) == {NOW_MS + 9_000_000}
+    assert update(cluster, records, OPEN, STATE) == {NOW_MS + 600_000}
+
+
 def test_default_lifetime_replaces_explicit_one_and_follows_state(records):
     cluster = new_cluster()
     put_as_client(cluster, records)
