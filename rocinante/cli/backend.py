@@ -28,7 +28,7 @@ from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, DRAIN_DEADLINE_S_MAX
 
 if TYPE_CHECKING:
-    from rocinante.client import Client
+    from rocinante.client import Client, Status
 
 app = typer.Typer(cls=ClusterCliGroup, help="List, drain, disable and enable backends.", no_args_is_help=True)
 
@@ -367,9 +367,11 @@ def _add_counts(counts: Sequence[int | None]) -> int | None:
 # --- `rocinante status`
 
 
-def find_notable_backends(client: Client) -> list[tuple[str, BackendStatus]]:
+def find_notable_backends(client: Client, status: Status) -> list[tuple[str, BackendStatus]]:
     """Returns the backends that are down, drained or disabled, each with its service. Returns none if the nodes are too
     old to tell, or the caller may not read flows."""
+    if status.backends_denied:  # the nodes would count the request as denied, on every run of a monitoring check
+        return []
     with suppress(RocinanteError):
         return [
             (service.name, backend)

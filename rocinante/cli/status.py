@@ -94,7 +94,6 @@ def show_status(
                 lambda: partial(
                     _print_status,
                     *_fetch_cluster_status(client, cli_settings),
-                    find_notable_backends(client),
                     as_json=cli_settings.is_json_or_yaml,
                     is_streaming=True,
                 ),
@@ -102,8 +101,7 @@ def show_status(
                 is_structured=cli_settings.is_json_or_yaml,
             )
             return
-        first_status, nodes = _fetch_cluster_status(client, cli_settings)
-        backends = find_notable_backends(client)
+        first_status, nodes, backends = _fetch_cluster_status(client, cli_settings)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
@@ -122,9 +120,11 @@ def show_status(
         raise typer.Exit(EXIT_FAILED)
 
 
-def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
+def _fetch_cluster_status(
+    client: Client, cli_settings: CliSettings
+) -> tuple[Status, dict[str, Status | None], list[tuple[str, BackendStatus]]]:
     _, first_status = find_responding_node(client, cli_settings.resolve_endpoints())
-    return first_status, _query_all_members(client, first_status)
+    return first_status, _query_all_members(client, first_status), find_notable_backends(client, first_status)
 
 
 def _print_status(
@@ -205,9 +205,11 @@ def _print_status_table(
     print_health_summary(_select_best_health_status(first_status, nodes))
     print_notable_backends(backends)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
+        holders = sorted({name for node in nodes.values() if node is not None for name in node.upgrade_holders})
         print_lines(
             f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`",
             f"  Inactive until then: {'; '.join(LATEST_VERSION_FEATURES)}",
+            *([f"  Held by: {', '.join(holders)}"] if holders else []),
         )
     for node_status in nodes.values():
         # Older versions report no health summary to include these alarms.
@@ -267,6 +269,7 @@ def status_to_json(status: Status) -> dict[str, Any]:
     """Converts a node's status to the JSON format of GET /v1/status, without the node-internal fields (log_bytes,
     snapshot_index)."""
     document = asdict(status)
+    del document["backends_denied"]  # describes the caller, not the node
     document["id"] = format_id(status.id)
     document["leader"] = format_id(status.leader) if status.leader else None
     document["leader_endpoint"] = status.leader_endpoint or None

@@ -309,6 +309,12 @@ class Status:
     """The cluster time as Unix time in ms, or 0 if the node's version does not report it."""
     upgrade_held: bool = False
     """Whether the cluster version is held until `finalize_upgrade`, so that the nodes can still be rolled back."""
+    upgrade_pending: bool = False
+    """Whether the node supports a newer cluster version than `rules`. Nodes up to 0.7.0 do not report it."""
+    upgrade_holders: tuple[str, ...] = ()
+    """The names of the members that are known to hold the pending upgrade."""
+    backends_denied: bool = False
+    """Whether the node reports that this client lacks the permission for `backends.list`."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:
@@ -319,6 +325,7 @@ class Status:
             for peer in status.peers
         )
         values["rules"] = max(1, status.rules)  # the first release does not send this field
+        values["upgrade_holders"] = tuple(status.upgrade_holders)
         from rocinante.formats.dataclass_convert import message_to_dataclass
         from rocinante.formats.health import HealthSummary, metrics_by_name
 

@@ -172,6 +172,10 @@ class NodeStatus:
     """The cluster version, which determines how commands are applied (state/cluster_versions.py)."""
     upgrade_held: bool = False
     """Whether the cluster keeps an older version until the upgrade is finalized."""
+    upgrade_pending: bool = False
+    """Whether this node supports a newer cluster version."""
+    upgrade_holders: tuple[str, ...] = ()
+    """The names of the members that are known to hold the pending upgrade."""
     recovering: bool = False
     """Whether the node started without data and does not vote yet (server/node/consensus/recovery.py)."""
     stall: str = ""

@@ -159,6 +159,7 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
         status = run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert f"Upgrade held at cluster version {HELD}: roll back, or run `rocinante upgrade finalize`" in status
         assert f"Inactive until then: {LATEST_VERSION_FEATURES[0]}" in status
+        assert "  Held by: node2\n" in status
         assert get_metrics(cluster, 1).items() >= {"upgrade_held": 1, "cluster_version": HELD}.items()
 
         assert cluster.stop(2) == 0
@@ -179,6 +180,20 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
         assert list_versions(cluster) == {(LATEST, False)}
         assert "Upgrade held" not in run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert get_metrics(cluster, 2).items() >= {"upgrade_held": 0, "cluster_version": LATEST}.items()
+
+
+def test_removal_of_the_last_holding_member_warns(tmp_path: Path, previous: Path) -> None:
+    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
+        cluster.nodes[2].environment = dict(HOLD_UPGRADES)
+        select_version(cluster, 3, previous)
+        cluster.start()
+        cluster.wait_cluster_version(HELD)
+        cluster.wait_voting()
+        make_leader(cluster, 1)
+        for name, warns in (("node3", False), ("node2", True)):
+            result = run_cli("members", "remove", name, "--yes", "-c", cluster.endpoint(1))
+            assert result.returncode == 0, result.stderr
+            assert (f"without {name}, no member holds the upgrade" in result.stderr) == warns
 
 
 def test_feature_of_held_version_names_finalize_command(tmp_path: Path) -> None:

@@ -356,6 +356,8 @@ class Node:
             lineage=self.identity.lineage,
             rules=state.cluster_version.number,
             upgrade_held=replica.upgrader.is_held,
+            upgrade_pending=replica.upgrader.is_pending,
+            upgrade_holders=replica.upgrader.list_holders(node_config.name),
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
             not_ready_reason=self.admission.rejection_reason,

@@ -22,7 +22,7 @@ from rocinante.pb.v1 import admin_pb2, monitoring_pb2
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
-from rocinante.server.api.handlers import agent_reports, cluster
+from rocinante.server.api.handlers import agent_reports, backends, cluster
 from rocinante.server.auth.permissions import (
     ADMIN,
     ADMIN_READ_ONLY,
@@ -59,6 +59,7 @@ class ClusterService(GrpcService):
         headline = monitor.health_summary(hidden_kinds=cluster.get_hidden_kinds(ctx.principal))
         message.headline.CopyFrom(dataclass_to_message(monitoring_pb2.Headline, headline))
         message.now_ms = self._node.now_ms()
+        message.backends_denied = not backends.may_list_services(ctx)
         message.figures.extend(metrics_to_message(node, values) for node, values in monitor.node_metrics().items())
         return message
 

@@ -63,6 +63,11 @@ def select_services(ctx: RequestContext, service: str = "", *, write: bool = Fal
     return services
 
 
+def may_list_services(ctx: RequestContext) -> bool:
+    services = ctx.principal.get_services(PermissionKind.BACKENDS, write=False)
+    return services is None or bool(services)
+
+
 async def list_services(
     ctx: RequestContext,
     service: str,

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 
 class ClusterVersionUpgrader:
-    """Proposes cluster version upgrades. Except for `is_held`, it is used only on the driver's thread."""
+    """Proposes cluster version upgrades. Only the driver's thread may call `maybe_upgrade` and `finalize`."""
 
     def __init__(
         self, state: StateMachine, transport: PeerTransport, get_name: Callable[[int], str], *, holds_upgrades: bool
@@ -39,14 +39,28 @@ class ClusterVersionUpgrader:
 
     @property
     def is_held(self) -> bool:
-        """Whether the cluster keeps an older version until the upgrade is finalized. The first version is never held,
-        because every new cluster starts with it."""
-        version = self._state.cluster_version.number
-        return FIRST_CLUSTER_VERSION.number < version < LATEST_CLUSTER_VERSION.number and self._has_holding_member()
+        """Whether the cluster keeps an older version until the upgrade is finalized."""
+        return self.is_pending and self._has_holding_member()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether this node supports a newer version. The first version does not count, because every new cluster
+        starts with it."""
+        return FIRST_CLUSTER_VERSION.number < self._state.cluster_version.number < LATEST_CLUSTER_VERSION.number
+
+    def list_holders(self, own_name: str) -> tuple[str, ...]:
+        """Returns the names of the members that hold a pending upgrade, according to their last reports."""
+        if not self.is_pending:
+            return ()
+        own = [own_name] if self.holds_upgrades else []
+        return tuple(sorted([*own, *map(self._get_name, self._list_holding_peers())]))
 
     def _has_holding_member(self) -> bool:
-        reports = map(self._transport.get_node_info, self._transport.list_peer_ids())
-        return self.holds_upgrades or any(info is not None and info.holds_upgrades for info in reports)
+        return self.holds_upgrades or bool(self._list_holding_peers())
+
+    def _list_holding_peers(self) -> list[int]:
+        reports = {peer: self._transport.get_node_info(peer) for peer in self._transport.list_peer_ids()}
+        return [peer for peer, info in reports.items() if info is not None and info.holds_upgrades]
 
     def maybe_upgrade(self, core: Raft) -> None:
         """Updates the announced protocol version and, on the leader, proposes an upgrade if all members support one.

@@ -213,6 +213,11 @@ STATUS_JSON: Final = JsonSerializer(
         ),
         "rules": with_description(UINT, "The cluster version; it is upgraded once all members support the next one"),
         "upgrade_held": with_description(BOOLEAN, "Whether the cluster version is held until the upgrade is finalized"),
+        "upgrade_pending": with_description(BOOLEAN, "Whether this node supports a newer cluster version than `rules`"),
+        "upgrade_holders": (
+            with_description(list_of(TEXT), "The names of the members that are known to hold the pending upgrade"),
+            lambda status: list(status.upgrade_holders),
+        ),
         "uptime_ms": UINT,
         "peers": (list_of(schema_ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
     }
