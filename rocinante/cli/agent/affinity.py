@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
@@ -103,7 +104,6 @@ def affinity(
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     with permanent_allocations():
         from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-        from rocinante.agents.state_directory import claim_state_directory
         from rocinante.cli.agent.run import AgentRunner
 
     settings = get_settings(ctx)
@@ -128,9 +128,7 @@ def affinity(
         control = control or default_control_socket("affinity")
         notes = [] if state_dir else ["without --state-dir, a restart during a cluster outage loses the sessions"]
         # Each service's affinity reports as a load balancer, so a report of the runner would list the agent twice.
-        runner.run(
-            agent, title, notes, control=control, metrics=metrics, reports_health=False, state_directory=state_dir
-        )
+        runner.run(agent, title, notes, control=control, metrics=metrics, reports_health=False, state_dir=state_dir)
 
 
 @subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)

@@ -142,15 +142,15 @@ class AgentRunner(Generic[Cluster]):
         control: Path | None = None,
         metrics: str = "",
         reports_health: bool = True,
-        state_directory: Path | None = None,
+        state_dir: Path | None = None,
     ) -> None:
         """Runs the agent until a signal stops it or it runs out of work.
 
         `title` and `notes` are printed at startup. `control` and `metrics` are passed to `AgentDriver`. If
         `reports_health` is true, the agent reports its health to the cluster. The cluster's members are saved in
-        `state_directory`, or else next to the control socket."""
-        if state_directory is not None:
-            self._members = SavedMembers(state_directory / "members.json")
+        `state_dir`, or else next to the control socket."""
+        if state_dir is not None:
+            self._members = SavedMembers(state_dir / "members.json")
         elif control is not None:
             self._members = SavedMembers(control.with_name(f"{control.name}-members.json"))
         for client in list(self._clients):

@@ -22,8 +22,8 @@ from rocinante.flows import FlowRecord
 from rocinante.formats.agents import AgentView
 from rocinante.stick_tables.batch import StickEntry
 from tests.integration.client.flow_helpers import tcp_record
+from tests.integration.client.readers import FLOW, NEW, OLD, READERS, TABLE, Reader
 from tests.integration.client.servers import WAIT_TIMEOUT_S
-from tests.integration.client.test_lagging_node import FLOW, NEW, OLD, READERS, TABLE, Reader
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow

@@ -402,7 +402,8 @@ class SharedFlowMirror(FlowMirror):
         if updater is not None:
             updater.close()
         if updater is None or updater.has_ended:  # otherwise the lock is released when the process exits
-            self._files.leave()
+            with self._lock:  # the standby thread also ends the mirror when its client closes
+                self._files.leave()
         self._header.wake_waiters()
 
     @property
