@@ -17,6 +17,14 @@ from rocinante.agents.socket_table import KernelSocketTable
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import SESSION_ZONE, StatusKind
 from rocinante.formats.backend_records import BalancerReport, decode_report
+from tests.integration.agents.affinity.drains import (
+    TTL_S,
+    drain,
+    find_backend,
+    get_backend,
+    pass_ttls,
+    wait_connections,
+)
 from tests.integration.agents.affinity.generated import needs_proxies, start_generated
 from tests.integration.agents.affinity.harness import (
     NGINX_MODULES,
@@ -30,7 +38,6 @@ from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
 
 pytestmark = pytest.mark.slow
-TTL_S = 3
 FOREIGN_REQUEST = """
 import socket, sys
 with socket.socket(socket.AF_UNIX) as connection:
@@ -66,30 +73,6 @@ def open_stream(site, port: int, headers: dict[str, str]) -> http.client.HTTPRes
     return response
 
 
-def find_backend(client, service: str, key: str) -> str | None:
-    (entry,) = client.flows.get([session_flow(service, key)])
-    return entry and str(entry.backend)
-
-
-def pass_ttls(client, count: float) -> None:
-    """Waits until the cluster has expired a record of that lifetime."""
-    client.flows.put([FlowRecord(session_flow("clock", "key"), backend="127.0.0.1:1")], ttl=count * TTL_S)
-    wait_until(lambda: find_backend(client, "clock", "key") is None, poll_s=0.1)
-
-
-def get_backend(client, service: str, address: str):
-    services = client.backends.list(service, address)
-    return services[0].backends[0] if services and services[0].backends else None
-
-
-def wait_connections(client, service: str, address: str, expected: int) -> None:
-    def get_count() -> int | None:
-        backend = get_backend(client, service, address)
-        return backend and backend.connections
-
-    wait_until(lambda: get_count() == expected, lambda: str(client.backends.list(service)), poll_s=0.1)
-
-
 def wait_blocked(client, address: str, cause: str) -> None:
     def describe() -> str:
         return str(client.backends.list("web", address))
@@ -109,11 +92,6 @@ def read_report(client) -> BalancerReport:
 def replace_in_file(directory, old: str, new: str) -> None:
     (directory / "new").write_text((directory / "services.yaml").read_text().replace(old, new))
     (directory / "new").replace(directory / "services.yaml")
-
-
-def drain(client, service: str, address: str) -> None:
-    wait_until(lambda: get_backend(client, service, address))
-    client.backends.change_states([address], "draining", service=service, force=True)
 
 
 @needs_proxies

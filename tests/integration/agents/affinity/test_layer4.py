@@ -10,6 +10,14 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.affinity.proxy_config.nginx_stream import QUEUE_BYTES
+from tests.integration.agents.affinity.drains import (
+    TTL_S,
+    drain,
+    find_backend,
+    get_backend,
+    pass_ttls,
+    wait_connections,
+)
 from tests.integration.agents.affinity.harness import load_recipe, send
 from tests.integration.agents.affinity.layer4 import (
     TcpBackend,
@@ -23,14 +31,6 @@ from tests.integration.agents.affinity.layer4 import (
     start_stream,
     start_tcp_proxy,
     visit,
-)
-from tests.integration.agents.affinity.test_connections import (
-    TTL_S,
-    drain,
-    find_backend,
-    get_backend,
-    pass_ttls,
-    wait_connections,
 )
 from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.support.polling import wait_until
