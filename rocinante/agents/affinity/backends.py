@@ -9,7 +9,7 @@ Each backend has one `BackendRecord`, with two states that change independently:
                  LISTED, MISSING -> GUEST           it leaves the file, or DNS for a minute
                  LISTED, MISSING -> RETIRING        the same with `removal: drain`, or while the agent was stopped
                  RETIRING -> GUEST                  it is agreed down, or a TTL has passed since that restart
-                 GUEST -> forgotten                 its listing has been deleted
+                 GUEST -> forgotten                 its listing has been deleted, or it is outside the `networks`
                  RETIRING, GUEST -> forgotten       its sessions have expired
                  any -> LISTED                      the file or DNS has it
 
@@ -197,6 +197,9 @@ class BackendPool:
             record.config = item
             record.kept_until_s = -math.inf
             self._withdrawn.pop(backend, None)
+        for guest in self.list_records(Membership.GUEST):
+            if not config.allows_guest(guest.backend):
+                del self._records[guest.backend]
         self.listed = self.list_records(Membership.LISTED)
 
     def _forget_history(self, record: BackendRecord) -> None:
@@ -251,7 +254,8 @@ class BackendPool:
     def record_listing(self, backend: Backend, now_s: float, *, exists: bool, renews: bool = True) -> None:
         """Records whether any host lists a backend. The listing of a guest in use cannot expire (`is_in_use`)."""
         if (record := self._records.get(backend)) is None:
-            if exists and len(self.list_records(Membership.GUEST)) < constants.BACKENDS_MAX:
+            is_allowed = exists and self.config.allows_guest(backend)
+            if is_allowed and len(self.list_records(Membership.GUEST)) < constants.BACKENDS_MAX:
                 self._add_record(backend, Membership.GUEST, now_s)
         elif record.is_guest:
             record.absences = 0 if exists else record.absences + 1

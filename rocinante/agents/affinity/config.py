@@ -19,6 +19,7 @@ from rocinante.client.constants import AFFINITY_TTL_S_MIN
 from rocinante.config.load import UNQUOTED_IPV6_HINT, compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
 from rocinante.flows import Backend, FlowError, session_flow
+from rocinante.flows.filter import NetworkPrefix, parse_networks
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.duration import parse_duration
 from rocinante.identity import is_ip, normalize_address
@@ -39,7 +40,7 @@ _HTTP_KEYS: Final = ("cookie", "header", "issued", "learned", "cookieAttributes"
 _LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol")
 _SERVICE_KEYS: Final = [
     *("backends", "ttl", *_HTTP_KEYS),
-    *("check", "failover", "mirror", "moveAfter", "removal", "protocol", "tls", *_LAYER4_KEYS),
+    *("check", "failover", "mirror", "moveAfter", "removal", "networks", "protocol", "tls", *_LAYER4_KEYS),
 ]
 _CHECK_KEYS: Final = [
     *("path", "host", "status", "drainStatus", "interval", "timeout", "fall", "rise", "port", "protocol"),
@@ -177,6 +178,8 @@ class ServiceConfig:
     move_after_s: float = 0.0
     """Time for which sessions stay on a failed backend."""
     removal: Removal = Removal.MOVE
+    networks: tuple[NetworkPrefix, ...] = ()
+    """Where the backends that only other hosts list may be. Empty is anywhere."""
     protocol: Protocol = Protocol.HTTP
     tls: BackendTls = BackendTls()
     listen: tuple[Backend, ...] = ()
@@ -184,6 +187,9 @@ class ServiceConfig:
     extra_ports: tuple[int, ...] = ()
     has_proxy_protocol: bool = False
     """Whether a proxy tells the backend the client's address with the PROXY protocol."""
+
+    def allows_guest(self, backend: Backend) -> bool:
+        return not self.networks or any(network.contains(backend.address) for network in self.networks)
 
     @property
     def frontends(self) -> tuple[Frontend, ...]:
@@ -268,6 +274,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
         removal=_parse_removal(section),
+        networks=_parse_network_list(section),
         protocol=protocol or Protocol.HTTP,
         tls=tls,
     )
@@ -366,6 +373,16 @@ def _parse_removal(section: ConfigSection) -> Removal:
             return Removal(text.lower())
         section.report_error("removal", f"expected {expected}, got {quote_value(text)}")
     return Removal.MOVE
+
+
+def _parse_network_list(section: ConfigSection) -> tuple[NetworkPrefix, ...]:
+    def parse(text: str) -> NetworkPrefix:
+        try:
+            return parse_networks(text, "networks")[0]
+        except FlowError:
+            raise ValueError from None
+
+    return section.get_values("networks", "a network such as 10.0.0.0/24", parse, max_count=constants.NETWORKS_MAX)
 
 
 def _parse_backend_item(item: ConfigSection) -> BackendConfig | None:

@@ -93,6 +93,7 @@ SERVICES_MAX: Final = 64
 """Each service has two watches and eleven threads, for its affinity and for the status of its backends."""
 BACKENDS_MAX: Final = 256
 """Maximum number of a service's backends in the file, and of those that only other hosts list."""
+NETWORKS_MAX: Final = 64
 WEIGHT_MAX: Final = 1000
 LISTEN_ADDRESSES_MAX: Final = 16
 EXTRA_PORTS_MAX: Final = 16

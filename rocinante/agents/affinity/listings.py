@@ -68,11 +68,14 @@ class ServiceListings:
 
     async def find(self, listing: FlowTuple) -> Backend | None:
         """Returns the backend of a listing, if any host has published it. Raises Unavailable."""
-        return self._known.get(listing) or await self._store.find(listing)
+        if (backend := self._known.get(listing)) is not None:
+            return backend
+        backend = await self._store.find(listing)
+        return backend if backend is not None and self._pool.config.allows_guest(backend) else None
 
     async def look_up(self, backend: Backend) -> None:
         """Makes a guest of an unknown backend if another host lists it. Raises Unavailable."""
-        if await self._store.find(self._get_flow(backend)) is not None:
+        if self._pool.config.allows_guest(backend) and await self._store.find(self._get_flow(backend)) is not None:
             self._pool.record_listing(backend, time.monotonic(), exists=True)
 
     def _get_flow(self, backend: Backend) -> FlowTuple:

@@ -167,6 +167,9 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
     none in this file is usable (default false).
 
+    `networks`: the networks, such as 10.0.0.0/24, in which the agent uses backends that only other hosts list (default
+    all). The session of any other backend moves.
+
     `mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
 
     `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
