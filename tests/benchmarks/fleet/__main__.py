@@ -10,6 +10,7 @@
 These run only on Rocinante:
 
     tls                 `mirror-release` with TLS and tokens
+    token-cpu           leader CPU for a claim with `sessions: write SERVICE`, in percent of that with `flows: write`
     filter              `mirror` with one common filter
     filters             `mirror` with 20 different filters
     mirror-overload     elections at twice the rate of `mirror-release`, and the time to recover
@@ -63,6 +64,7 @@ from tests.benchmarks.fleet.scenarios import (
 )
 from tests.benchmarks.fleet.search import PRECISION
 from tests.benchmarks.fleet.targets import EtcdTarget, RedisTarget, RocinanteTarget, Target
+from tests.benchmarks.fleet.tokens import measure_token_cpu
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
 from tests.benchmarks.fleet.wire import Protocol
 from tests.benchmarks.harness import comma_separated, create_parser
@@ -102,6 +104,9 @@ SCENARIOS: Final = {
         measure_claim_cpu, FleetShape(16, Watches.NONE, has_releases=True), _RELEASING_SYSTEMS, 2.0
     ),
     "tls": Scenario(measure_rate, _MIRROR_RELEASE, is_secured=True, compared_with="mirror-release"),
+    "token-cpu": Scenario(
+        measure_token_cpu, FleetShape(16, Watches.NONE), ("rocinante", "data-frames", "unary"), 15.0, is_secured=True
+    ),
     "filter": Scenario(measure_rate, FleetShape(200, filters=1), compared_with="mirror"),
     "filters": Scenario(measure_rate, FleetShape(200, filters=20), compared_with="mirror"),
     "mirror-overload": Scenario(measure_overload, _MIRROR_RELEASE, seconds=10.0),

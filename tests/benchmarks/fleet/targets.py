@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -103,13 +105,17 @@ class RocinanteTarget(Target):
         self._random = random.Random(SEED)
 
     def get_templates(self, *, has_mirrors: bool) -> Templates:
-        return Templates(self._encode_releases, self._encode_claims)
+        return self.build_templates(_RECORDS)
 
-    def _encode_releases(self, count: int) -> bytes:
-        return self._encode_request("delete", flow_pb2.DeleteFlowsRequest(keys=_KEYS[:count], await_links=True))
+    def build_templates(self, records: Sequence[FlowRecord]) -> Templates:
+        keys = [record.key for record in records]
+        return Templates(partial(self._encode_releases, keys), partial(self._encode_claims, records))
 
-    def _encode_claims(self, count: int) -> bytes:
-        (batch,) = encode_batch(_RECORDS[:count])
+    def _encode_releases(self, keys: Sequence[bytes], count: int) -> bytes:
+        return self._encode_request("delete", flow_pb2.DeleteFlowsRequest(keys=keys[:count], await_links=True))
+
+    def _encode_claims(self, records: Sequence[FlowRecord], count: int) -> bytes:
+        (batch,) = encode_batch(records[:count])
         request = flow_pb2.UpdateFlowsRequest(
             batch=batch, if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS, await_links=True
         )
@@ -121,9 +127,10 @@ class RocinanteTarget(Target):
             request = flow_pb2.WriteFlowsRequest(session=1, seq=1, ack=1, timeout_ms=timeout_ms, **{field: request})
         return frame_message(request)
 
-    def connect_balancers(self, count: int) -> list[BalancerConnection]:
+    def connect_balancers(self, count: int, token: str = "") -> list[BalancerConnection]:
         is_direct = self.protocol is Protocol.DIRECT_FRAMES
-        connections = [GrpcConnection(self.leader, self._token, has_direct_frames=is_direct) for _ in range(count)]
+        token = token or self._token
+        connections = [GrpcConnection(self.leader, token, has_direct_frames=is_direct) for _ in range(count)]
         for connection in connections:
             connection.start_call("/rocinante.v1.Cluster/OpenSession", cluster_pb2.OpenSessionRequest())
         return [

@@ -72,6 +72,12 @@ def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> Non
 
 
 @pytest.mark.slow
+def test_token_benchmark_measures_both_tokens() -> None:
+    (run,) = run_benchmark("token-cpu", "--systems", "rocinante")["token-cpu"]["rocinante"]
+    assert min(run["scoped_us/flow"], run["unscoped_us/flow"]) > 0
+
+
+@pytest.mark.slow
 def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
         target = RocinanteTarget(stack, tmp_path)
