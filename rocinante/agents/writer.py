@@ -23,6 +23,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
+from rocinante.client.denials import describe_denial
 from rocinante.client.log_watch import MonitoredWatch
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
@@ -197,6 +198,8 @@ class ClusterWriter(Generic[FlowT]):
         self.totals = WriteTotals()
         self.is_cluster_full = False
         """Whether the cluster rejected the last batch because it is out of capacity."""
+        self.denial = ""
+        """The permission for which it rejected the last batch, or ""."""
 
     @property
     def can_write(self) -> bool:
@@ -324,6 +327,7 @@ class ClusterWriter(Generic[FlowT]):
         with self._changed:
             self._in_flight.remove(batch)
             self.is_cluster_full = isinstance(error, ResourceExhausted)
+            self.denial = describe_denial(error)
             if error is None:
                 self.totals.batches += batch.records > 0
                 self.totals.records += batch.records

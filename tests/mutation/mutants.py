@@ -36,6 +36,7 @@ from tests.mutation.mutants_node import NODE
 from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
+from tests.mutation.mutants_service_permissions import SERVICE_PERMISSIONS
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
@@ -62,6 +63,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_KEYS,
         *STATUS_RECORDS,
         *PROTOCOLS,
+        *SERVICE_PERMISSIONS,
         *SESSION_BALANCING,
         *SESSION_ENDS,
         *COOKIES,

@@ -188,9 +188,11 @@ class AffinityAgent(Agent[Client]):
         return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
 
     def _describe_stale_files(self, routers: Iterable[RequestRouter]) -> str:
-        """A service that the agent lacks has no report of its own, so all others carry its problem."""
-        problems = (router.proxy_files.problem for router in routers)
-        return next(filter(None, problems), self._handler.missing_services.problem)
+        """A service that the agent lacks, or may not use, has no report, so all others carry its problem."""
+        problems = [router.proxy_files.problem for router in routers]
+        problems.append(self._handler.missing_services.problem)
+        problems += [router.service.monitor.status.denial for router in list(self._routers.values())]
+        return next(filter(None, problems), "")
 
     async def _close_service(self, service: SessionService) -> None:
         is_serving = await self._scanner.remove(service.config.name)

@@ -52,6 +52,8 @@ class SessionService:
 
     @property
     def problem(self) -> str:
+        if denial := self.monitor.status.denial:
+            return denial
         if (error := self.store.affinity.problem) is not None:
             return error.message
         return self.monitor.problem if self.store.affinity.ready else "the sessions have not been loaded yet"

@@ -102,6 +102,11 @@ class SharedStatus:
             wait_s = constants.WITHDRAW_WAIT_S if delays_requests else constants.IDLE_WITHDRAW_WAIT_S
             workers[1].close(wait_s, withdraws=withdraws, is_serving=is_serving)
 
+    @property
+    def denial(self) -> str:
+        """The permission for which the states cannot be read or confirmed, or ""."""
+        return next((worker.denial for worker in self._workers or () if worker.denial), "")
+
     async def wait_loaded(self, timeout_s: float) -> None:
         await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
 

@@ -386,7 +386,7 @@ class Gateway:
             return f"the cluster is unavailable: {self._watcher.problem}"
         if self._probe.is_unresponsive(self._monotonic()):
             return "the cluster is not responding"
-        if problem := self._watcher.problem:
+        if problem := self._watcher.problem or self._writer.denial:
             return problem
         if not self._has_scanned:  # nothing is written or installed before the first scan
             return "the first scan of the conntrack table has not finished"

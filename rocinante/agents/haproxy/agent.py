@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rocinante.agents.control_server import parse_address_option
@@ -78,7 +78,9 @@ class HaproxyAgent(Agent[StickTableCluster]):
         return self._optional_replicator
 
     def collect_metrics(self) -> HaproxyMetrics:
-        return self._replicator.collect_metrics()
+        metrics = self._replicator.collect_metrics()
+        denial = self._replicator.writers.denial or (self._agent_check.denial if self._agent_check else "")
+        return replace(metrics, ready=False, why=denial) if denial and metrics.ready else metrics
 
     async def start(self) -> None:
         """Starts listening for HAProxy connections. Raises AgentError if the address is invalid or unavailable."""

@@ -172,6 +172,12 @@ class AgentCheckServer:
         if self._state_store is not None:
             self._state_store.write(state)
 
+    @property
+    def denial(self) -> str:
+        """The permission for which a service's states cannot be read or confirmed, or ""."""
+        denials = (item.follower.denial or item.publisher.denial for item in self._services.values())
+        return next(filter(None, denials), "")
+
     def list_local_servers(self) -> list[HaproxyServer]:
         return [server for service in self._services.values() for server in service.servers if server.is_local]
 

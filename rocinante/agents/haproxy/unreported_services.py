@@ -1,7 +1,7 @@
-"""Tells the nodes about a service whose report the agent cannot write, for example for lack of `flows: write`.
+"""Tells the nodes about a service whose report the agent cannot write, for example for lack of a permission.
 
 HAProxy serves that service, so drains must wait for it. The agent therefore registers as one of its balancers, which
-any write permission allows. It does not unregister when it stops, because HAProxy continues."""
+`sticks: write` allows. It does not unregister when it stops, because HAProxy continues."""
 
 from __future__ import annotations
 

@@ -31,6 +31,7 @@ from rocinante.agents.haproxy.peer import HaproxyPeer, UpdateAckSender, build_wr
 from rocinante.agents.haproxy.resync_conflicts import NEWER_THRESHOLD_MS
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.writer import WriteTotals
+from rocinante.client.denials import describe_denial
 from rocinante.errors import InvalidArgument, OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.stick_tables import StickTable
 from rocinante.stick_tables.packed_bytes import PackedBytes
@@ -146,6 +147,8 @@ class StickWriterGroup:
         self.totals = WriteTotals()
         self.is_cluster_unavailable = False
         """Whether the last batch write failed because the cluster was unavailable."""
+        self.denial = ""
+        """The permission for which the last batch write failed, or ""."""
         self._unavailable_since_s = 0.0
         self._writers: dict[tuple[StickTable, str], StickTableWriter] = {}
         """Maps a table and the source of its entries to their writer."""
@@ -334,6 +337,7 @@ class StickTableWriter:
                 continue
             write = self._submit_write(batch, entries)
             error = await write.result
+            writers.denial = describe_denial(error)
             write.expires_at_s = writers.now_s() + _WATCH_DELAY_MAX_S
             if self._note_stall(write.sent_s, error):
                 self._stalled_entries.update(entries)

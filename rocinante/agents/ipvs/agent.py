@@ -293,7 +293,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             return self._watcher.problem or "loading the cluster's connections"
         if self._writer.is_cluster_full:
             return "the cluster's flow table is full: raise flows.max"
-        return self._watcher.problem
+        return self._watcher.problem or self._writer.denial
 
     @property
     def _is_replicated(self) -> bool:
@@ -323,6 +323,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             return self._find_cluster_problem()
         if not self._is_restored:
             return "scanning the kernel's table" if self._scan else "installing the cluster's connections"
+        if self._writer.denial:
+            return self._writer.denial
         has_servers = any(self._table.services.methods.values())
         return "" if has_servers else "the kernel has no virtual service with a real server"
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass
 from typing import ClassVar, Final
 
 from rocinante.agents.clock import HostClock
@@ -72,6 +72,8 @@ class SnifferMetrics(AgentMetrics):
     """Age of the oldest uncommitted change."""
     write_s: float
     """Duration of the last batch write."""
+    denial: str = ""
+    """The permission for which that write failed."""
 
     @property
     def rate_counters(self) -> tuple[int, ...]:
@@ -88,10 +90,11 @@ class SnifferMetrics(AgentMetrics):
 
     def health(self) -> AgentHealth:
         dropped = f", {self.dropped:,} packets dropped" if self.dropped else ""
-        return AgentHealth(True, "", f"{self.flows:,} flows{dropped}", self.waiting, max(self.lag_s, self.write_s))
+        summary = f"{self.flows:,} flows{dropped}"
+        return AgentHealth(not self.denial, self.denial, summary, self.waiting, max(self.lag_s, self.write_s))
 
     def totals(self) -> dict[str, int]:
-        return {field.name: getattr(self, field.name) for field in fields(self) if not field.name.endswith("_s")}
+        return {name: value for name, value in asdict(self).items() if not name.endswith("_s") and name != "denial"}
 
 
 class SnifferAgent(Agent[FlowCluster]):
@@ -142,6 +145,7 @@ class SnifferAgent(Agent[FlowCluster]):
             evicted=self._tracker.evicted,
             lag_s=0.0 if self._lagging_since is None else time.monotonic() - self._lagging_since,
             write_s=totals.last_s,
+            denial=self._writer.denial,
         )
 
     async def start(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -10,6 +11,7 @@ from typing import Any, Final
 from rocinante.client import constants
 from rocinante.client.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
 from rocinante.client.connection import Connection
+from rocinante.client.denials import describe_service_denial
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.client.mirror.table import MirrorTable
@@ -22,6 +24,7 @@ from rocinante.flows.value import times_ms, unpack_variable_fields
 from rocinante.formats.backend_records import decode_report
 from rocinante.pb.v1 import flow_pb2
 
+logger = logging.getLogger(__name__)
 _KINDS: Final = [int(StatusKind.INTENT), int(StatusKind.VERDICT)]
 _KINDS_WITH_VOTES: Final = [*_KINDS, int(StatusKind.VOTES)]
 
@@ -87,6 +90,9 @@ class StatusFollower:
     def __init__(self, connection: Connection, service: str, instance: int, on_change: Callable[[], object]) -> None:
         address = format_address(status_flow(service, StatusKind.INTENT, service).destination)
         self.view = ServiceView()
+        self.denial = ""
+        """The permission for which the states cannot be read, or ""."""
+        self._service = service
         self._builder = ViewBuilder(service, instance)
         self._on_change = on_change
         self._changed = threading.Event()
@@ -126,10 +132,17 @@ class StatusFollower:
             if has_changed or started_s >= builder.due_s or is_current != builder.view.is_current:
                 self._update_view(started_s, is_current)
             self._mirror.request_votes(builder.needs_votes)
+            self._update_denial()
             if builder.view != self.view:
                 self.view = builder.view
                 self._on_change()
             time.sleep(constants.BACKEND_STATUS_PAUSE_FACTOR * min(time.monotonic() - started_s, 0.05))
+
+    def _update_denial(self) -> None:
+        denial = describe_service_denial(self._service, self._mirror.problem)
+        if denial and not self.denial:
+            logger.warning("cannot follow the backends of %s: %s", self._service, denial)
+        self.denial = denial
 
     def _update_view(self, now_s: float, is_current: bool) -> None:
         self._builder.begin_update()

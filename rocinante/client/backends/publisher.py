@@ -15,6 +15,7 @@ from typing import Final
 from rocinante.client import constants
 from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.connection import Connection
+from rocinante.client.denials import describe_service_denial
 from rocinante.client.flows import FlowTableClient
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
@@ -58,6 +59,8 @@ class StatusPublisher:
         self._is_serving = False
         self.problem = ""
         """Why the last write failed, or ""."""
+        self.denial = ""
+        """The permission for which it failed, or ""."""
         self._thread = threading.Thread(target=self._run, name="backend-report", daemon=True)
         self._thread.start()
 
@@ -119,12 +122,13 @@ class StatusPublisher:
                 if not (self.problem or self._stopped.is_set()):
                     logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
                 self.problem = error.message
+                self.denial = describe_service_denial(self._header.service, error)
                 self._written_votes = None
                 repeat_s = 0.0
                 is_outage = isinstance(error, Unavailable | OutcomeUnknown)
                 self._stopped.wait(constants.BACKEND_RETRY_S if is_outage else constants.AFFINITY_REPORT_INTERVAL_S)
             else:
-                self.problem = ""
+                self.problem = self.denial = ""
                 if is_repetition or skipped != report.skipped_repetitions:
                     skipped = report.skipped_repetitions
                     repeat_s = time.monotonic() + seconds_until_report(report.instance, skipped)

@@ -196,7 +196,9 @@ PUBLIC: Final = RequiredPermission("")
 """The requirement for health checks and the login page, which also serve callers without any permission."""
 ANY_PERMISSION: Final = RequiredPermission("any")
 """The requirement that any permission satisfies. It guards the cluster status and the node addresses."""
-ANY_WRITE_PERMISSION: Final = RequiredPermission("flows, sessions, backends, keys or sticks: write")
+ANY_WRITE_PERMISSION: Final = RequiredPermission(
+    "flows: write, sessions: write, backends: write, keys: write or sticks: write"
+)
 ADMIN: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN), is_write=True)
 ADMIN_READ_ONLY: Final = _build_requirement(GrantedPermission(PermissionKind.ADMIN))
 """The requirement for read-only methods that only administrators may call."""

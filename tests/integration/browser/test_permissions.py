@@ -5,8 +5,11 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.flows import FlowRecord
+from rocinante.flows.session import listing_flow
+from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.tokens import TokenSet
-from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
+from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
 from rocinante.server.auth.policy import AccessFileEntry
 from rocinante.server.interfaces import LinkState, LinkView
 from tests.integration.browser.demo_node import FLOW_COUNT, make_flows, report_agents
@@ -48,6 +51,21 @@ def test_read_only_caller_sees_disabled_actions(page: DemoPage) -> None:
         "the entry's clear button disabled",
     )
     assert page.console_errors() == []
+
+
+def test_caller_limited_to_services_sees_and_changes_only_those(page: DemoPage) -> None:
+    for service in "blog", "shop", "wiki":
+        backend = parse_backend_address("10.0.0.5:80")
+        page.node.put_flows([FlowRecord(listing_flow(service, backend), backend=backend)])
+    permissions = tuple(map(parse_permission, ("backends: write blog", "backends: read wiki")))
+    page.server._server_state.policy_store.replace_policy(
+        TokenSet(anonymous=False), [AccessFileEntry("anonymous", permissions=permissions)]
+    )
+    page.open("backends")
+    get_buttons = "return [...document.querySelectorAll('#backend-status button[value=draining]')].map((e) => e.title)"
+    expected = ["", "Permission denied for anonymous: requires “backends: write wiki”."]
+    page.wait_until(lambda: page.run_script(get_buttons) == expected, "one enabled and one disabled button")
+    assert "shop" not in page.run_script("return document.getElementById('backend-status').textContent")
 
 
 def test_remote_flow_links_to_its_datacenter(page: DemoPage) -> None:

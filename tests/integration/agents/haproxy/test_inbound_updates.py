@@ -76,6 +76,16 @@ def test_rejected_write_is_retried_after_delay(cluster: MemoryCluster, monkeypat
         assert agent.metrics.failures == 1
 
 
+def test_agent_is_not_ready_while_it_may_not_write(agent: AgentRunner, cluster: MemoryCluster) -> None:
+    cluster.reject_error = PermissionDenied("lb lacks the required permission `sticks: write`")
+    with connect_haproxy(agent) as lb1:
+        lb1.push({1: 1})
+        wait_until(lambda: "`sticks: write`" in agent.metrics.why, "the agent names the permission")
+        assert not agent.metrics.ready
+        cluster.reject_error = None
+        wait_until(lambda: agent.metrics.ready, "the agent is ready again")
+
+
 def test_permanently_rejected_entry_does_not_block_others(
     agent: AgentRunner, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:

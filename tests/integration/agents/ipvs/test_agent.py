@@ -23,8 +23,10 @@ from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from rocinante.flows.key import zone_for_group
+from rocinante.net.tokens import TOKEN_ENV_VAR
 from rocinante.tools.netns.network import NamespaceNetwork
 from tests.integration.agents.sniffer_process import FlowServer
+from tests.integration.auth.two_services import TwoServices
 from tests.integration.cli.runner import RunCli, cli
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
@@ -181,6 +183,16 @@ def test_agent_that_starts_in_outage_keeps_address_only_with_connections(
     director.start(f"127.0.0.1:{free_ports(1)[0]}").wait(active=True, ready=has_traffic, healthy=False)
     assert director.get("/replicated")[0] == (503 if has_traffic else 200)
     director.stop()
+
+
+def test_director_that_may_not_write_names_permission(new_director: NewDirector, monkeypatch) -> None:
+    with TwoServices() as site:
+        monkeypatch.setenv(TOKEN_ENV_VAR, site.get_token("flows: read"))
+        monkeypatch.setattr(constants, "FINAL_FLUSH_S", 0.0)
+        director = new_director().start(site.endpoint).wait(ready=True)
+        director.kernel.open_connections(connection())
+        assert "flows: write" in director.wait(ready=False, healthy=False).get("/ready")[1]
+        director.stop()
 
 
 def test_active_director_with_backup_only_is_not_ready(flow_server: FlowServer, new_director: NewDirector) -> None:

@@ -26,8 +26,8 @@ class Surroundings:
     def __init__(self, database, monkeypatch):
         self.state = ServiceState(database, "web")
         self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None, get=lambda _: None))
-        self.publisher = mock.Mock(problem="")
-        self.follower = mock.Mock(view=DRAINED)
+        self.publisher = mock.Mock(problem="", denial="")
+        self.follower = mock.Mock(view=DRAINED, denial="")
         self.checks = Counter()
         self.dead = set()
         self.last_check = None
