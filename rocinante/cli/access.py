@@ -40,7 +40,7 @@ ExistingTokenOption = Annotated[
 @subcommand(
     app,
     "token",
-    "rocinante access token balancer --may 'flows: write'",
+    "rocinante access token proxy --may 'sessions: write web'",
     "rocinante access token backup --may admin --save backup.token >> access.yaml",
     cls=OfflineCliCommand,
 )

@@ -126,7 +126,7 @@ class RolloutScenario:
     def create_secrets(self) -> None:
         """Creates the cluster's secrets, and a token for the hook that can only read."""
         token = secrets.token_urlsafe(32)
-        caller = {"name": "pre-stop", "token": hash_token(token), "may": "flows: read"}
+        caller = {"name": "pre-stop", "token": hash_token(token), "may": "backends: read web"}
         (self._overlay_dir / "access.yaml").write_text(yaml.safe_dump({"callers": [caller]}))
         config = yaml.safe_load((MANIFESTS_DIR / "secured" / "rocinante.yaml").read_text())
         config["artifact"]["cluster"]["auth"]["accessFile"] = "/etc/rocinante/access.yaml"
