@@ -199,7 +199,7 @@ class BackendPool:
             self._withdrawn.pop(backend, None)
         for guest in self.list_records(Membership.GUEST):
             if not config.allows_guest(guest.backend):
-                del self._records[guest.backend]
+                self._records.pop(guest.backend).is_removed = True
         self.listed = self.list_records(Membership.LISTED)
 
     def _forget_history(self, record: BackendRecord) -> None:
