@@ -10,12 +10,15 @@ import grpc
 import httpx
 import pytest
 
+from rocinante import limits
 from rocinante.client import Client
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.server.api.grpc import grpcio_transport
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.state import constants
 from tests.integration.grpc.kv_calls import RANGE, get, put
 from tests.integration.grpc.raw_client import RawGrpcClient
+from tests.integration.grpc.transports import either_transport
 from tests.integration.rest.harness import serve_rest
 from tests.support.local_node import LocalNode
 
@@ -62,6 +65,26 @@ def test_large_range_is_complete_and_in_requested_order(
     older = get(grpc_client, b"k", range_end=b"l", revision=KEY_COUNT + 1)
     assert {kv.key: kv.value for kv in older.kvs} == stored
     assert not node.state._state.store.pins
+
+
+@either_transport
+def test_range_can_exceed_the_message_limit(grpc_client: RawGrpcClient, server: GrpcServer) -> None:
+    for number in range(22):
+        put(grpc_client, b"k%02d" % number, bytes(1_000_000))
+    request = pb.RangeRequest(key=b"k", range_end=b"l").SerializeToString()
+    with grpc.insecure_channel(f"127.0.0.1:{server.port}", [("grpc.max_receive_message_length", -1)]) as channel:
+        response = channel.unary_unary(RANGE)(request, timeout=60)
+    assert len(response) > limits.GRPC_MESSAGE_BYTES_MAX
+    assert len(pb.RangeResponse.FromString(response).kvs) == KEY_COUNT
+
+
+@pytest.mark.parametrize("lean", [False], ids=["grpcio"], indirect=True)
+def test_grpcio_bounds_the_memory_of_large_ranges(grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpcio_transport, "GRPCIO_BUFFERED_BYTES_MAX", 21 * VALUE_BYTES)
+    for _ in range(3):  # each response takes nearly all of the budget
+        assert len(get(grpc_client, b"k", range_end=b"k20").kvs) == 20
+    with pytest.raises(grpc.RpcError, match="the grpcio transport sends at most"):
+        get(grpc_client, b"k", range_end=b"l")
 
 
 def test_aborted_range_does_not_block_compaction(

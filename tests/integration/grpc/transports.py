@@ -1,7 +1,7 @@
 """Selects the gRPC transport for the tests in this directory.
 
 Tests use the default transport, and those marked `either_transport` also run on grpcio.
-`ROCINANTE_TEST_TRANSPORT=grpcio` runs all of them on grpcio."""
+`ROCINANTE_TEST_TRANSPORT=grpcio` runs the remaining ones on grpcio, as `make test-grpcio` does."""
 
 from __future__ import annotations
 

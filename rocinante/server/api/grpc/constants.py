@@ -112,3 +112,7 @@ FLOW_ROUND_SOURCE_BYTES: Final = 16 * KIB
 """Size at which a round takes no further request from one source."""
 FLOW_ROUND_PASSES: Final = 8
 """Limits how often the requests of one source may change their lane within a round. Each change costs a table write."""
+
+GRPCIO_BUFFERED_BYTES_MAX: Final = 128 * MIB
+"""Total size of the large responses that the grpcio transport holds in memory, because it cannot send them in chunks.
+grpcio copies each one on the event loop."""

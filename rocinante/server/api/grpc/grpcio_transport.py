@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
+from contextlib import closing
 from functools import cached_property, partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -13,11 +14,13 @@ from urllib.parse import unquote
 import grpc
 
 from rocinante import limits
+from rocinante.errors import Reason, ResourceExhausted
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.listen import create_listening_socket, format_listen_address
 from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.tls import TlsFileContents, TlsManager
+from rocinante.server.api.grpc.constants import GRPCIO_BUFFERED_BYTES_MAX
 from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.grpc.router import GrpcRouter
 
@@ -46,7 +49,7 @@ def channel_options() -> list[tuple[str, int]]:
     return [
         ("grpc.so_reuseport", 0),
         ("grpc.max_receive_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
-        ("grpc.max_send_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
+        ("grpc.max_send_message_length", limits.GRPC_RESPONSE_BYTES_MAX),
         ("grpc.max_metadata_size", constants.METADATA_BYTES_MAX),
         ("grpc.max_concurrent_streams", constants.CALLS_MAX),
         ("grpc.keepalive_time_ms", int(constants.KEEPALIVE_IDLE_S * 1000)),
@@ -78,15 +81,46 @@ def _build_credentials(tls: TlsManager, *, requires_certificates: bool) -> Any:
     )
 
 
-class _GrpcioCall(RecordingCall):
-    """A call received through grpcio, which can only send complete messages. `send_outcome` sends its response and
-    status."""
+class _ResponseBudget:
+    """The memory that all calls of a server share for assembling large responses."""
 
-    def __init__(self, path: str, context: Any) -> None:
+    def __init__(self) -> None:
+        self._used_bytes = 0
+
+    def reserve(self, size: int) -> None:
+        """Reserves `size` bytes until `release` is called. Raises ResourceExhausted."""
+        if size > GRPCIO_BUFFERED_BYTES_MAX:
+            raise ResourceExhausted(
+                f"the response would be {size} bytes, but the grpcio transport sends at most "
+                f"{GRPCIO_BUFFERED_BYTES_MAX}: set a limit",
+                reason=Reason.RESPONSE_TOO_LARGE,
+            )
+        if self._used_bytes + size > GRPCIO_BUFFERED_BYTES_MAX:
+            raise ResourceExhausted("other large responses are still being sent: retry later, or set a limit")
+        self._used_bytes += size
+
+    def release(self, size: int) -> None:
+        self._used_bytes -= size
+
+
+class _GrpcioCall(RecordingCall):
+    """A call received through grpcio, which sends only complete messages, and only one at a time. `send_outcome` sends
+    its response and status."""
+
+    supports_chunks = True
+
+    def __init__(self, path: str, context: Any, budget: _ResponseBudget) -> None:
         remaining_s = context.time_remaining()
         deadline_s = None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s
         super().__init__(path, tuple(context.invocation_metadata() or ()), deadline_s)
         self._context = context
+        self._budget = budget
+        self._reserved_bytes = 0
+        self._chunks: list[bytes] = []
+        self._unfinished_writes = 0
+        """Includes failed and canceled writes, after which grpcio accepts no further message."""
+        self._background_write: asyncio.Task[None] | None = None
+        self._has_ended = False
 
     @cached_property
     def certificate_names(self) -> Sequence[str]:
@@ -101,13 +135,52 @@ class _GrpcioCall(RecordingCall):
         `ipv6:%5B::1%5D:40000`."""
         return unquote(self._context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
 
+    def start_message(self, size: int) -> None:
+        self._budget.reserve(size)
+        self._reserved_bytes = size
+
+    async def write_part(self, part: bytes) -> None:
+        self._chunks.append(part)
+
+    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:  # noqa: ARG002  (grpcio cannot flush)
+        """Starts to send a message in the background, unless an earlier one is still in flight."""
+        if self._unfinished_writes or self._has_ended:
+            return False
+        self._unfinished_writes += 1
+        self._background_write = asyncio.create_task(self._send(message))
+        return True
+
     async def write(self, message: bytes) -> None:
+        self._unfinished_writes += 1
+        await self._wait_for_background_write()
+        await self._send(message)
+
+    async def _wait_for_background_write(self) -> None:
+        if self._background_write is not None:
+            await asyncio.shield(self._background_write)
+
+    async def _send(self, message: bytes) -> None:
         try:
             await self._context.write(message)
         except grpc.aio.InternalError:  # the client has disconnected
             raise asyncio.CancelledError from None
+        self._unfinished_writes -= 1
+
+    def close(self) -> None:
+        """Releases the call's resources, whether or not its outcome was sent."""
+        self._has_ended = True
+        self._chunks.clear()
+        self.message = None
+        self._budget.release(self._reserved_bytes)
+        if self._background_write is not None:
+            self._background_write.cancel()
 
     async def send_outcome(self) -> None:
+        self._has_ended = True
+        await self._wait_for_background_write()
+        if self._chunks and self.status is GrpcStatus.OK:
+            self.message = b"".join(self._chunks)
+            self._chunks.clear()
         self._context.set_trailing_metadata(tuple(self.trailing_metadata))
         if self.message is not None:
             await self.write(self.message)
@@ -124,12 +197,16 @@ class _GrpcioHandler(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has 
 
     def __init__(self, router: GrpcRouter) -> None:
         self._router = router
+        self._budget = _ResponseBudget()
 
     def service(self, details: Any) -> Any:
         return grpc.stream_stream_rpc_method_handler(partial(self._handle_call, details.method))
 
     async def _handle_call(self, path: str, requests: AsyncIterator[bytes], context: Any) -> None:
-        call = _GrpcioCall(path, context)
+        with closing(_GrpcioCall(path, context, self._budget)) as call:
+            await self._serve(call, requests, context)
+
+    async def _serve(self, call: _GrpcioCall, requests: AsyncIterator[bytes], context: Any) -> None:
         route = self._router.admit(call)
         if route is not None:
             if route.is_server_streaming:
