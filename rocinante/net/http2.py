@@ -1,8 +1,11 @@
 """The interface of a sans-I/O HTTP/2 connection, and the selection of the library that implements it.
 
-ngh2 (`http2_ngh2.py`) is fast, but is an alpha release for only two platforms. If it is not installed, or if
-`ROCINANTE_HTTP2=h2` is set, the pure Python h2 library is used (`http2_h2.py`). Incoming frames are reported to an
-`Http2EventListener`. Outgoing data is buffered until `Http2Connection.data_to_send` is called."""
+ngh2 (`http2_ngh2.py`) is fast, but is an alpha release for only two platforms. If it is not installed, or is
+disabled, the pure Python h2 library is used (`http2_h2.py`). A disabled ngh2 is never imported, so that an operator can
+see in a process's memory map that it is not in use.
+
+Incoming frames are reported to an `Http2EventListener`. Outgoing data is buffered until `Http2Connection.data_to_send`
+is called."""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ __all__ = [
     "Http2EventListener",
     "StreamClosed",
     "create_connection",
+    "get_library_versions",
 ]
 
 NGH2_LIBRARY: Final = "ngh2"
@@ -34,17 +38,31 @@ SETTINGS_INITIAL_WINDOW_SIZE: Final = 4
 SETTINGS_MAX_HEADER_LIST_SIZE: Final = 6
 """HTTP/2 setting identifiers (RFC 9113, section 6.5.2)."""
 
-try:
+LIBRARY_ENV_VAR: Final = "ROCINANTE_HTTP2"
+DISABLE_NGH2_FILE: Final = "/etc/rocinante/disable-ngh2"
+"""Disables ngh2 for a whole host. No environment variable reaches all units, applications and commands under sudo."""
+
+
+def select_library(environment: Mapping[str, str], disable_file: str) -> str:
+    """Returns the name of the library to use. Imports ngh2 only if it is not disabled."""
+    if environment.get(LIBRARY_ENV_VAR) == H2_LIBRARY or os.access(disable_file, os.F_OK):
+        return H2_LIBRARY
+    try:
+        import_module(NGH2_LIBRARY)
+    except ImportError:
+        return H2_LIBRARY
+    return NGH2_LIBRARY
+
+
+library = select_library(os.environ, DISABLE_NGH2_FILE)
+"""The HTTP/2 library that this process uses for new connections."""
+
+if library == NGH2_LIBRARY:
     from ngh2 import NGH2Error as StreamClosed
-except ImportError:
+else:
 
     class StreamClosed(Exception):  # type: ignore[no-redef]
         """The stream or its connection is closed, so nothing was sent."""
-
-    library = H2_LIBRARY
-else:
-    library = H2_LIBRARY if os.environ.get("ROCINANTE_HTTP2") == H2_LIBRARY else NGH2_LIBRARY
-"""The HTTP/2 library that this process uses for new connections."""
 
 
 class Http2EventListener(Protocol):
@@ -167,6 +185,11 @@ def create_connection(
     backend_class: Any = import_module(f"rocinante.net.http2_{library}").BACKEND_CLASS
     connection: Http2Connection = backend_class(listener, settings, is_client=is_client)
     return connection
+
+
+def get_library_versions() -> dict[str, str | None]:
+    """Returns the versions of the selected library and of what it bundles, by name. An unknown version is None."""
+    return dict(import_module(f"rocinante.net.http2_{library}").VERSIONS)
 
 
 # Import eagerly: a fork during a lazy import would leave the module locked.

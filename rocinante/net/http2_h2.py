@@ -345,4 +345,5 @@ class H2Backend(Http2Connection):
         self._send_buffer += frame.serialize()
 
 
+VERSIONS: Final = {"h2": h2.__version__}
 BACKEND_CLASS: Final = H2Backend

@@ -20,6 +20,10 @@ from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2Even
 from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
 from rocinante.net.metadata import Headers
 
+_BUNDLED_LIBNGHTTP2: Final = {"0.3.0": "1.70.0"}
+"""The libnghttp2 in each release of ngh2, whose binary omits it. See vendor/nghttp2/CMakeLists.txt in ngh2's sdist."""
+VERSIONS: Final = {"ngh2": ngh2.__version__, "libnghttp2": _BUNDLED_LIBNGHTTP2.get(ngh2.__version__)}
+
 _SETTINGS_MAX: Final = 32
 _PENDING_ACKS_MAX: Final = 1_000
 _LARGE_FRAME_BYTES: Final = 8 * KIB

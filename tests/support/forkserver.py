@@ -34,6 +34,7 @@ MUTANT_VARIABLE: Final = "TEST_BUG"
 """Environment variable that names the mutant to apply to a node (see tests/mutation)."""
 _STARTUP_VARIABLE_PREFIXES: Final = (
     "ROCINANTE_COMPILED",
+    "ROCINANTE_HTTP2",
     "LD_",
     "PYTHON",
     "MALLOC",
@@ -148,7 +149,8 @@ def _preload_modules(extra_module: str) -> None:
     for name in _PRELOADED_PACKAGES:
         package = importlib.import_module(f"rocinante.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            importlib.import_module(module.name)
+            if module.name != "rocinante.net.http2_ngh2":  # `net.http2` imports it, unless it is disabled
+                importlib.import_module(module.name)
     importlib.import_module("rocinante.cli.node")
     main = importlib.import_module("rocinante.cli.main")
     with redirect_stdout(TextIOWrapper(BytesIO())):

@@ -1,0 +1,50 @@
+"""The settings that select a node's gRPC transport, and ways to observe which one is really in use."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import psutil
+
+from tests.support.cluster import CALL_TIMEOUT_S, NodeProcess
+
+
+class Transport(NamedTuple):
+    environment: dict[str, str]
+    options: dict[str, object]
+    """Keys in the `cluster` section of the configuration file."""
+
+
+TRANSPORTS: Final = {
+    "ngh2": Transport({"ROCINANTE_HTTP2": "ngh2"}, {}),
+    "h2": Transport({"ROCINANTE_HTTP2": "h2"}, {}),
+    "grpcio": Transport({"ROCINANTE_HTTP2": "h2"}, {"grpc": {"transport": "grpcio"}}),
+}
+"""grpcio only serves. Its nodes connect to each other with h2, so that neither fallback depends on ngh2."""
+
+
+def has_loaded_ngh2(pid: int) -> bool:
+    return b"/ngh2/" in Path(f"/proc/{pid}/maps").read_bytes()
+
+
+def find_ngh2_processes() -> list[list[str]]:
+    """Returns the command lines of this process and its descendants, for those that have loaded ngh2."""
+    found = []
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with suppress(OSError, psutil.Error):  # it has exited, or is a proxy's worker under another user
+            if has_loaded_ngh2(process.pid):
+                found.append(process.cmdline())
+    return found
+
+
+def is_served_by_grpcio(node: NodeProcess) -> bool:
+    """Returns whether the node's gRPC port lacks HTTP/1, which only the built-in transport serves."""
+    with socket.create_connection((node.address, node.grpc), CALL_TIMEOUT_S) as connection:
+        try:
+            connection.sendall(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            return not connection.recv(100).startswith(b"HTTP/1")
+        except ConnectionError:
+            return True
