@@ -5,6 +5,7 @@ content."""
 
 from __future__ import annotations
 
+import os
 import platform
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +13,7 @@ from typing import Annotated
 import typer
 
 from rocinante import native
+from rocinante.cli import common
 from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
 from rocinante.cli.help import CliCommand, CliGroup, argument, option
 from rocinante.cli.output import print_error, print_json
@@ -94,21 +96,52 @@ def run_node(
 
 @subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OfflineCliCommand)
 def show_version(ctx: typer.Context) -> None:
-    """Show the versions of this program, the node-to-node protocol and the data format.
+    """Show the versions of this program, the node-to-node protocol, the data format and the HTTP/2 library.
 
-    JSON output: `{version, protocol_version, data_format, python, compiled}`."""
+    The gRPC transport is that of the nodes in the file named by `rocinante --config FILE`, or else in
+    /etc/rocinante/rocinante.yaml. Without a file, it is the built-in transport, `lean`, which all clients use. The
+    output describes a process that starts now, not one that is already running.
+
+    JSON output: `{version, protocol_version, data_format, python, compiled, transport, http2_library, libraries}`."""
+    from rocinante.net import http2
+
     python = platform.python_version()
+    transport = _read_transport(get_settings(ctx).config)
+    libraries = http2.get_library_versions()
+    if transport == "grpcio":
+        import grpc
+
+        libraries["grpcio"] = grpc.__version__
     document = {
         "version": __version__,
         "protocol_version": PROTOCOL_VERSION,
         "data_format": DATA_FORMAT,
         "python": python,
         "compiled": native.in_use,
+        "transport": transport,
+        "http2_library": http2.library,
+        "libraries": libraries,
     }
-    text = [f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python})"]
+    details = ", ".join(f"{name} {value or 'unknown'}" for name, value in {"transport": transport, **libraries}.items())
+    # Scripts cut fields out of this output, so additions go at the end of the line, outside the parentheses.
+    text = [
+        f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python}) [{details}]"
+    ]
     if not native.in_use:
         text.append(f"The C extension is not in use, so flow processing is slower: {native.fallback_reason}")
     print_result(ctx, document, text)
+
+
+def _read_transport(config_file: Path | None) -> str | None:
+    """Returns the gRPC transport of the given or the local configuration, or None if that file cannot be loaded."""
+    if config_file is None and not os.access(common.LOCAL_CONFIG_FILE, os.F_OK):
+        return "lean"
+    from rocinante.config import load_config
+
+    try:
+        return load_config(config_file or common.LOCAL_CONFIG_FILE)[0].grpc.transport.value
+    except ConfigError:
+        return None
 
 
 config_app = typer.Typer(cls=CliGroup, help="Validate a cluster configuration file.", no_args_is_help=True)

@@ -76,7 +76,7 @@ ALLOWED = {
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents client config flows kubernetes native net.ca ratelimit server.auth server.daemon server.node "
+        "agents client config flows kubernetes native net net.ca ratelimit server.auth server.daemon server.node "
         "stick_tables "
         "tools.bench tools.dev tools.netns"
     ),

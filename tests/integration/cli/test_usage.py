@@ -182,7 +182,21 @@ def test_package_is_runnable_as_module() -> None:
 def test_version_is_printed_as_text_and_json(cli: RunCli) -> None:
     assert cli("--version").text.startswith("rocinante 0.")
     expected_fields = {"version", "protocol_version", "data_format", "python", "compiled"}
+    expected_fields |= {"transport", "http2_library", "libraries"}
     assert set(json.loads(cli("version", "-o", "json").out)) == expected_fields
+
+
+def test_version_appends_the_transport_to_its_line(
+    cli: RunCli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(common, "LOCAL_CONFIG_FILE", file := tmp_path / "rocinante.yaml")
+    released = r"rocinante \S+ \(protocol \d+, data format \d+, Python \S+\)"
+    assert re.match(released + r" \[transport lean, ngh2 [\d.]+, libnghttp2 [\d.]+\]$", cli("version").text, re.M)
+    controller = {"address": "127.0.0.1", "port": 35001, "rest": 35002}
+    cluster = {"name": "a", "grpc": {"transport": "grpcio"}, "controllers": [controller]}
+    file.write_text(json.dumps({"artifact": {"cluster": cluster}}))
+    assert re.search(r"\[transport grpcio, ngh2 .*, grpcio [\d.]+\]", cli("version").text)
+    assert "[transport unknown, " in cli("--config", str(tmp_path / "missing"), "version").text
 
 
 @pytest.mark.parametrize("arguments", [["status"], ["kv", "put", "a", "b"], ["members"], ["flow", "list"], ["log"]])
