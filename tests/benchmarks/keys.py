@@ -43,6 +43,7 @@ from tests.benchmarks.harness import (
 )
 from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
 from tests.support.rpc import RawRpcClient
+from tests.support.transports import TRANSPORTS
 
 KEY: Final = b"bench/key"
 TXN_METHOD: Final = "/etcdserverpb.KV/Txn"
@@ -237,6 +238,7 @@ def main() -> int:
     parser.add_argument("--watch", action="store_true", help="watch all keys during the benchmark")
     parser.add_argument("--systems", type=comma_separated(), default=["etcd", "rocinante"],
                         help="etcd, rocinante, or NAME=DIRECTORY for another built clone")  # fmt: skip
+    parser.add_argument("--transports", type=comma_separated(), help="run Rocinante on each of ngh2,h2,grpcio")
     parser.add_argument("--seconds", type=float, default=3.0, help="approximate duration of each run (default: 3)")
     parser.add_argument("--value-bytes", type=int, help="value size (default: 100 for put and get, otherwise 1500)")
     parser.add_argument(
@@ -245,6 +247,7 @@ def main() -> int:
     parser.add_argument("--dir", type=Path, help="parent of the temporary data directory, which is removed afterwards")
     options = parser.parse_args()
     allowed_values = {"operations": set(DEFAULT_TARGETS), "targets": {"leader", "follower", "all"}}
+    allowed_values["transports"] = set(TRANSPORTS)
     for option, allowed in allowed_values.items():
         if unknown := set(getattr(options, option) or ()) - allowed:
             parser.error(f"--{option}: {', '.join(sorted(unknown))} is not one of {', '.join(sorted(allowed))}")
@@ -261,17 +264,24 @@ def main() -> int:
     ]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keys-", dir=options.dir)))
-        systems = [stack.enter_context(_create_system(name, directory, options.storage)) for name in options.systems]
+        systems = [
+            stack.enter_context(_create_system(spec, directory, options.storage, transport))
+            for spec in options.systems
+            for transport in (options.transports if options.transports and spec != "etcd" else [None])
+        ]
         report_results(options, run_interleaved(systems, workloads, options.rounds), value_bytes=value_bytes)
     return 0
 
 
-def _create_system(spec: str, directory: Path, engine: str) -> BenchmarkCluster:
+def _create_system(spec: str, directory: Path, engine: str, transport: str | None) -> BenchmarkCluster:
     """Creates the system described by `spec`, one element of `--systems`."""
     name, _, tree = spec.partition("=")
     if name == "etcd":
         return EtcdCluster(directory / name)
-    return RocinanteCluster(directory / name, name=name, tree=Path(tree) if tree else None, storage={"engine": engine})
+    name = f"{name}-{transport}" if transport else name
+    return RocinanteCluster(
+        directory / name, name=name, tree=Path(tree) if tree else None, transport=transport, storage={"engine": engine}
+    )
 
 
 if __name__ == "__main__":

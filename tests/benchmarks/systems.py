@@ -19,6 +19,7 @@ from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.process import ChildProcess
 from tests.support.cluster import Cluster
 from tests.support.ports import HOST, free_ports
+from tests.support.transports import TRANSPORTS
 
 STOP_TIMEOUT_S: Final = 600.0
 
@@ -83,9 +84,18 @@ class RocinanteCluster(BenchmarkCluster):
     one)."""
 
     def __init__(
-        self, directory: Path, nodes: int = 3, name: str = "rocinante", tree: Path | None = None, **options: object
+        self,
+        directory: Path,
+        nodes: int = 3,
+        name: str = "rocinante",
+        tree: Path | None = None,
+        transport: str | None = None,
+        **options: object,
     ) -> None:
         environment = {"PYTHONPATH": str(tree.resolve()), "PYTHONSAFEPATH": "1"} if tree else {}
+        if transport is not None:
+            environment |= TRANSPORTS[transport].environment
+            options |= TRANSPORTS[transport].options
         self.name, self.cluster = name, Cluster(directory, nodes, environment=environment, **options)
 
     def start_processes(self) -> None:
