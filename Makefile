@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -93,6 +93,10 @@ clean: ## Remove build output, caches and the data of `make run`
 	find rocinante tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ Development
+
+test-grpcio: setup-dev ## Run the gRPC integration tests on grpcio
+	@$(BOOTSTRAP) apt-test
+	ROCINANTE_TEST_TRANSPORT=grpcio $(PY) -m pytest $(PARALLEL) tests/integration/grpc $(ARGS)
 
 types: setup-dev ## Run the type checker
 	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging ansible/roles
@@ -191,6 +195,11 @@ operations: setup-dev ## Run random operator actions on real gateways and HAProx
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt conntrack
 	nice $(PY) -m tests.e2e.operator $(ARGS)
+
+logins-grpcio: setup-dev current-proxies ## Run the scenario with real logins, with nodes on grpcio and all else on h2
+	@$(BOOTSTRAP) apt-test
+	ROCINANTE_TEST_TRANSPORT=grpcio ROCINANTE_HTTP2=h2 $(PY) -m pytest -p no:cacheprovider \
+		tests/integration/agents/affinity/test_real_logins.py $(ARGS)
 
 patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)
 	@$(BOOTSTRAP) apt patroni postgresql

@@ -40,6 +40,7 @@ from tests.mutation.mutants_service_permissions import SERVICE_PERMISSIONS
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
 from tests.mutation.mutants_status_records import STATUS_RECORDS
+from tests.mutation.mutants_transports import TRANSPORTS
 
 MUTANTS: Final[dict[str, Mutant]] = {
     mutant.name: mutant
@@ -64,6 +65,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *STATUS_RECORDS,
         *PROTOCOLS,
         *SERVICE_PERMISSIONS,
+        *TRANSPORTS,
         *SESSION_BALANCING,
         *SESSION_ENDS,
         *COOKIES,

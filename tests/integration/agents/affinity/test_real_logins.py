@@ -13,9 +13,11 @@ import pytest
 from tests.integration.agents.affinity.deployment import SHOP, Deployment
 from tests.integration.agents.affinity.generated import needs_proxies
 from tests.integration.agents.affinity.logins import PHP_SERVICES, REALTIME_SERVICES, Users, start_php, start_realtime
+from tests.integration.grpc.transports import USE_GRPCIO
 from tests.integration.links.sites import linked_sites, preserve_disk, start_cluster
 from tests.support.polling import wait_until
 from tests.support.tools import requires
+from tests.support.transports import TRANSPORTS, find_ngh2_processes, is_served_by_grpcio
 
 pytestmark = [pytest.mark.slow, needs_proxies, requires("php", "haproxy"), pytest.mark.timeout(900)]
 DATACENTERS = {"nginx": "dc1", "envoy": "dc1", "caddy": "dc2"}
@@ -24,7 +26,7 @@ DATACENTERS = {"nginx": "dc1", "envoy": "dc1", "caddy": "dc2"}
 class Scenario:
     def __init__(self, site, directory):
         self.site = site
-        self.sites = site.enter_context(linked_sites(directory))
+        self.sites = site.enter_context(linked_sites(directory, **(TRANSPORTS["grpcio"].options if USE_GRPCIO else {})))
         self.php = [start_php(site) for _ in range(3)]
         self.realtime = [start_realtime(site) for _ in range(2)]
         self.deployment = Deployment(site)
@@ -141,6 +143,9 @@ class Scenario:
 def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path):
     scenario = Scenario(site, tmp_path)
     scenario.log_in_everywhere()
+    if USE_GRPCIO:  # `make logins-grpcio`
+        assert all(is_served_by_grpcio(scenario.sites[name].nodes[1]) for name in scenario.sites)
+        assert not find_ngh2_processes()
     scenario.restart_and_kill_agents()
     scenario.add_backend()
     scenario.stop_cluster()
