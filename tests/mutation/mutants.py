@@ -20,6 +20,7 @@ from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
 from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
+from tests.mutation.mutants_ipvs import IPVS
 from tests.mutation.mutants_layer4_proxies import LAYER4_PROXIES
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_leases import LEASES
@@ -77,6 +78,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LOST_PROXIES,
         *PLACEMENT,
         *HAPROXY_DRAINS,
+        *IPVS,
         *AFFINITY,
         *BACKEND_AGENTS,
         *BACKEND_SIMULATION,

@@ -18,10 +18,10 @@ from tests.support.tools import ROOT
 
 
 @contextmanager
-def run_agent_process(ipvs: kernel_state.IpvsKernel, endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_agent_process(ipvs: kernel_state.IpvsKernel, endpoint: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs an agent whose control socket is `control` in the kernel's /proc directory."""
     command = [sys.executable, "-m", __name__, str(ipvs.proc), str(ipvs.master_port), str(ipvs.backup_port)]
-    command += ["-c", endpoint, "agent", "ipvs", "--quiet", "--control", str(ipvs.proc / "control")]
+    command += ["-c", endpoint, "agent", "ipvs", "--quiet", "--control", str(ipvs.proc / "control"), *options]
     with (ipvs.proc / "log").open("wb") as log, subprocess.Popen(command, cwd=ROOT, stderr=log) as process:
         try:
             yield process

@@ -193,6 +193,9 @@ class FakeKernel:
         lines += [f"  -> {_format_address(server)}:1F90      Masq    1      0          0" for server in servers]
         self._write("net/ip_vs", "\n".join(lines) + "\n")
 
+    def set_services(self, text: str) -> None:
+        self._write("net/ip_vs", text)
+
     def remove_services(self) -> None:
         """Removes the services and their entries, as stopping keepalived does with `expire_nodest_conn=1`."""
         self._write("net/ip_vs", "")

@@ -27,6 +27,7 @@ from rocinante.agents.ipvs.kernel_state import BACKUP_ONLY_PROBLEM, IpvsKernel, 
 from rocinante.agents.ipvs.metrics import IpvsMetrics
 from rocinante.agents.ipvs.record_conversion import entries_to_records, read_destination
 from rocinante.agents.ipvs.server_changes import ServerChangeTracker
+from rocinante.agents.ipvs.services import BalancerLink
 from rocinante.agents.ipvs.sync_protocol import MalformedDatagram, SyncEntry, decode_datagram
 from rocinante.agents.ipvs.sync_sockets import EntryInjector, open_receiver
 from rocinante.agents.probe import ClusterProbe
@@ -56,12 +57,19 @@ class DirectorGroupCluster(ClientFlowCluster):
 
 class IpvsAgent(Agent[DirectorGroupCluster]):
     """Connects a `ConnectionTable` to the kernel and the cluster, to be run by `AgentDriver`. `log_line` receives
-    messages for the operator."""
+    messages for the operator. `balancer` is shared with the data plane, if the director follows a services file."""
 
     _receiver: socket.socket
     _injector: EntryInjector
 
-    def __init__(self, cluster: DirectorGroupCluster, kernel: IpvsKernel, log_line: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        cluster: DirectorGroupCluster,
+        kernel: IpvsKernel,
+        log_line: Callable[[str], None],
+        balancer: BalancerLink | None = None,
+    ) -> None:
+        self._balancer = balancer
         self._kernel = kernel
         self._zone = cluster.zone
         self._log_line = log_line
@@ -126,6 +134,9 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._probe.poll(now_s)
         self._read_reports()
         self._read_changes()
+        if self._balancer is not None:  # before the next reading, which may already lack an ending server
+            table.set_ending_servers(self._balancer.ending, is_active=self._is_active)
+            self._balancer.has_shared_templates = self._is_replicated
         if now_s >= self._check_due_s:
             self._check_due_s = now_s + constants.KERNEL_CHECK_INTERVAL_S
             self._check_kernel()

@@ -9,7 +9,11 @@ The backup daemon overwrites a live connection with whatever it receives, so thr
 - A remote record that is older than the local one is not installed, and the local one is written again.
 - The cluster's snapshot waits until a scan of the kernel's table has found the connections that predate the agent.
 - The kernel reports a connection up to 3 s late. An old record is therefore first installed as inactive, which cannot
-  displace a connection, and activated only if the kernel has not reported one by then."""
+  displace a connection, and activated only if the kernel has not reported one by then.
+
+A real server is *ending* if the balancer has found it disabled or dead. The kernel silently drops the entries of a
+removed server, except those that were installed while it lacked the server. So the table also removes the connections
+of such a server from the kernel, and the active director ends their records."""
 
 from __future__ import annotations
 
@@ -26,8 +30,11 @@ from rocinante.agents.ipvs.record_conversion import (
     has_same_server,
     is_open,
     is_template,
+    read_client_address,
+    read_destination,
     record_to_cut_entry,
     record_to_entry,
+    replace_server,
     server_address,
     to_ended_value,
     to_fixed_value,
@@ -35,6 +42,7 @@ from rocinante.agents.ipvs.record_conversion import (
 from rocinante.agents.ipvs.services import RealServer, Services
 from rocinante.flows import BatchKind, TcpState, iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.key import PROTOCOL_UDP
 from rocinante.flows.value import STATE_OFFSET, times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
@@ -57,9 +65,13 @@ class KernelAction(Enum):
     ACTIVATE = auto()
     """Mark an established connection as active, after it was installed as inactive."""
     CUT = auto()
+    END = auto()
+    """Remove the connection, if its server is still ending."""
+    MOVE = auto()
+    """The same for one that the kernel has just reported. A busy UDP flow never expires, so it is moved."""
 
 
-_INSTALL, _REPLACE, _ACTIVATE, _CUT = KernelAction
+_INSTALL, _REPLACE, _ACTIVATE, _CUT, _END, _MOVE = KernelAction
 
 
 class ConnectionTable:
@@ -88,6 +100,11 @@ class ConnectionTable:
         self._template_renewals: list[tuple[int, bytes, bytes]] = []
         """A heap of the times at which templates are sent again, with their keys and values."""
         self._keys_to_sweep: list[bytes] = []
+        self._ending: frozenset[RealServer] = frozenset()
+        self._ending_addresses: set[bytes] = set()
+        self._absent: frozenset[RealServer] = frozenset()
+        """The ending servers that the kernel lacked from the start, so that it does not drop their entries."""
+        self._is_active = False
         self.is_in_snapshot = False
         self.cut_count = self.stale_count = 0
 
@@ -119,6 +136,8 @@ class ConnectionTable:
             mark_dirty(key)
             if restoring:
                 restoring.discard(key)
+            if self._ending and self._needs_ending(key, value):
+                self._changes[key] = _MOVE
 
     def apply_scan(self, records: Iterable[FlowPair], *, began_here: bool) -> None:
         """Reconciles records from a scan of the kernel's table with the known ones.
@@ -183,6 +202,52 @@ class ConnectionTable:
         for key, value in records.items():
             if server_address(value) in addresses and self.services.uses_server(servers, key, value):
                 yield key, value
+
+    # --- from the balancer
+
+    def set_ending_servers(self, servers: frozenset[RealServer], *, is_active: bool) -> None:
+        """Sets the servers whose connections must end. `is_active` means that the director holds a virtual address."""
+        if is_active == self._is_active and servers is self._ending:
+            return
+        added = servers if is_active and not self._is_active else servers - self._ending
+        self._absent = (self._absent & servers) | (servers - self._ending - self.services.servers)
+        self._ending = servers
+        self._ending_addresses = {server.address for server in servers}
+        self._is_active = is_active
+        if addresses := {server.address for server in added}:
+            for records in (self.local, self.remote):
+                for key, value in records.items():
+                    if server_address(value) in addresses and self._needs_ending(key, value):
+                        self._backlog[key] = _END
+
+    def _has_ending_server(self, key: bytes, value: bytes) -> bool:
+        """Returns whether a record is a connection to an ending server. The kernel invalidates its templates itself."""
+        if server_address(value) not in self._ending_addresses or is_template(key, value):
+            return False
+        return _read_server(key, value) in self._ending
+
+    def _needs_ending(self, key: bytes, value: bytes) -> bool:
+        """Only its short lifetime shows that a UDP record has been ended."""
+        deadline_ms, updated_ms = times_ms(value)
+        return deadline_ms - updated_ms > ENDED_LIFETIME_MS and is_open(value) and self._has_ending_server(key, value)
+
+    def _end_connection(self, key: bytes, action: KernelAction, now_ms: int) -> bytes | None:
+        """Returns the entry, possibly b"", that takes the place of an action. Returns None if the action's record is
+        not a connection to an ending server."""
+        value = self.remote.get(key) or self.local.get(key)
+        if value is None or not (is_open(value) or action in (_END, _MOVE)) or not self._has_ending_server(key, value):
+            return None
+        # A standby may be alone in its view, and its records would close the active director's connections.
+        if self._is_active and self._needs_ending(key, value) and times_ms(value)[0] > now_ms:
+            self.apply_reports([(key, to_ended_value(value, now_ms, ENDED_LIFETIME_MS))])
+        if key[3] != PROTOCOL_UDP:
+            return record_to_cut_entry(key, value, now_ms)
+        # An entry for a UDP flow that the kernel has dropped would bring the flow back.
+        if (server := _read_server(key, value)) not in self._absent or action not in (_END, _MOVE):
+            return b""
+        if action is _MOVE and (other := self.services.choose_server(server.service, read_client_address(key, value))):
+            return record_to_entry(key, replace_server(value, other.address, other.port), now_ms, displace=True)
+        return record_to_cut_entry(key, value, now_ms)
 
     # --- from the cluster
 
@@ -297,6 +362,9 @@ class ConnectionTable:
         inactive_keys: list[bytes] = []
         recent = max(now_ms - KERNEL_REPORT_DELAY_MS, 0).to_bytes(8)
         for key, action in actions.items():
+            if self._ending and (removal := self._end_connection(key, action, now_ms)) is not None:
+                entries.append(removal)
+                continue
             value = self.remote.get(key)
             if value is None and key in self._restoring:
                 value = self.local.get(key)
@@ -392,6 +460,11 @@ class ConnectionTable:
                     if records is self.local:
                         self.dirty.discard(key)
         return bool(self._keys_to_sweep)
+
+
+def _read_server(key: bytes, value: bytes) -> RealServer:
+    protocol, address, port, _, server, server_port = read_destination(key, value)
+    return RealServer((protocol, address, port), server, server_port)
 
 
 def _stamp_after(value: bytes, previous: bytes) -> bytes:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+from pathlib import Path
 from typing import Final
 
 from rocinante.limits import MIB
 
 DEFAULT_GROUP: Final = "ipvs"
 SERVICE_USER: Final = "rocinante-ipvs"
+STATE_DIRECTORY: Final = Path("/var/lib/rocinante-ipvs")
 SYNC_ADDRESS: Final = "224.0.0.81"
 MASTER_PORT: Final = 8848
 """Port to which the master daemon sends."""
@@ -56,3 +59,16 @@ STARTUP_WAIT_S: Final = 30.0
 """Maximum time by which the agent delays the start of keepalived under systemd."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
+PERSISTENCE_S_MAX: Final = 31 * 86_400
+"""The longest `persistence_timeout` that keepalived accepts."""
+KEEPALIVED_WAIT_S: Final = 2.0
+"""Time after which it is a problem that keepalived has not applied a change of the track files."""
+KEEPALIVED_POLL_S: Final = 0.02
+
+
+class ForwardingMethod(StrEnum):
+    """How a director forwards packets to its real servers: NAT, direct routing or a tunnel."""
+
+    NAT = "nat"
+    DR = "dr"
+    TUN = "tun"

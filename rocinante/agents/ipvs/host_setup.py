@@ -32,9 +32,9 @@ table ip rocinante-ipvs {{
 """
 
 
-def set_up_director(kernel: IpvsKernel, user: str) -> Iterator[str]:
-    """Prepares this host for an agent that runs as `user`, and yields a line for each step. Can be repeated. Raises
-    `AgentError`."""
+def set_up_director(kernel: IpvsKernel, user: str, *, has_services: bool = False) -> Iterator[str]:
+    """Prepares this host for an agent that runs as `user`, and yields a line for each step. Can be repeated.
+    `has_services` means that the agent follows a services file. Raises `AgentError`."""
     try:
         uid = pwd.getpwnam(user).pw_uid
     except KeyError:
@@ -51,7 +51,8 @@ def set_up_director(kernel: IpvsKernel, user: str) -> Iterator[str]:
                 f"another {line.strip()} is running: remove lvs_sync_daemon from keepalived's configuration, and run "
                 f"`ipvsadm --stop-daemon {role}`"
             )
-    for name, value, _ in kernel.find_wrong_sysctls():
+    wrong_sysctls = kernel.find_wrong_sysctls() + (kernel.find_wrong_balancing_sysctls() if has_services else [])
+    for name, value, _ in wrong_sysctls:
         try:
             (kernel.proc / SYSCTL_DIRECTORY / name).write_text(value)
         except OSError as error:

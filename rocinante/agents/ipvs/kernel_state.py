@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.constants import BACKUP_PORT, MASTER_PORT, REFRESH_PERIOD_S, SCAN_BYTES, SYNC_ADDRESS
 from rocinante.agents.ipvs.record_conversion import IPVS_STATES, PROTOCOL_FWMARK
-from rocinante.agents.ipvs.services import Services, VirtualService
+from rocinante.agents.ipvs.services import RealServer, ServerLoad, Services, VirtualService
 from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT, METHOD_NAT, TEMPLATE, SyncEntry
 from rocinante.flows import format_address
 from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
@@ -29,6 +29,11 @@ _REQUIRED_SYSCTLS: Final = {
     "sync_ports": ("1", "the kernel reports most connections to other ports"),
 }
 """The value that each sysctl must have, and the effect of any other value."""
+_BALANCING_SYSCTLS: Final = {
+    "expire_nodest_conn": ("1", "the kernel keeps the connections of a removed real server"),
+    "expire_quiescent_template": ("0", "the kernel moves the persistent clients of a drained real server"),
+}
+"""The same for a director that follows a services file."""
 _ROUNDING_S: Final = 2
 """Amount by which an installed entry can outlive its record, because its timeout is rounded up and applied later."""
 _CLOCK_MONOTONIC_COARSE: Final = 6
@@ -40,7 +45,7 @@ BACKUP_ONLY_PROBLEM: Final = (
 
 
 class WrongSysctl(NamedTuple):
-    """A sysctl in net.ipv4.vs whose value keeps connections from being shared."""
+    """A sysctl in net.ipv4.vs whose value keeps the agent from working."""
 
     name: str
     required_value: str
@@ -79,12 +84,18 @@ class IpvsKernel:
     def is_enabled(self, sysctl: str) -> bool:
         return bool(int(self._read_text(f"{SYSCTL_DIRECTORY}/{sysctl}") or 0))
 
-    def find_wrong_sysctls(self) -> list[WrongSysctl]:
-        wrong = [
+    def _compare_sysctls(self, required: dict[str, tuple[str, str]]) -> list[WrongSysctl]:
+        return [
             WrongSysctl(name, value, effect)
-            for name, (value, effect) in _REQUIRED_SYSCTLS.items()
+            for name, (value, effect) in required.items()
             if self._read_text(f"{SYSCTL_DIRECTORY}/{name}").split() != value.split()
         ]
+
+    def find_wrong_balancing_sysctls(self) -> list[WrongSysctl]:
+        return self._compare_sysctls(_BALANCING_SYSCTLS)
+
+    def find_wrong_sysctls(self) -> list[WrongSysctl]:
+        wrong = self._compare_sysctls(_REQUIRED_SYSCTLS)
         if self.read_refresh_period_s() <= 0:
             effect = "the kernel does not report connections again before they expire"
             wrong.append(WrongSysctl("sync_refresh_period", str(REFRESH_PERIOD_S), effect))
@@ -111,13 +122,15 @@ class IpvsKernel:
 
     def read_services(self) -> Services:
         services = Services()
+        service: VirtualService = -1, b"", 0
         servers: dict[tuple[bytes, int], int] = {}
         for line in self._read_text("net/ip_vs").splitlines()[3:]:
             kind, endpoint, *fields = line.split()
             if kind == "->":
-                method, _, active, inactive = fields
-                servers[_parse_endpoint(endpoint)] = METHOD_NAT if method == "Masq" else METHOD_DIRECT
-                services.connection_count += int(active) + int(inactive)
+                server = _parse_endpoint(endpoint)
+                servers[server] = METHOD_NAT if fields[0] == "Masq" else METHOD_DIRECT
+                load = services.loads[RealServer(service, *server)] = ServerLoad(*map(int, fields[1:]))
+                services.connection_count += load.active + load.inactive
                 continue
             if kind == "FWM":
                 service = PROTOCOL_FWMARK, bytes.fromhex(endpoint), 0

@@ -164,6 +164,16 @@ def to_ended_value(value: bytes, now_ms: int, lifetime_ms: int) -> bytes:
     return layout.pack(now_ms + lifetime_ms, now_ms, mark, bits, TcpState.CLOSE if state else 0, server, dport)
 
 
+def replace_server(value: bytes, address: bytes, port: int) -> bytes:
+    layout = _VALUES[len(value) != NARROW_BYTES]
+    return layout.pack(*layout.unpack(value)[:-2], address, port)
+
+
+def read_client_address(key: bytes, value: bytes) -> bytes:
+    low_address, high_address = _KEYS[len(key) != KEY_V4_BYTES].unpack(key)[3:5]
+    return bytes(high_address if value[STATE_OFFSET - 1] & REVERSED else low_address)
+
+
 def read_destination(key: bytes, value: bytes) -> Destination:
     is_v6 = len(key) != KEY_V4_BYTES
     _, _, protocol, low_address, high_address, low_port, high_port = _KEYS[is_v6].unpack(key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -22,6 +23,24 @@ class RealServer(NamedTuple):
     port: int
 
 
+class ServerLoad(NamedTuple):
+    """The weight of a real server, and the numbers of its connections. Only established ones are active."""
+
+    weight: int
+    active: int
+    inactive: int
+
+
+@dataclass(slots=True)
+class BalancerLink:
+    """What the agent's loop and the thread of its data plane tell each other. Each replaces the value of one field."""
+
+    ending: frozenset[RealServer] = frozenset()
+    """From the data plane: the servers whose connections must end."""
+    has_shared_templates: bool = False
+    """From the loop: whether the cluster has this kernel's templates, so that the nodes can count them."""
+
+
 @dataclass(slots=True)
 class Services:
     """The configuration of IPVS at one moment."""
@@ -32,6 +51,7 @@ class Services:
     """The timeout of each persistent service."""
     connection_count: int = 0
     """Number of connections that are bound to a real server. Templates do not count."""
+    loads: dict[RealServer, ServerLoad] = field(default_factory=dict)
 
     @property
     def addresses(self) -> set[bytes]:
@@ -62,6 +82,11 @@ class Services:
         if not server.port:  # a template for all ports
             return any(other.address == server.address and other.service == server.service for other in servers)
         return server in servers or RealServer(server.service, server.address, 0) in servers
+
+    def choose_server(self, service: VirtualService, client: bytes) -> RealServer | None:
+        """Returns one of a service's servers that have a weight, always the same for a client."""
+        usable = sorted(server for server, load in self.loads.items() if server.service == service and load.weight)
+        return usable[zlib.crc32(client) % len(usable)] if usable else None
 
     def find_persistence_s(self, key: bytes, value: bytes) -> int:
         """Returns the persistence timeout of a record's service, or 0 if there is none."""

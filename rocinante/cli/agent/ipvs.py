@@ -1,15 +1,23 @@
 """The `rocinante agent ipvs` command, which shares an IPVS director's connections with the other directors. Its
-subcommands prepare the host and query the running agent."""
+subcommands prepare the host, configure keepalived and query the running agent."""
 
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ipvs.constants import DEFAULT_GROUP, REPORT_INTERVAL_S, SERVICE_USER
+from rocinante.agents.ipvs.constants import (
+    DEFAULT_GROUP,
+    REPORT_INTERVAL_S,
+    SERVICE_USER,
+    STATE_DIRECTORY,
+    ForwardingMethod,
+)
+from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -29,12 +37,25 @@ app = typer.Typer(
     epilog=format_examples(
         "rocinante agent ipvs",
         "rocinante -c 192.0.2.11:35001 agent ipvs --group web",
+        "rocinante agent ipvs --services /etc/rocinante/services.yaml",
         "rocinante agent ipvs ready",
     ),
 )
 
 GroupOption = Annotated[
     str, option("--group NAME", "Name of the director group. Only directors in the same group share connections.")
+]
+# A string, because the unit passes an empty one if it has no file.
+FollowedServicesOption = Annotated[
+    str, option("--services FILE", "YAML file whose TCP and UDP services follow drains and health (default: none).")
+]
+StateOption = Annotated[
+    Path,
+    option("--state-dir DIR", "With --services, the directory for the agent's state and keepalived's track files."),
+]
+MethodOption = Annotated[
+    ForwardingMethod,
+    option("--method METHOD", "The forwarding method: nat, dr (direct routing) or tun (IPIP).", case_sensitive=False),
 ]
 UserOption = Annotated[
     str, option("--user NAME", "User that runs the agent. Only this user can send to the backup sync daemon.")
@@ -48,17 +69,24 @@ def ipvs(
     control: ControlSocketOption = None,
     metrics: MetricsOption = "",
     quiet: QuietOption = False,
+    services: FollowedServicesOption = "",
+    state_dir: StateOption = STATE_DIRECTORY,
 ) -> None:
     """Share this IPVS director's connections so that they survive the loss of any or all directors.
 
     The agent writes the kernel's connections and persistence templates to the cluster, and installs those of the other
     directors. It needs no privileges once `setup` has run. SIGINT and SIGTERM stop the agent after a final write.
-    SIGHUP reloads the access token and the cluster configuration."""
+    SIGHUP reloads the access token and the cluster configuration.
+
+    With --services, the agent also checks the backends, follows drains, and counts connections for `backend drain
+    --wait`. keepalived applies its decisions, and needs the output of `config` for that."""
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
     from rocinante.agents.ipvs.agent import DirectorGroupCluster, IpvsAgent
     from rocinante.agents.ipvs.kernel_state import IpvsKernel
+    from rocinante.agents.ipvs.services import BalancerLink
+    from rocinante.agents.runner import Agent
     from rocinante.cli.agent.groups import check_zone_collision, format_location
     from rocinante.cli.agent.run import AgentRunner
     from rocinante.flows import FlowError
@@ -74,26 +102,67 @@ def ipvs(
         cli_settings, make_cluster, "ipvs", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
         check_zone_collision(cli_settings, "ipvs", group)
-        agent = IpvsAgent(runner.open_cluster_connection(), IpvsKernel(), runner.report.print_line)
+        kernel = IpvsKernel()
+        link = BalancerLink() if services else None
+        agent: Agent[DirectorGroupCluster]
+        agent = IpvsAgent(runner.open_cluster_connection(), kernel, runner.report.print_line, link)
+        if link is not None:
+            from rocinante.agents.balancer.agent import BalancingAgent
+            from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
+            from rocinante.agents.ipvs.data_plane import IpvsDataPlane
+            from rocinante.formats.backend_records import IPVS_AGENT
+
+            options = BalancerOptions(
+                services=Path(services), kind=IPVS_AGENT, location=location, state_directory=state_dir
+            )
+            plane = IpvsDataPlane(kernel, state_dir, link)
+            balancer = BalancerRunner(plane, options, cli_settings.create_client, runner.report.print_line)
+            runner.reload_files = balancer.request_reload
+            agent = BalancingAgent(agent, balancer)
         endpoints = ", ".join(cli_settings.resolve_endpoints())
         title = f"sharing the IPVS connections of group {group} (zone {zone}) through {endpoints}"
         runner.run(agent, title, control=control, metrics=metrics)
 
 
 @subcommand(app, "setup", "rocinante agent ipvs setup", "rocinante agent ipvs setup --user root", cls=OfflineCliCommand)
-def set_up(ctx: typer.Context, user: UserOption = SERVICE_USER) -> None:
+def set_up(ctx: typer.Context, user: UserOption = SERVICE_USER, services: FollowedServicesOption = "") -> None:
     """Prepare the kernel for the agent: set the sync sysctls, restrict the sync ports, and start both sync daemons.
 
     Requires root, ipvsadm and nft. The changes last until the next boot. rocinante-ipvs.service runs this command
-    whenever it starts."""
+    whenever it starts. With --services, it also sets expire_nodest_conn=1 and expire_quiescent_template=0."""
     from rocinante.agents.ipvs.host_setup import set_up_director
     from rocinante.agents.ipvs.kernel_state import IpvsKernel
 
     try:
-        steps = list(set_up_director(IpvsKernel(), user))
+        steps = list(set_up_director(IpvsKernel(), user, has_services=bool(services)))
     except AgentError as error:
         raise report_agent_error("ipvs", error) from None
     print_result(ctx, {"steps": steps}, steps)
+
+
+@subcommand(
+    app,
+    "config",
+    "rocinante agent ipvs config > /etc/keepalived/rocinante.conf",
+    "rocinante agent ipvs config --services services.yaml --method dr",
+    cls=OfflineCliCommand,
+)
+def print_keepalived_config(
+    ctx: typer.Context,
+    services: ServicesOption = DEFAULT_SERVICES_FILE,
+    method: MethodOption = ForwardingMethod.NAT,
+    state_dir: StateOption = STATE_DIRECTORY,
+) -> None:
+    """Print keepalived's virtual servers for the TCP and UDP services of a file.
+
+    Include the output in keepalived.conf. Generate it again and reload keepalived after you add or remove a service, a
+    listen address or a backend, or change a ttl. Weights, drains and health need no reload."""
+    from rocinante.agents.balancer.config import load_balanced_services
+    from rocinante.agents.ipvs.keepalived_config import render_config
+    from rocinante.agents.ipvs.server_plan import explain_unsupported
+
+    text = render_config(load_balanced_services(services, explain_unsupported).values(), state_dir, method)
+    print_result(ctx, {"config": text}, text.splitlines())
 
 
 add_status_commands(app, "ipvs")

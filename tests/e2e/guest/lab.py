@@ -15,6 +15,7 @@ import os
 import pwd
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -32,6 +33,7 @@ from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNet
 from tests.e2e.guest import traffic
 
 VIP, VIP6, CLIENT, CLIENT6 = "192.0.2.1", "2001:db8:f::1", "192.0.2.2", "2001:db8:f::2"
+OTHER_CLIENTS: Final = [f"192.0.2.{number}" for number in range(100, 116)]
 AGENT_USER: Final = "nobody"
 PERSISTENCE_S: Final = 600
 _ROOT: Final = Path(__file__).resolve().parents[3]
@@ -47,7 +49,9 @@ _PRELOADED: Final = [
     "rocinante.cli.agent.commands",
     "rocinante.cli.agent.conntrack_run",
     "rocinante.agents.ipvs.agent",
+    "rocinante.agents.ipvs.data_plane",
     "rocinante.agents.ipvs.host_setup",
+    "rocinante.agents.balancer.agent",
     "rocinante.client.flows",
     "rocinante.client.cluster",
 ]
@@ -76,6 +80,13 @@ SERVICES: Final = {
     "sctp": Service("SCTP", VIP, 85, "NAT", 8085),
 }
 DISCARD: Final = Service("UDP", VIP, 9, "NAT", 9)
+_DEAD_SERVER_RULES: Final = """table inet dead {
+  chain input {
+    type filter hook input priority filter
+    meta l4proto tcp reject with tcp reset
+    meta l4proto udp reject
+  }
+}"""
 _FWMARK_RULES: Final = """table ip lab {
   chain marks { type filter hook prerouting priority mangle; tcp dport 84 meta mark set 7; }
 }"""
@@ -154,6 +165,7 @@ class Lab:
         self._forks = multiprocessing.get_context("forkserver")
         self._forks.set_forkserver_preload(_PRELOADED)
         self._hosts: dict[str, NamespaceHost] = {}
+        self._servers: dict[str, NamespaceHost] = {}
         self._agents: dict[str, Any] = {}
         self._keepalived: dict[str, subprocess.Popen[bytes]] = {}
         self._relays: dict[str, socket.socket] = {}
@@ -164,12 +176,14 @@ class Lab:
         self._client = network.add_host("client", eth0=("front", f"{CLIENT}/24", f"{CLIENT6}/64"))
         # Responses of direct routing and tunnels bypass the directors.
         self._client.run_ip_batch("link add direct up type bridge", "address add 10.3.0.2/24 dev direct")
+        self._client.run_ip_batch(*(f"address add {address}/24 dev eth0" for address in OTHER_CLIENTS))
         for number in (1, 2):
             self._add_server(number)
 
     def _add_server(self, number: int) -> None:
         address, address6 = f"10.1.0.2{number}", f"2001:db8:1::2{number}"
         host = self._network.add_host(f"server{number}", eth0=("back", f"{address}/24", f"{address6}/64"))
+        self._servers[host.name] = host
         host.run_ip_batch(
             f"link add direct up type veth peer server{number} netns {self._client.namespace}",
             f"address add 10.3.0.2{number}/24 dev direct",
@@ -209,11 +223,18 @@ class Lab:
         host.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         host.run("nft", "-f", "-", text=_FWMARK_RULES)
 
-    def start_keepalived(self, name: str, *, swap_servers: bool) -> None:
-        """Starts keepalived on a director. With `swap_servers`, its schedulers begin with the other server."""
+    def write_file(self, name: str, file_name: str, text: str) -> str:
+        """Replaces a file in a director's directory, and returns its path."""
+        (_STATE / name / "new").write_text(text)
+        return str((_STATE / name / "new").replace(_STATE / name / file_name))
+
+    def start_keepalived(self, name: str, *, swap_servers: bool = False, include: str = "") -> None:
+        """Starts keepalived on a director. With `swap_servers`, its schedulers begin with the other server. `include`
+        is a file that replaces the whole configuration, including VRRP."""
         host, number, directory = self._hosts[name], int(name[-1]), _STATE / name
         config = _STATE / f"{name}.conf"
-        config.write_text(_render_keepalived_config(number, directory / "control", swap_servers=swap_servers))
+        text = _render_keepalived_config(number, directory / "control", swap_servers=swap_servers)
+        config.write_text(f"include {include}\n" if include else text)
         with (directory / "keepalived.log").open("a") as log:
             log.write(_START_MARK)
         pid_options = []
@@ -222,6 +243,9 @@ class Lab:
             pid_options.append(f"--{option}={directory / option}")
         command = ["keepalived", "--dont-fork", "--log-console", "--use-file", str(config), *pid_options]
         self._keepalived[name] = host.start(*command, log=directory / "keepalived.log")
+
+    def reload_keepalived(self, name: str) -> None:
+        os.kill(int((_STATE / name / "pid").read_text()), signal.SIGHUP)
 
     def stop_keepalived(self, name: str) -> None:
         process = self._keepalived.pop(name)
@@ -237,6 +261,10 @@ class Lab:
         self._relays.pop(name).shutdown(socket.SHUT_RDWR)
         self._agents.pop(name, None)
 
+    def kill_server(self, name: str) -> None:
+        """Makes a real server refuse all connections and datagrams until the next reset."""
+        self._servers[name].run("nft", "-f", "-", text=_DEAD_SERVER_RULES)
+
     def reset(self) -> str:
         """Removes the directors, gateways and connections, and returns their logs."""
         for connection in self._connections.values():
@@ -244,6 +272,8 @@ class Lab:
         self._connections.clear()
         for name in list(self._hosts):
             self.power_off(name)
+        for server in self._servers.values():
+            server.run("nft", "flush", "ruleset")
         logs = ""
         for path in sorted(_STATE.glob("*/*.log")):
             logs += f"--- {path}\n{path.read_text()[-2000:]}"
@@ -340,9 +370,19 @@ class Lab:
 
     # --- traffic
 
-    def _connect(self, service: str) -> traffic.ClientConnection:
+    def _connect(self, service: str, source: str = CLIENT) -> traffic.ClientConnection:
         protocol, address, port, *_ = SERVICES[service]
-        return traffic.ClientConnection(self._client, protocol, CLIENT6 if ":" in address else CLIENT, address, port)
+        return traffic.ClientConnection(self._client, protocol, CLIENT6 if ":" in address else source, address, port)
+
+    def connect_clients(self, service: str, sources: list[str], label: str) -> dict[str, str]:
+        """Opens a connection named "LABEL SOURCE" from each address, and returns their servers by name."""
+        opened = {f"{label} {source}": self._connect(service, source) for source in sources}
+        self._connections.update(opened)
+        return {name: connection.server for name, connection in opened.items()}
+
+    def close_connections(self, *names: str) -> None:
+        for name in names:
+            self._connections.pop(name).socket.close()
 
     def connect(self, *services: str) -> dict[str, tuple[int, str]]:
         """Opens a connection to each service, and returns their client ports and servers."""

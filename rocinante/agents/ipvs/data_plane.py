@@ -1,0 +1,84 @@
+"""The data plane of a director. It asks keepalived for each change, and reads the result from the kernel."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError, Plan
+from rocinante.agents.errors import AgentError
+from rocinante.agents.ipvs import constants, server_plan
+from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.agents.ipvs.server_counts import ServerCounter, count_open
+from rocinante.agents.ipvs.server_plan import ServerSetting
+from rocinante.agents.ipvs.services import BalancerLink, RealServer
+from rocinante.agents.ipvs.track_files import TrackFiles
+from rocinante.errors import EXIT_USAGE
+
+_KEEPALIVED_HINT: Final = "include the output of `rocinante agent ipvs config` in its configuration, and reload it"
+
+
+class IpvsDataPlane:
+    """Implements `DataPlane`. The constructor raises `AgentError`."""
+
+    def __init__(self, kernel: IpvsKernel, state_directory: Path, link: BalancerLink) -> None:
+        self._kernel = kernel
+        self._files = TrackFiles(state_directory)
+        self._link = link
+        self._plan: Plan = {}
+        self._settings: dict[RealServer, ServerSetting] = {}
+        self._counter = ServerCounter()
+        self._cut_count = 0
+        try:  # keepalived ignores the track files of a directory that is missing when it starts
+            self._files.directory.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise AgentError(f"--state-dir: cannot create {error.filename}: {error.strerror}", EXIT_USAGE) from None
+
+    def explain_unsupported(self, config: ServiceConfig) -> str:
+        return server_plan.explain_unsupported(config)
+
+    def has_rules(self) -> bool:
+        return bool(self._files.list_stems())
+
+    def apply(self, plan: Plan) -> None:
+        self._plan = plan
+        self._settings = server_plan.build_settings(plan)
+        self._counter = ServerCounter()
+        ending = frozenset(server for server, setting in self._settings.items() if setting.is_removed)
+        loads = self._kernel.read_services().loads
+        self._cut_count += sum(
+            count_open(server, loads[server]) for server in loads.keys() & ending - self._link.ending
+        )
+        self._link.ending = ending
+        try:
+            has_changed = self._files.write(self._settings)
+        except OSError as error:
+            raise DataPlaneError(f"cannot write the track files in {self._files.directory}: {error.strerror}") from None
+        deadline_s = time.monotonic() + (constants.KEEPALIVED_WAIT_S if has_changed else 0)
+        while problem := next(self._list_problems(), ""):
+            if time.monotonic() >= deadline_s:
+                raise DataPlaneError(problem)
+            time.sleep(constants.KEEPALIVED_POLL_S)
+
+    def is_intact(self) -> bool:
+        return not any(self._list_problems())
+
+    def _list_problems(self) -> Iterator[str]:
+        for difference in server_plan.list_differences(self._plan, self._settings, self._kernel.read_services()):
+            yield f"keepalived does not follow the services ({difference}): {_KEEPALIVED_HINT}"
+        for name, value, effect in self._kernel.find_wrong_balancing_sysctls():
+            yield f"{effect}: run `sysctl net.ipv4.vs.{name}={value}`"
+
+    def count_connections(self, plan: Plan) -> ConnectionCounts:
+        if not self._link.has_shared_templates:
+            raise DataPlaneError("the cluster may lack some of this director's persistence entries")
+        return self._counter.count(plan, self._kernel.read_services(), time.monotonic())
+
+    def cut(self, plan: Plan) -> int:  # noqa: ARG002
+        """Returns the number of connections that `apply` has ended: IPVS drops them together with their server."""
+        count = self._cut_count
+        self._cut_count = 0
+        return count

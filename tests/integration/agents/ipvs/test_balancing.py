@@ -1,0 +1,118 @@
+"""`rocinante agent ipvs --services` with a real node, and models of the kernel and of keepalived."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from rocinante.agents.ipvs import host_setup
+from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.client import Client
+from tests.integration.cli.runner import RunCli, cli
+from tests.support.cluster import Cluster
+from tests.support.ipvs_agent import read_status, run_agent_process
+from tests.support.ipvs_keepalived import format_kernel_services
+from tests.support.ipvs_kernel import FakeKernel, connection, template
+from tests.support.polling import wait_until
+from tests.support.tools import requires
+
+__all__ = ["cli"]
+SERVICES = """
+services:
+  web: {cookie: route, issued: true, backends: [127.0.0.1:8000]}
+  broker:
+    protocol: tcp
+    listen: [192.0.2.1:1883, "[2001:db8::1]:1883"]
+    backends: [10.1.0.21:1883, 10.1.0.22:1883, "[2001:db8:1::21]:1883"]
+  dns: {protocol: udp, listen: 192.0.2.1:53, check: false, backends: [10.1.0.21:53]}
+"""
+
+
+def generate(cli: RunCli, directory: Path, services: str, *options: str) -> str:
+    (path := directory / "services.yaml").write_text(services)
+    result = cli("agent", "ipvs", "config", "--services", str(path), "--state-dir", str(directory), *options)
+    assert result.status == 0, result
+    return result.text
+
+
+@requires("keepalived")
+@pytest.mark.parametrize("method", ["nat", "dr", "tun"])
+def test_keepalived_accepts_generated_configuration(cli: RunCli, tmp_path: Path, method: str) -> None:
+    text = generate(cli, tmp_path, SERVICES, "--method", method)
+    assert text.count("virtual_server") == 3
+    (config := tmp_path / "keepalived.conf").write_text(text)
+    result = subprocess.run(["keepalived", "--config-test", "--use-file", config], capture_output=True, check=False)
+    assert result.stderr == b""
+    assert result.returncode == 0
+
+
+@pytest.mark.parametrize("setting", ["extraPorts: [54]", "proxyProtocol: true"])
+def test_config_refuses_what_the_agent_refuses(cli: RunCli, tmp_path: Path, setting: str) -> None:
+    (path := tmp_path / "services.yaml").write_text(SERVICES.replace("protocol: tcp", f"protocol: tcp\n    {setting}"))
+    result = cli("agent", "ipvs", "config", "--services", str(path))
+    assert result.status == 2
+    assert setting.partition(":")[0] in result.err
+
+
+def test_setup_changes_expiry_only_with_services(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_setup, "_run", lambda *_, **__: "")
+    with closing(FakeKernel(tmp_path)) as kernel:
+        ipvs: IpvsKernel = kernel.ipvs
+        kernel.set_sysctl("expire_quiescent_template", "1")
+        for has_services in (False, True):
+            list(host_setup.set_up_director(ipvs, "root", has_services=has_services))
+            assert ipvs.is_enabled("expire_nodest_conn") is has_services
+            assert ipvs.is_enabled("expire_quiescent_template") is not has_services
+
+
+@pytest.mark.slow
+def test_director_confirms_counts_and_ends_connections(cli: RunCli, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        ports = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1] for _ in "ab"
+        ]
+        drained, other = (f"127.0.0.1:{port}" for port in ports)
+        services = f"services:\n  app: {{protocol: tcp, listen: 127.0.0.1:80, backends: [{drained}, {other}]}}\n"
+        config = generate(cli, tmp_path, services)
+        cluster = stack.enter_context(Cluster(tmp_path / "nodes", nodes=1))
+        cluster.start()
+        client = stack.enter_context(Client(cluster.endpoint(1)))
+        kernel = stack.enter_context(closing(FakeKernel(tmp_path / "proc")))
+        kernel.set_sysctl("expire_nodest_conn", "1")
+        kernel.set_sysctl("expire_quiescent_template", "0")
+        kernel.remove_services()
+        options = "--services", str(tmp_path / "services.yaml"), "--state-dir", str(tmp_path)
+        stack.enter_context(run_agent_process(kernel.ipvs, cluster.endpoint(1), *options))
+
+        def describe() -> str:
+            return f"{client.backends.list()} {read_status(kernel.ipvs)} {(kernel.ipvs.proc / 'log').read_text()}"
+
+        def run_keepalived_until(condition: Callable[[], object]) -> None:
+            def poll() -> object:
+                kernel.set_services(format_kernel_services(config, {"127.0.0.1": (1, 0)}))
+                return condition()
+
+            wait_until(poll, describe)
+
+        def has_status(**expected: object) -> bool:
+            found = [backend for service in client.backends.list("", drained) for backend in service.backends]
+            return any(all(getattr(item, name) == value for name, value in expected.items()) for item in found)
+
+        wait_until(lambda: "tcp 127.0.0.1:80 of app is missing" in str(read_status(kernel.ipvs)), describe)
+        run_keepalived_until(lambda: has_status(gets_new_sessions=True))
+        endpoints = {"virtual": "127.0.0.1", "server": "127.0.0.1", "server_port": ports[0]}
+        kernel.open_connections(opened := connection(**endpoints), template(**endpoints))
+
+        client.backends.set_state(drained, "draining")
+        wait_until(lambda: "has the weight 1 instead of 0" in str(read_status(kernel.ipvs)), describe)
+        assert has_status(connections=None, safe_to_stop=False)
+        run_keepalived_until(lambda: has_status(connections=1, sessions=1, safe_to_stop=False))
+
+        client.backends.set_state(drained, "disabled")
+        run_keepalived_until(lambda: has_status(connections=0, safe_to_stop=True))
+        wait_until(lambda: kernel.table.get(opened) is None, describe)

@@ -1,0 +1,275 @@
+"""Mutants that remove one rule by which an IPVS director follows a services file."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import Mutant, agent_mutant
+
+_COUNTS: Final = "agents/ipvs/server_counts.py"
+_FILES: Final = "agents/ipvs/track_files.py"
+_PLAN: Final = "agents/ipvs/server_plan.py"
+_PLANE: Final = "agents/ipvs/data_plane.py"
+_TABLE: Final = "agents/ipvs/connection_table.py"
+
+
+def _define(test_file: str, *rules: tuple[str, str, str, str, str]) -> list[Mutant]:
+    """Each rule has the mutant's name, its file, the old and the new text, and the test without its prefix."""
+    return [
+        agent_mutant("affinity", f"ipvs: {name}", "docs/ipvs.md", (file, old, new), script=f"{test_file}::test_{test}")
+        for name, file, old, new, test in rules
+    ]
+
+
+_DATA_PLANE: Final = _define(
+    "tests/unit/agents/ipvs/test_data_plane.py",
+    (
+        "a drain removes the server",
+        _PLAN,
+        "is_removed=backend in service.ending, is_listed",
+        "is_removed=not weight, is_listed",
+        "plans_set_weights_and_remove_ending_servers",
+    ),
+    (
+        "an ending server only loses its weight",
+        _FILES,
+        "int(setting.is_removed)",
+        "0",
+        "plans_set_weights_and_remove_ending_servers",
+    ),
+    (
+        "a frontend gets backends of both families",
+        _PLAN,
+        " if len(item.address) == len(service[1])",
+        "",
+        "frontend_uses_backends_of_its_family",
+    ),
+    (
+        "a wrong weight is confirmed",
+        _PLAN,
+        "(load.weight != setting.weight)",
+        "False",
+        "plan_fails_until_kernel_shows_it",
+    ),
+    (
+        "a server that was not removed is confirmed",
+        _PLAN,
+        'difference = "has not been removed"',
+        'difference = ""',
+        "plan_fails_until_kernel_shows_it",
+    ),
+    (
+        "each retry waits for keepalived",
+        _PLANE,
+        " if has_changed else 0",
+        "",
+        "plan_fails_until_kernel_shows_it",
+    ),
+    (
+        "a drained server may be missing",
+        _PLAN,
+        "setting.is_listed and not setting.is_removed",
+        "setting.weight",
+        "other_keepalived_configuration_is_a_problem",
+    ),
+    (
+        "an extra server is ignored",
+        _PLAN,
+        "(*settings, *kernel.loads)",
+        "settings",
+        "other_keepalived_configuration_is_a_problem",
+    ),
+    (
+        "the persistence timeout is ignored",
+        _PLAN,
+        "!= (timeout_s := get_persistence_s(service.config))",
+        "< 0 * (timeout_s := 0)",
+        "other_keepalived_configuration_is_a_problem",
+    ),
+    (
+        "every guest gets track files",
+        _FILES,
+        "if setting.is_listed or stem in existing:",
+        "if True:",
+        "unrelated_services_and_guests_are_no_problem",
+    ),
+    (
+        "the sysctls are not checked",
+        _PLANE,
+        "self._kernel.find_wrong_balancing_sysctls()",
+        "()",
+        "wrong_sysctl_is_a_problem",
+    ),
+    (
+        "a forgotten server keeps its weight",
+        _FILES,
+        "existing - by_stem.keys()",
+        "()",
+        "backend_that_left_file_gets_no_connections_before_reload",
+    ),
+    (
+        "an unlisted server is not removed",
+        _FILES,
+        " or stem in existing",
+        "",
+        "backend_that_left_file_gets_no_connections_before_reload",
+    ),
+    (
+        "a former frontend is not counted",
+        _COUNTS,
+        "service.counted_frontends",
+        "service.config.frontends",
+        "former_frontend_is_counted_and_cut",
+    ),
+    (
+        "a former frontend is not cut",
+        _PLAN,
+        "for frontend in service.counted_frontends:",
+        "for frontend in service.config.frontends:",
+        "former_frontend_is_counted_and_cut",
+    ),
+    (
+        "servers are drained before others get a weight",
+        _FILES,
+        "not item[1].weight",
+        "item[1].weight",
+        "new_target_is_written_before_last_one_is_drained",
+    ),
+    (
+        "the table does not learn of ending servers",
+        _PLANE,
+        "self._link.ending = ending",
+        "pass",
+        "ending_servers_reach_the_table_and_their_connections_count_as_cut",
+    ),
+    (
+        "closed connections count",
+        _COUNTS,
+        " if server.service[0] == PROTOCOL_UDP else 0",
+        "",
+        "count_has_udp_flows_but_no_closed_connections",
+    ),
+    (
+        "UDP flows do not count",
+        _COUNTS,
+        "server.service[0] == PROTOCOL_UDP",
+        "False",
+        "count_has_udp_flows_but_no_closed_connections",
+    ),
+    (
+        "a drain does not wait for unreported templates",
+        _COUNTS,
+        " or int(may_have_unreported_template)",
+        "",
+        "drained_server_is_in_use_until_templates_are_reported",
+    ),
+    (
+        "a new entry does not restart the wait",
+        _COUNTS,
+        " or entries > previous.entries",
+        "",
+        "drained_server_is_in_use_until_templates_are_reported",
+    ),
+    (
+        "a second drain does not wait",
+        _PLANE,
+        "(plan)\n        self._counter = ServerCounter()",
+        "(plan)",
+        "second_drain_waits_for_templates_again",
+    ),
+    (
+        "unshared templates count as none",
+        _PLANE,
+        "if not self._link.has_shared_templates:",
+        "if False:",
+        "count_is_unknown_while_cluster_lacks_templates",
+    ),
+    (
+        "extra ports are accepted",
+        _PLAN,
+        "if config.extra_ports:",
+        "if False:",
+        "settings_that_ipvs_cannot_honor_are_refused",
+    ),
+)
+_ENDING_SERVERS: Final = _define(
+    "tests/unit/agents/ipvs/test_ending_servers.py",
+    (
+        "a dropped UDP flow is brought back",
+        _TABLE,
+        "(server := _read_server(key, value)) not in self._absent",
+        "not (server := _read_server(key, value))",
+        "udp_flow_that_kernel_drops_is_not_brought_back",
+    ),
+    (
+        "a busy UDP flow only gets a short timeout",
+        _TABLE,
+        "if action is _MOVE and (other",
+        "if False and (other",
+        "busy_udp_flow_of_server_that_kernel_lacks_is_moved",
+    ),
+    (
+        "remote connections are not ended",
+        _TABLE,
+        "if addresses := {server.address for server in added}:\n            for records in (self.local, self.remote):",
+        "if addresses := {server.address for server in added}:\n            for records in (self.local,):",
+        "connections_of_ending_server_leave_kernel",
+    ),
+    (
+        "an address ends in all services",
+        _TABLE,
+        "_read_server(key, value) in self._ending",
+        "True",
+        "other_entries_stay",
+    ),
+    (
+        "templates are ended like connections",
+        _TABLE,
+        "not in self._ending_addresses or is_template(key, value)",
+        "not in self._ending_addresses",
+        "other_entries_stay",
+    ),
+    (
+        "an ended UDP record is ended again",
+        _TABLE,
+        "deadline_ms - updated_ms > ENDED_LIFETIME_MS and ",
+        "deadline_ms - updated_ms >= ENDED_LIFETIME_MS and key not in self.dirty and ",
+        "active_director_ends_local_and_remote_records_once",
+    ),
+    (
+        "a standby ends records",
+        _TABLE,
+        "if self._is_active and self._needs",
+        "if self._needs",
+        "standby_ends_records_only_when_it_takes_over",
+    ),
+    (
+        "a takeover ends no records",
+        _TABLE,
+        "servers if is_active and not self._is_active else ",
+        "",
+        "standby_ends_records_only_when_it_takes_over",
+    ),
+    (
+        "records of an ending server are installed",
+        _TABLE,
+        "not (is_open(value) or action in (_END, _MOVE))",
+        "action not in (_END, _MOVE)",
+        "records_of_ending_server_are_not_installed",
+    ),
+    (
+        "a late report is not ended",
+        _TABLE,
+        "if self._ending and self._needs_ending(key, value):",
+        "if False:",
+        "late_report_of_ending_server_is_ended",
+    ),
+    (
+        "a moved flow is removed",
+        _TABLE,
+        "or not self._has_ending_server(key, value):",
+        "or not (action is _MOVE or self._has_ending_server(key, value)):",
+        "flow_that_has_moved_is_left_alone",
+    ),
+)
+IPVS: Final = [*_DATA_PLANE, *_ENDING_SERVERS]
