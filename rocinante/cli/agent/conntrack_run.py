@@ -70,7 +70,7 @@ def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOpti
         location=str(options.control),
         state_directory=options.state_directory,
     )
-    balancer = BalancerRunner(agent.data_plane, settings, runner.cli_settings.create_client, log_line)
+    balancer = BalancerRunner(agent.data_plane, settings, runner.create_client, log_line)
     agent.on_takeover = balancer.recount
     runner.reload_files = balancer.request_reload
     return BalancingAgent(agent, balancer)
