@@ -21,6 +21,7 @@ from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
 from tests.mutation.mutants_ipvs import IPVS
+from tests.mutation.mutants_kernel_balancer import KERNEL_BALANCER
 from tests.mutation.mutants_layer4_proxies import LAYER4_PROXIES
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_leases import LEASES
@@ -81,6 +82,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *IPVS,
         *AFFINITY,
         *BACKEND_AGENTS,
+        *KERNEL_BALANCER,
         *BACKEND_SIMULATION,
         *LEASES,
         *CONNECTIONS,

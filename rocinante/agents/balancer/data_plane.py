@@ -73,7 +73,9 @@ class DataPlane(Protocol):
         """Returns whether the last applied plan is still in effect. It is called twice a second."""
 
     def count_connections(self, plan: Plan) -> ConnectionCounts:
-        """Counts the open connections on the `counted_frontends`, including those to backends that the plan lacks."""
+        """Counts the open connections on the `counted_frontends`, including those to backends that the plan lacks.
+
+        The plan is the applied one, or has only a service that has just been removed from it."""
 
     def cut(self, plan: Plan) -> int:
         """Ends the flows from each service's `counted_frontends` to its `ending` backends, and returns their number.

@@ -211,7 +211,8 @@ class BalancerRunner:
     def _create_service(self, config: ServiceConfig) -> SessionService:
         def get_problem() -> str:
             service = self._services.get(config.name)
-            return self._find_shared_problem() or (service.monitor.problem if service else "")
+            own = (service.monitor.status.denial or service.monitor.problem) if service else ""
+            return self._find_shared_problem() or own
 
         rules = self._rules[config.name] = ServiceRules(config, self._kind, self._plan_changed.set)
         service, _ = self._runtime.create_service(config, get_problem, rules)

@@ -150,13 +150,23 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
     `SameSite=None; Secure` with TLS).
 
-    `protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc` or `grpcs`.
+    `protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
+    A `tcp` or `udp` service identifies a client by its address, and has no cookie or header.
+
+    `listen`: for `tcp` and `udp`, the IP:PORT that clients connect to, or a list of up to 16 (required). A gateway or
+    director needs a specific address, and backends of the same address family.
+
+    `extraPorts`: up to 16 further ports on each `listen` address. Each leads to the same port of the backend's host.
+
+    `proxyProtocol`: whether a proxy sends the PROXY header to the backends (default false).
 
     `tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
     `serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
 
     `check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
-    `host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`.
+    `host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`. A `udp` service
+    needs false, a TCP `port`, or `send` with a datagram and optionally `expect` with bytes that the response must
+    contain. Both are text, or a mapping such as `{hex: "00 01"}`.
 
     `moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
     most 1h).
