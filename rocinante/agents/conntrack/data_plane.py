@@ -17,10 +17,11 @@ from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneErro
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable, get_route
 from rocinante.agents.conntrack.nftables import NftablesTable
-from rocinante.agents.conntrack.record_conversion import CLOSED_STATES, HALF_OPEN_STATES
+from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.conntrack.ruleset import build_chains
 from rocinante.agents.conntrack.tcp_reset import ResetSender
 from rocinante.flows import Backend
+from rocinante.flows.record import CLOSED_STATES
 
 _PROTOCOL_NUMBERS: Final = {services.Protocol.TCP: 6, services.Protocol.UDP: 17}
 _TCP: Final = 6

@@ -94,9 +94,9 @@ class NftablesTable:
         self._socket.close()
 
     def _close_events(self) -> None:
-        events, self._events, self._chains = self._events, None, None
-        if events is not None:
-            events.close()
+        if self._events is not None:
+            self._events.close()
+        self._events = self._chains = None
 
     def _hold_hooks(self) -> None:
         """Creates a table without any effect on packets, which belongs to this process and so survives `flush ruleset`.

@@ -3,7 +3,6 @@ subcommands query or control the running agent."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,6 +11,7 @@ import typer
 from rocinante.agents.conntrack.constants import TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
+from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -142,9 +142,9 @@ def conntrack(
         install = InstallMode.ON_TAKEOVER if services is None else InstallMode.ALWAYS
     if state_dir is not None and services is None:
         raise InvalidArgument("--state-dir", "requires --services")
-    if state_dir is None and (directories := os.environ.get("STATE_DIRECTORY")):
-        state_dir = Path(directories.partition(":")[0])
     control = control or default_socket_path("conntrack")
+    if services is not None:
+        state_dir = ctx.with_resource(claim_state_directory(state_dir, [str(control)]))
     options = ConntrackOptions(scope, install, control, metrics, hold, services, state_dir)
     conntrack_run.run_conntrack_agent(get_settings(ctx), options, group, quiet=quiet)
 

@@ -56,7 +56,9 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
         notes = check_sysctls()
         if options.services is not None and options.install is InstallMode.ON_TAKEOVER:
             notes.append("a takeover can move UDP clients to other backends: use --install always with --services")
-        runner.run(agent, title, notes, control=options.control, metrics=options.metrics)
+        runner.run(
+            agent, title, notes, control=options.control, metrics=options.metrics, state_dir=options.state_directory
+        )
 
 
 def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOptions) -> Agent[ClientFlowCluster]:
