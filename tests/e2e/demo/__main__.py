@@ -1,4 +1,4 @@
-"""`make demo`: runs two load balancer scenarios and, as root, three gateway scenarios. Exits with 0 if all end as
+"""`make demo`: runs two load balancer scenarios and, as root, four gateway scenarios. Exits with 0 if all end as
 expected."""
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from rocinante.tools.netns.network import NetnsError
 from tests.e2e.demo import balancers
+from tests.e2e.demo.drain import DrainScene
 from tests.e2e.demo.scenes import DemoLab, FailoverResult, Transfer
 from tests.e2e.demo.screen import DemoScreen
 
@@ -57,11 +58,13 @@ def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
     """Runs the gateway scenarios, which require root. Returns whether all ended as expected."""
     screen.print_line(_INTRODUCTION)
     with DemoLab(directory) as lab:
-        succeeded = all(
-            [run_without_agents(lab, screen), run_with_agents(lab, screen), run_datacenter_failure(lab, screen)]
-        )
-    screen.print_line("How to set this up: docs/conntrack.md. The demo's namespaces and processes have been removed.")
-    return succeeded
+        scenarios = (run_without_agents, run_with_agents, run_datacenter_failure, run_drain)
+        outcomes = [scenario(lab, screen) for scenario in scenarios]
+    screen.print_line(
+        "How to set this up: docs/conntrack.md and docs/tcp-udp.md. The demo's namespaces and processes have been "
+        "removed."
+    )
+    return all(outcomes)
 
 
 def run_without_agents(lab: DemoLab, screen: DemoScreen) -> bool:
@@ -98,6 +101,22 @@ def run_datacenter_failure(lab: DemoLab, screen: DemoScreen) -> bool:
 
     result = lab.run_failover(kill_dc1, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
     return _report_survival(result, screen, "gateway3 in dc2")
+
+
+def run_drain(lab: DemoLab, screen: DemoScreen) -> bool:
+    screen.start_scenario("6  A gateway balances, and a backend is drained (0.2 s per character)")
+    lab.remove_gateways()
+    result = DrainScene(lab, "dc2", screen.print_progress).run(_DOWNLOAD_MB)
+    complete = sum(transfer.is_complete for _, transfer in result.transfers)
+    text = (
+        "`backend drain --wait` returned after downloads 1 and 2 had finished. "
+        "Downloads 3 and 4 went to the other backend, and none was cut."
+        if result.is_as_expected
+        else f"`backend drain --wait` exited with {result.exit_status}. {complete} of {len(result.transfers)} "
+        f"downloads finished, on the backends {', '.join(result.served_by)}."
+    )
+    screen.end(result, text, is_success=result.is_as_expected)
+    return result.is_as_expected
 
 
 def _report_survival(result: FailoverResult, screen: DemoScreen, gateway: str) -> bool:

@@ -16,8 +16,8 @@ from typing import Any, Final, Self
 from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL_ADDRESSES, LabGateway
 from rocinante.tools.netns.network import NamespaceHost
 from rocinante.tools.netns.topology import POLL_S
-from rocinante.tools.netns.topology import GatewayLab as Gateways
 from tests.e2e.demo import transfer
+from tests.support.balancer_lab import BalancerLab
 
 _SCRIPT: Final = transfer.__file__
 
@@ -94,15 +94,20 @@ class FailoverResult:
         return max(float(download.end["gap_s"]) for download in self.transfers if download.end is not None)
 
 
-class DemoLab(Gateways):
+class DemoLab(BalancerLab):
     """A gateway lab whose server host serves downloads."""
 
     def __enter__(self) -> Self:
         super().__enter__()
         for address, port in ((SERVER, "80"), (SERVER_V6, "80"), (SERVER, "u53")):
-            command = ["-I", "-S", _SCRIPT, "serve", address, port]
-            self._server.start_python(*command, log=self.directory / "server.log")
+            self.serve_downloads(self._server, address, port)
         return self
+
+    def serve_downloads(self, host: NamespaceHost, address: str, port: str) -> None:
+        host.start_python("-I", "-S", _SCRIPT, "serve", address, port, log=self.directory / "server.log")
+
+    def start_transfer(self, spec: TransferSpec, megabytes: float, idle_timeout_s: float) -> Transfer:
+        return Transfer(self._user, spec, megabytes, idle_timeout_s, self.directory / "user.log")
 
     def route_asymmetrically(self, outbound: LabGateway, inbound: LabGateway) -> None:
         """Routes client packets through one gateway and responses through another, without moving the virtual address.
@@ -143,8 +148,7 @@ class DemoLab(Gateways):
     ) -> FailoverResult:
         """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each
         has completed or failed."""
-        log = self.directory / "user.log"
-        result = FailoverResult([Transfer(self._user, spec, megabytes, idle_timeout_s, log) for spec in specs])
+        result = FailoverResult([self.start_transfer(spec, megabytes, idle_timeout_s) for spec in specs])
         started_s, flowing_s = time.monotonic(), 0.0
         while sum(download.poll_output() for download in result.transfers):
             now_s = time.monotonic() - started_s

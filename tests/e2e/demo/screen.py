@@ -1,4 +1,4 @@
-"""Renders a failover scenario: one line per transfer, one character per tenth of a second, and a final summary.
+"""Renders a gateway scenario: one line per transfer, one character per tenth of a second, and a final summary.
 
 The output is 80 columns wide. A terminal is updated live; other outputs get the lines once, when the scenario ends."""
 
@@ -12,6 +12,7 @@ from rich.padding import Padding
 from rich.rule import Rule
 from rich.text import Text
 
+from tests.e2e.demo.drain import DrainResult
 from tests.e2e.demo.scenes import FailoverResult, Transfer
 from tests.e2e.demo.transfer import TICK_S
 
@@ -20,7 +21,8 @@ _TITLE_WIDTH: Final = 21
 _TIMELINE_WIDTH: Final = _WIDTH - _TITLE_WIDTH - 2
 _TICKS_PER_CHAR: Final = 2
 """Number of transfer ticks per character (0.1 s)."""
-_CHAR_S: Final = _TICKS_PER_CHAR * TICK_S
+_DRAIN_TICKS_PER_CHAR: Final = 4
+"""The drain scenario takes longer, and has 0.2 s per character."""
 _DATA_MARK, _IDLE_MARK, _BROKEN_MARK = "█", "·", "✗"
 
 
@@ -43,11 +45,11 @@ class DemoScreen:
             )
             self._live.start(refresh=True)
 
-    def print_progress(self, result: FailoverResult) -> None:
+    def print_progress(self, result: FailoverResult | DrainResult) -> None:
         if self._live is not None:
             self._live.update(self._render_frame(_render_timeline(result)), refresh=True)
 
-    def end(self, result: FailoverResult, summary: str, *, is_success: bool) -> None:
+    def end(self, result: FailoverResult | DrainResult, summary: str, *, is_success: bool) -> None:
         frame = self._render_frame(
             _render_timeline(result), Text(summary, "bold green" if is_success else "bold red"), Text()
         )
@@ -68,22 +70,28 @@ class DemoScreen:
         )
 
 
-def _render_timeline(result: FailoverResult) -> Text:
+def _render_timeline(result: FailoverResult | DrainResult) -> Text:
+    if isinstance(result, DrainResult):
+        ticks_per_char, transfers = _DRAIN_TICKS_PER_CHAR, result.transfers
+        title, labels = f"backend {result.backend}", result.states
+    else:
+        ticks_per_char, transfers = _TICKS_PER_CHAR, [(0.0, transfer) for transfer in result.transfers]
+        title, labels = "active gateway", result.address_owners
     lines = [
-        Text.assemble(f"{transfer.spec.title:<{_TITLE_WIDTH}}", _render_transfer(transfer))
-        for transfer in result.transfers
+        Text.assemble(f"{transfer.spec.title:<{_TITLE_WIDTH}}", _render_transfer(transfer, start_s, ticks_per_char))
+        for start_s, transfer in transfers
     ]
-    return Text("\n").join(
-        [*lines, Text.assemble(f"{'active gateway':<{_TITLE_WIDTH}}", (_format_owners(result), "cyan"))]
-    )
+    footer = Text.assemble(f"{title:<{_TITLE_WIDTH}}", (_format_labels(labels, ticks_per_char), "cyan"))
+    return Text("\n").join([*lines, footer])
 
 
-def _render_transfer(transfer: Transfer) -> Text:
-    """Renders a transfer as one character per tenth of a second, showing whether data arrived."""
+def _render_transfer(transfer: Transfer, start_s: float, ticks_per_char: int) -> Text:
+    """Renders a transfer as one character per interval, showing whether data arrived."""
     ticks = [0, *transfer.bytes]
-    marks = [
-        (_DATA_MARK, "green") if ticks[index] > ticks[index - _TICKS_PER_CHAR] else (_IDLE_MARK, "red")
-        for index in range(_TICKS_PER_CHAR, len(ticks), _TICKS_PER_CHAR)
+    marks = [(" ", "")] * round(start_s / (ticks_per_char * TICK_S))
+    marks += [
+        (_DATA_MARK, "green") if ticks[index] > ticks[index - ticks_per_char] else (_IDLE_MARK, "red")
+        for index in range(ticks_per_char, len(ticks), ticks_per_char)
     ]
     if transfer.end is not None and transfer.end["why"]:
         marks[_TIMELINE_WIDTH - 1 :] = []
@@ -91,10 +99,10 @@ def _render_transfer(transfer: Transfer) -> Text:
     return Text.assemble(*marks[:_TIMELINE_WIDTH])
 
 
-def _format_owners(result: FailoverResult) -> str:
-    """Returns a line with each gateway's name at the position where it acquired the virtual address."""
+def _format_labels(labels: list[tuple[float, str]], ticks_per_char: int) -> str:
+    """Returns a line with each label at the position of its time."""
     text = ""
-    for since_s, name in result.address_owners:
+    for since_s, name in labels:
         if name:
-            text = f"{text.ljust(round(since_s / _CHAR_S))}{' ' * bool(text)}{name}"
+            text = f"{text.ljust(round(since_s / (ticks_per_char * TICK_S)))}{' ' * bool(text)}{name}"
     return text[:_TIMELINE_WIDTH]

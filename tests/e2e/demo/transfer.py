@@ -65,7 +65,8 @@ def serve_tcp(listener: socket.socket) -> NoReturn:
     sending: dict[socket.socket, tuple[int, bytes]] = {}
     while True:
         if select.select([listener], [], [], PAUSE_S)[0]:
-            connection, _ = listener.accept()
+            connection, peer = listener.accept()
+            print(f"{listener.getsockname()[0]} accepted {peer[0]}", flush=True)
             connection.setblocking(False)
             sending[connection] = (0, b"")
         for connection, (number, unsent) in list(sending.items()):

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.demo.drain import DrainScene
 from tests.e2e.demo.scenes import TRANSFER_SPECS, DemoLab
 from tests.support.tools import requires
 
-pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived")]
+pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl")]
 
 
 def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
@@ -29,3 +30,7 @@ def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
         assert all(transfer.is_complete for transfer in result.transfers), [
             transfer.end for transfer in result.transfers
         ] + [second.read_agent_log()]
+        stage.remove_gateways()
+
+        drain = DrainScene(stage, "dc1").run(megabytes=1.2)
+        assert drain.is_as_expected, (drain, [transfer.end for _, transfer in drain.transfers])
