@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -44,8 +44,8 @@ help-all: ## Show all targets
 run: setup ## Start a local three-node cluster with sample traffic (ARGS=--no-sample-traffic)
 	@exec .venv/bin/rocinante dev --sample-traffic $(ARGS)
 
-demo: setup ## Demonstrate load balancer failover; as root, also gateway failover
-	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived
+demo: setup ## Demonstrate load balancer failover; as root, also gateway failover and a drain
+	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived curl
 	@$(PY) -m tests.e2e.demo
 
 test: setup-dev ## Run the fast tests (ARGS="-k name")
@@ -293,6 +293,10 @@ bench-connections: setup-dev ## Measure the cost of counting 50,000 open connect
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt wrk
 	$(PY) -m tests.benchmarks.connections $(ARGS)
+
+bench-gateway: setup-dev ## Compare a balancing gateway with static nftables rules and conntrackd (root; 3 minutes)
+	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd
+	$(PY) -m tests.benchmarks.gateway $(ARGS)
 
 bench-sessions: setup-dev current-proxies ## Compare the affinity agent with each proxy's own stickiness, and with Redis (4 minutes; ARGS="--row nginx")
 	@$(BOOTSTRAP) apt-test
