@@ -1,7 +1,7 @@
 """The fast path for the claims, renewals and releases of a caller that is limited to services.
 
-One regular expression accepts a whole request if it has only sessions of those services. That takes about 0.3 µs for
-one claim, instead of 30 µs for the general check in `flow_access.py`, to which any other request is left."""
+One regular expression accepts a whole request if it has only sessions of those services. Any other request is left
+to the general check in `flow_access.py`, which decodes each record."""
 
 from __future__ import annotations
 
