@@ -93,7 +93,7 @@ def show_status(
             refresh_until_interrupted(
                 lambda: partial(
                     _print_status,
-                    *_fetch_cluster_status(client, cli_settings),
+                    *_fetch_overview(client, cli_settings),
                     as_json=cli_settings.is_json_or_yaml,
                     is_streaming=True,
                 ),
@@ -101,7 +101,7 @@ def show_status(
                 is_structured=cli_settings.is_json_or_yaml,
             )
             return
-        first_status, nodes, backends = _fetch_cluster_status(client, cli_settings)
+        first_status, nodes, backends = _fetch_overview(client, cli_settings)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
@@ -120,11 +120,16 @@ def show_status(
         raise typer.Exit(EXIT_FAILED)
 
 
-def _fetch_cluster_status(
+def _fetch_overview(
     client: Client, cli_settings: CliSettings
 ) -> tuple[Status, dict[str, Status | None], list[tuple[str, BackendStatus]]]:
+    first_status, nodes = _fetch_cluster_status(client, cli_settings)
+    return first_status, nodes, find_notable_backends(client, first_status)
+
+
+def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
     _, first_status = find_responding_node(client, cli_settings.resolve_endpoints())
-    return first_status, _query_all_members(client, first_status), find_notable_backends(client, first_status)
+    return first_status, _query_all_members(client, first_status)
 
 
 def _print_status(
