@@ -8,8 +8,7 @@ from itertools import islice
 
 import pytest
 
-from rocinante.agents.affinity import agent as agent_module
-from rocinante.agents.affinity import saved_state
+from rocinante.agents.affinity import saved_state, service_runtime
 from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.client import Client
 from rocinante.client.affinity import mirror_saver
@@ -117,7 +116,7 @@ def test_agent_routes_sessions_of_other_hosts_during_save(client, tmp_path, monk
     def route(key):
         return send(port, "/route/web", {"Cookie": f"sid={key}"}).headers["X-Affinity-Backend"]
 
-    monkeypatch.setattr(agent_module, "ServiceState", create_state)
+    monkeypatch.setattr(service_runtime, "ServiceState", create_state)
     services = {"web": {"cookie": "sid", "learned": True, "check": False, "backends": [OLD, NEW]}}
     with run_agent(client, tmp_path, services) as port:
         (state,) = states
