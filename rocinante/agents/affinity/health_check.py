@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_tls import describe_tls_error
+from rocinante.agents.affinity.check_http2 import Http2Check
 from rocinante.agents.affinity.config import HealthCheckConfig, Protocol
 from rocinante.agents.socket_table import exclude_socket
 from rocinante.flows import Backend
@@ -210,9 +211,6 @@ async def _run_exchange(
 
 
 async def _check_http2(channel: _Channel, check: HealthCheckConfig, authority: str) -> CheckResult:
-    # Imported here because h2 and the messages are slow to load, and requests wait while the agent restarts.
-    from rocinante.agents.affinity.check_http2 import Http2Check
-
     exchange = Http2Check(check, authority)
     channel.send(exchange.take_output())
     deadline_s = time.monotonic() + check.timeout_s
