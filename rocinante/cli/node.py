@@ -95,14 +95,20 @@ def run_node(
 
 
 @subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OfflineCliCommand)
-def show_version(ctx: typer.Context) -> None:
+def show_version(
+    ctx: typer.Context,
+    with_transport: Annotated[
+        bool, option("--transport", "Include the transport and its libraries in JSON and YAML output.")
+    ] = False,
+) -> None:
     """Show the versions of this program, the node-to-node protocol, the data format and the HTTP/2 library.
 
     The gRPC transport is that of the nodes in the file named by `rocinante --config FILE`, or else in
     /etc/rocinante/rocinante.yaml. Without a file, it is the built-in transport, `lean`, which all clients use. The
     output describes a process that starts now, not one that is already running.
 
-    JSON output: `{version, protocol_version, data_format, python, compiled, transport, http2_library, libraries}`."""
+    JSON output: `{version, protocol_version, data_format, python, compiled}`. `--transport` adds `transport`,
+    `http2_library` and `libraries`."""
     from rocinante.net import http2
 
     python = platform.python_version()
@@ -112,16 +118,15 @@ def show_version(ctx: typer.Context) -> None:
         import grpc
 
         libraries["grpcio"] = grpc.__version__
-    document = {
+    document: dict[str, object] = {
         "version": __version__,
         "protocol_version": PROTOCOL_VERSION,
         "data_format": DATA_FORMAT,
         "python": python,
         "compiled": native.in_use,
-        "transport": transport,
-        "http2_library": http2.library,
-        "libraries": libraries,
     }
+    if with_transport:
+        document |= {"transport": transport, "http2_library": http2.library, "libraries": libraries}
     details = ", ".join(f"{name} {value or 'unknown'}" for name, value in {"transport": transport, **libraries}.items())
     # Scripts cut fields out of this output, so additions go at the end of the line, outside the parentheses.
     text = [

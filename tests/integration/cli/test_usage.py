@@ -182,8 +182,9 @@ def test_package_is_runnable_as_module() -> None:
 def test_version_is_printed_as_text_and_json(cli: RunCli) -> None:
     assert cli("--version").text.startswith("rocinante 0.")
     expected_fields = {"version", "protocol_version", "data_format", "python", "compiled"}
-    expected_fields |= {"transport", "http2_library", "libraries"}
     assert set(json.loads(cli("version", "-o", "json").out)) == expected_fields
+    expected_fields |= {"transport", "http2_library", "libraries"}
+    assert set(json.loads(cli("version", "-o", "json", "--transport").out)) == expected_fields
 
 
 def test_version_appends_the_transport_to_its_line(

@@ -84,7 +84,7 @@ def check_agent_and_command(directory: Path, cluster: Cluster) -> None:
             child for child in psutil.Process().children() if f"--control={agent.directory}/control" in child.cmdline()
         )
         assert not has_loaded_ngh2(process.pid)
-    version = json.loads(run_cli("version", "-o", "json").stdout)
+    version = json.loads(run_cli("version", "--transport", "-o", "json").stdout)
     assert version["http2_library"] == "h2"
     assert version["libraries"].keys() == {"h2"}
 
