@@ -292,7 +292,7 @@ class Connection:
         """Returns whether the node of a stream reports the known members. A different list is not adopted from there,
         because that node may lag."""
         try:
-            response = self.transport.call_beside_stream(
+            response = self.transport.call_on_stream_connection(
                 MEMBERS, cluster_pb2.MembersRequest(), CLIENT_ATTEMPT_TIMEOUT_S
             )
         except AttemptFailed:

@@ -2,7 +2,7 @@
 
 A client normally refreshes the list before a request. One that only reads a stream, or has nothing to write, sends
 none, and would know no other node when its own is removed. The thread `client-members` therefore refreshes the list for
-as long as any part of the client asks for that."""
+as long as any part of the client requests that."""
 
 from __future__ import annotations
 

@@ -240,7 +240,7 @@ class GrpcClientTransport:
         call = self._start_call(attempt, method.path, _encode_request(request), metadata, timeout_s=attempt.timeout_s)
         return self._receive_response(method, call)
 
-    def call_beside_stream(self, method: ClientMethod[Q, R], request: Q, timeout_s: float) -> R | None:
+    def call_on_stream_connection(self, method: ClientMethod[Q, R], request: Q, timeout_s: float) -> R | None:
         """Makes one attempt of a unary call on the dedicated connection of any stream, which spares an idle client and
         its node a new connection. Returns None if there is no such connection. Raises `AttemptFailed`."""
         with self._lock:

@@ -1,7 +1,7 @@
 """Derives a service's plan from its `BackendPool`. Performs no I/O, and takes the time as an argument.
 
 **A backend's flows end only if it is disabled, removed, or agreed dead**, which is when a session would move. A backend
-that nobody is known to list keeps its flows, because its listing may have expired while its datacenter was silent."""
+that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ class ServiceRules:
         return finish
 
     def record_loss(self) -> None:
-        """Records that the rules are gone, or that applying them has failed."""
+        """Records that the rules were deleted, or that applying them has failed."""
         self._applied = self._applied_states = self._applying = None
 
     @property

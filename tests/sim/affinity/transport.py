@@ -259,7 +259,7 @@ class SimTransport:
         finally:
             call.cancel()
 
-    def call_beside_stream(self, _method: ClientMethod[Any, Any], _request: Any, _timeout_s: float) -> None:
+    def call_on_stream_connection(self, _method: ClientMethod[Any, Any], _request: Any, _timeout_s: float) -> None:
         """Finds no connection, because a simulated stream has none of its own."""
 
     def open_stream(
