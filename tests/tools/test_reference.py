@@ -84,7 +84,8 @@ def test_every_agent_metric_is_in_reference(surface: Surface) -> None:
     documented = read_documented_metrics("Agents")
     assert documented == surface["agent metrics"]
     exporters = {command.split()[-1] for command, options in surface["commands"].items() if "--metrics" in options}
-    assert {name.split("_")[1] for name in documented} == exporters
+    # With --services, the conntrack and IPVS agents export one common family besides their own.
+    assert {name.split("_")[1] for name in documented} == exporters | {"balancing"}
 
 
 def test_every_client_metric_is_in_reference() -> None:
