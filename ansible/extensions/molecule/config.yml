@@ -11,6 +11,7 @@ ansible:
     # Its ansible-playbook runs in the lab's network namespace.
     PATH: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/bin:${PATH}
     ANSIBLE_ROLES_PATH: ${MOLECULE_PROJECT_DIRECTORY}/roles
+    ANSIBLE_COLLECTIONS_PATH: ${MOLECULE_PROJECT_DIRECTORY}/collections
     ANSIBLE_CALLBACK_PLUGINS: ${MOLECULE_PROJECT_DIRECTORY}/../tests/e2e/hosts/plugins
     # These wrappers use the lab's keys. As inventory variables they would be templated for every
     # task.
