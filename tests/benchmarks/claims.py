@@ -1,11 +1,10 @@
-"""Benchmarks flow claims against Redis and etcd: `python -m tests.benchmarks.claims [--help]`.
+"""Benchmarks flow claims against Redis: `python -m tests.benchmarks.claims [--help]`.
 
 Uses the same systems and method as `tests.benchmarks.compare`. A claim writes a record unless its flow exists, and
-returns the winning record. It is implemented as Flow/Update with `if_absent`, as Redis `SET NX GET` followed by `WAIT
-1`, and as an etcd transaction that puts the key if its version is 0 and reads it otherwise.
+returns the winning record. It is implemented as Flow/Update with `if_absent`, and as Redis `SET NX GET` followed by
+`WAIT 1`.
 
-    batched  each system with the batch size, depth and connections that give its highest rate (without etcd)
-    single   one claim at a time
+    batched  each system with the batch size, depth and connections that give its highest rate
     lookup   in process: `affinity.get_or_assign` of a known flow, compared with `mirror.get`
 """
 
@@ -24,7 +23,6 @@ from typing import Any, Final
 from rocinante.client import Client
 from rocinante.client.flow_messages import FLOW_UPDATE
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.constants import BENCH_TABLE_MAX
 from rocinante.tools.bench.payloads import BatchEncoding
@@ -35,7 +33,6 @@ from tests.benchmarks.compare import (
     REDIS_WAIT_COMMAND,
     TIMEOUT_S,
     VALUE_PLACEHOLDER,
-    EtcdTarget,
     LoadSetting,
     RedisTarget,
     RocinanteTarget,
@@ -51,7 +48,7 @@ from tests.benchmarks.harness import (
     report_results,
     run_interleaved,
 )
-from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
+from tests.benchmarks.systems import RedisCluster, RocinanteCluster
 
 CLAIM_CANDIDATES: Final = {
     **CANDIDATE_SETTINGS,
@@ -82,23 +79,6 @@ class RedisClaimTarget(RedisTarget):
             b"*5\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in command_args), batch
         )
         return lambda first: [build_rows(first).tobytes() + REDIS_WAIT_COMMAND]
-
-
-class EtcdClaimTarget(EtcdTarget):
-    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        build_rows = template_filler(KEY_PLACEHOLDER + VALUE_PLACEHOLDER, 1)
-
-        def build_requests(first: int) -> Sequence[bytes]:
-            record = build_rows(first).tobytes()
-            key, value = record[: len(KEY_PLACEHOLDER)], record[len(KEY_PLACEHOLDER) :]
-            request = rpc_pb2.TxnRequest(
-                compare=[rpc_pb2.Compare(key=key, version=0)],
-                success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value))],
-                failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))],
-            )
-            return [request.SerializeToString()]
-
-        return build_requests
 
 
 @dataclass(frozen=True)
@@ -150,7 +130,7 @@ def compare_lookups(system: RocinanteCluster, rounds: int) -> list[ResultRow]:
 def main() -> int:
     parser = create_parser(__doc__, 3)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: 3)")
-    names = ["lookup", "batched", "single"]
+    names = ["lookup", "batched"]
     parser.add_argument("--scenarios", nargs="+", choices=names, default=names)
     options = parser.parse_args()
     if options.seconds <= 0 or options.rounds < 1:
@@ -160,7 +140,6 @@ def main() -> int:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-claims-")))
         limits = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
         redis = RedisClaimTarget(stack.enter_context(RedisCluster(directory / "redis")))
-        etcd = EtcdClaimTarget(stack.enter_context(EtcdCluster(directory / "etcd")))
         rocinante = RocinanteClaimTarget(
             stack.enter_context(RocinanteCluster(directory / "rocinante", flows=limits)), BatchEncoding.PACKED
         )
@@ -171,9 +150,6 @@ def main() -> int:
             best = {target.name: find_best_setting(target, scenario, CLAIM_CANDIDATES) for target in (redis, rocinante)}
             rows += run_interleaved([redis, rocinante], [replace(scenario, settings=best)], options.rounds)
             settings = {name: asdict(setting) for name, setting in best.items()}
-        if "single" in options.scenarios:
-            single = replace(scenario, name="single", settings=dict.fromkeys(CLAIM_CANDIDATES, LoadSetting(1, 1)))
-            rows += run_interleaved([redis, etcd, rocinante], [single], options.rounds)
     report_results(options, rows, settings=settings)
     return 0
 

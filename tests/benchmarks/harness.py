@@ -117,11 +117,13 @@ def run_interleaved(
     return rows
 
 
-def create_parser(description: str, rounds: int) -> argparse.ArgumentParser:
-    """Returns an argument parser with the options shared by all comparison benchmarks."""
+def create_parser(description: str, rounds: int | None) -> argparse.ArgumentParser:
+    """Returns an argument parser with the options shared by all comparison benchmarks. Without a default for
+    `rounds`, the caller defines that option."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # Stop the clusters and remove their data on SIGTERM.
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=rounds, help=f"number of runs per system (default: {rounds})")
+    if rounds is not None:
+        parser.add_argument("--rounds", type=int, default=rounds, help=f"number of runs per system (default: {rounds})")
     parser.add_argument("--json", type=Path, help="also write the results to this file; '-' prints only JSON to stdout")
     return parser
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 import httpx
 import redis
 
+from rocinante.net.tls import TlsFiles
 from rocinante.tools.bench.clusters import check_alive, kill_processes
 from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.process import ChildProcess
@@ -204,12 +205,14 @@ class EtcdCluster(BenchmarkCluster):
 
 class RedisCluster(ChildProcessContext):
     """A Redis primary and its replicas. Each syncs every change before responding, as Rocinante nodes do with their
-    log."""
+    log. With `tls`, they replicate over `tls_ports`, which also accept clients."""
 
     name = "redis"
 
-    def __init__(self, directory: Path, nodes: int = 3) -> None:
+    def __init__(self, directory: Path, nodes: int = 3, tls: TlsFiles | None = None) -> None:
         self.ports = free_ports(nodes)
+        self.tls_ports = free_ports(nodes) if tls else []
+        self._tls = tls
         self._clients = [redis.Redis(HOST, port) for port in self.ports]
         self._children = [self._create_process(directory / f"redis{number}", number) for number in range(nodes)]
 
@@ -217,8 +220,12 @@ class RedisCluster(ChildProcessContext):
         directory.mkdir(parents=True)
         command = ["--port", str(self.ports[number]), "--bind", HOST, "--dir", str(directory), "--save", ""]
         command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
+        if tls := self._tls:
+            command += ["--tls-port", str(self.tls_ports[number]), "--tls-ca-cert-file", str(tls.authority)]
+            command += ["--tls-cert-file", str(tls.certificate), "--tls-key-file", str(tls.key)]
+            command += ["--tls-replication", "yes", "--tls-auth-clients", "no"]
         if number:
-            command += ["--replicaof", HOST, str(self.ports[0])]
+            command += ["--replicaof", HOST, str((self.tls_ports or self.ports)[0])]
         return ChildProcess(directory.name, command, directory / "log", shutil.which("redis-server") or "redis-server")
 
     def start_processes(self) -> None:

@@ -26,7 +26,6 @@ from tests.support.ca import CertificateAuthority
 TOKEN: Final = "a-token-that-only-this-measurement-has"
 FLOWS_TOKEN: Final = "the-token-with-flows-write-00000"
 SERVICE_TOKEN: Final = "the-token-with-sessions-write-00"
-SCOPED_SERVICES: Final = tuple(f"service{number}" for number in range(8))
 WORKLOADS: Final = {
     "flows, batches of 4,096": ("flows", "--updates", "--table", "50000"),
     "keys, single puts by 32 clients": ("kv", "--clients", "32", "--operation", "put"),
@@ -34,23 +33,24 @@ WORKLOADS: Final = {
 
 
 class SecuredCluster(RocinanteCluster):
-    """A cluster with TLS and token authentication. `client_args` holds the options that its clients need."""
+    """A cluster with TLS and token authentication. `client_args` holds the options that its clients need.
+    SERVICE_TOKEN may write the sessions of `services`, and `auth` has further settings of that section."""
 
-    def __init__(self, directory: Path, tree: Path | None = None) -> None:
-        directory.mkdir()
+    def __init__(self, directory: Path, tree: Path | None = None, services: Sequence[str] = (), **auth: str) -> None:
+        directory.mkdir(exist_ok=True)
         ca = CertificateAuthority(directory)
         files = ca.files("node")
         tokens, access = directory / "token", directory / "access.yaml"
         tokens.touch(mode=0o600)
         tokens.write_text(TOKEN)
         callers: list[dict[str, object]] = [{"name": "writer", "token": hash_token(TOKEN), "may": "admin"}]
-        if tree is None:  # an older release rejects a file with these permissions
-            scoped = [f"sessions: write {name}" for name in SCOPED_SERVICES]
-            callers.append({"name": "unscoped", "token": hash_token(FLOWS_TOKEN), "may": "flows: write"})
+        callers.append({"name": "unscoped", "token": hash_token(FLOWS_TOKEN), "may": "flows: write"})
+        if services:
+            scoped = [f"sessions: write {name}" for name in services]
             callers.append({"name": "scoped", "token": hash_token(SERVICE_TOKEN), "may": scoped})
         access.write_text(yaml.safe_dump({"callers": callers}))
         tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
-        auth = {"tokenFile": str(tokens), "accessFile": str(access)}
+        auth |= {"tokenFile": str(tokens), "accessFile": str(access)}
         super().__init__(directory / "nodes", name="with TLS and auth", tree=tree, tls=tls, auth=auth)
         for node in self.cluster.nodes.values():
             node.tls = create_client_context(ca.files("me", addresses=()))

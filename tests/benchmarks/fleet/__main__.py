@@ -1,238 +1,304 @@
-"""Measures a fleet of load balancers on Rocinante, etcd and Redis: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
+"""Measures a fleet of load balancers on Rocinante, Redis and etcd: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
 
-    mirror              the highest rate of new flows with 200 mirroring balancers
-    no-mirror           the highest rate with 1,000 balancers that use `mirror=False`
-    mirror-release      `mirror` with every flow released (not etcd)
-    no-mirror-release   `no-mirror` with every flow released (not etcd)
-    claim-cpu           CPU time for one of 16 concurrent claims
-    release-cpu         the same for a claim and its release (not etcd)
+`costs` stands for these scenarios, in which the systems keep running and take short turns:
 
-These run only on Rocinante:
+    release-cpu         leader CPU per claim and release, against Redis
+    tls-cpu             the same with TLS
+    claim-cpu           leader CPU per claim: the same system again, DATA frames, protobuf objects, the audit log
+    stock-cpu           leader CPU per claim from a real grpcio client
+    bystander           bytes and CPU of a real balancer without a mirror, per foreign claim and release
+    mirror-bytes        bytes and CPU of a real mirror, per IPv4 flow
+    session-bytes       the same per session
+    lone-claim          the latency of one claim at a time, with the real client; compared with --baseline
 
-    tls                 `mirror-release` with TLS and tokens
-    token-cpu           leader CPU for a claim with `sessions: write SERVICE`, in percent of that with `flows: write`
-    filter              `mirror` with one common filter
-    filters             `mirror` with 20 different filters
+`rates` stands for these searches for the highest rate of new flows. The default is `costs rates`.
+
+    no-mirror-release   1,000 balancers with `mirror=False`; every flow is released
+    mirror-release      200 balancers with mirrors; every flow is released
+
+The others run only if they are named:
+
+    mirror, no-mirror   the highest rates without releases
+    tls                 `mirror-release` with TLS
+    filter, filters     `mirror` with one common filter, or with 20 different ones
+    mirror-cpu          CPU per flow in the fleet of `mirror-release`
+    no-mirror-cpu       the same for `no-mirror-release`
+    token-cpu           leader CPU per claim with `sessions: write SERVICE`, against `flows: write`
     mirror-overload     elections at twice the rate of `mirror-release`, and the time to recover
     no-mirror-overload  the same for `no-mirror-release`
     table-overload      `mirror-overload` with 200,000 other flows in the table
-    lone-claim          the latency of one claim at a time, with the real client
     idle                node CPU for 1,000 idle mirroring balancers
     start               200 balancers start together with 1,000,000 flows, during claims
 
-Besides etcd and redis, the systems are:
+--systems replaces the systems of a scenario. Each is compared with the first. A system is `etcd`, `redis`, `redis+tls`
+or `rocinante`, whose balancers send what the Python client sends. `rocinante` takes these suffixes:
 
-    rocinante           the write stream with direct frames, as the Python client uses it
-    data-frames         the write stream with standard DATA frames, as generated stubs use it
-    unary               one call per request
-    baseline            the source tree in --baseline, with one call per request
+    +data               standard DATA frames on the write stream, as from generated stubs
+    +unary              one call per request
+    +grpcio             a real grpcio client instead of the generator (only claims, at a fixed rate)
+    +flows              protobuf objects instead of batches, as in the manual's example
+    +tls                TLS and tokens
+    +scoped             with +tls, a token that is limited to services
+    +audit              an audit file
+    @TREE               the nodes run from this source tree
 
-docs/internals/benchmarks.md describes the method.
-For profiling: `mirror --systems rocinante --rounds 1 --rate 20000 --seconds 3`."""
+docs/internals/benchmarks.md describes the method. Examples:
+
+    release-cpu --systems rocinante@../old,rocinante --runs 1               before and after a change
+    release-cpu --systems rocinante --rate 0 --runs 1 --rounds 1 --seconds 20     one long turn, for a profiler"""
 
 from __future__ import annotations
 
 import argparse
 import json
-import random
 import resource
 import sys
-import tempfile
-from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Final, NamedTuple
 
 from rocinante.tools.bench.stats import describe_host
 from rocinante.version import __version__
-from tests.benchmarks.fleet.balancers import FleetShape, Metrics, Watches
+from tests.benchmarks.fleet.balancers import FleetShape, Watches
+from tests.benchmarks.fleet.costs import CLOSED_LOOP, Bystander, CostPlan, LoneClaims, compare_costs, start_balancers
 from tests.benchmarks.fleet.generator import BALANCERS_MAX, FleetFailure
-from tests.benchmarks.fleet.scenarios import (
-    FULL_PROBE_S,
-    RunPlan,
+from tests.benchmarks.fleet.results import (
+    Comparison,
+    Metrics,
+    format_details,
     format_metrics,
-    measure_claim_cpu,
+    format_summary,
+    order_turns,
+)
+from tests.benchmarks.fleet.scenarios import (
+    PROBE_S,
+    RunPlan,
     measure_idle_cpu,
-    measure_lone_claim,
     measure_overload,
     measure_rate,
     measure_start,
 )
 from tests.benchmarks.fleet.search import PRECISION
-from tests.benchmarks.fleet.targets import EtcdTarget, RedisTarget, RocinanteTarget, Target
-from tests.benchmarks.fleet.tokens import measure_token_cpu
+from tests.benchmarks.fleet.setups import Setup, parse_setups
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
-from tests.benchmarks.fleet.wire import Protocol
 from tests.benchmarks.harness import comma_separated, create_parser
-from tests.support.seeds import SEED
 
-_PROTOCOLS: Final = {
-    "rocinante": Protocol.DIRECT_FRAMES,
-    "data-frames": Protocol.DATA_FRAMES,
-    "unary": Protocol.UNARY,
-    "baseline": Protocol.UNARY,
-}
-_RELEASING_SYSTEMS: Final = (*_PROTOCOLS, "redis")
-SYSTEMS: Final = (*_RELEASING_SYSTEMS, "etcd")
-Results = dict[str, dict[str, list[Metrics]]]
-"""The runs of each scenario and system."""
+_FIXED_RATE: Final = 4_000
+_ROUNDS: Final = 5
 
 
-class Scenario(NamedTuple):
+class CostScenario(NamedTuple):
+    systems: str
+    plan: CostPlan
+
+
+class RunScenario(NamedTuple):
+    """A scenario whose systems run one after the other, each time on a new cluster."""
+
+    systems: str
     measure: Callable[[RunPlan], Metrics]
     shape: FleetShape
-    systems: Sequence[str] = tuple(_PROTOCOLS)
-    seconds: float = FULL_PROBE_S
-    is_secured: bool = False
-    compared_with: str = ""
-    """The scenario of which this one is a variant."""
+    seconds: float = PROBE_S
 
 
+def _plan_cpu(shape: FleetShape, *rates: int) -> CostPlan:
+    return CostPlan(start_balancers, shape, rates or (CLOSED_LOOP, _FIXED_RATE), seconds=0.4, rounds=_ROUNDS)
+
+
+def _plan_bystander(shape: FleetShape) -> CostPlan:
+    return CostPlan(Bystander, shape, [_FIXED_RATE], seconds=2.0, rounds=1)
+
+
+_CLAIMS: Final = FleetShape(200, Watches.NONE)
+_RELEASES: Final = replace(_CLAIMS, has_releases=True)
 _MIRROR_RELEASE: Final = FleetShape(200, has_releases=True)
 _NO_MIRROR_RELEASE: Final = FleetShape(1_000, Watches.REASSIGNMENTS, has_releases=True)
-SCENARIOS: Final = {
-    "mirror": Scenario(measure_rate, FleetShape(200), SYSTEMS),
-    "no-mirror": Scenario(measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS), SYSTEMS),
-    "mirror-release": Scenario(measure_rate, _MIRROR_RELEASE, _RELEASING_SYSTEMS),
-    "no-mirror-release": Scenario(measure_rate, _NO_MIRROR_RELEASE, _RELEASING_SYSTEMS),
-    "claim-cpu": Scenario(measure_claim_cpu, FleetShape(16, Watches.NONE), SYSTEMS, 2.0),
-    "release-cpu": Scenario(
-        measure_claim_cpu, FleetShape(16, Watches.NONE, has_releases=True), _RELEASING_SYSTEMS, 2.0
+_COSTS: Final = {
+    "release-cpu": CostScenario("redis,rocinante", _plan_cpu(_RELEASES)),
+    "tls-cpu": CostScenario("redis+tls,rocinante+tls", _plan_cpu(_RELEASES)),
+    "claim-cpu": CostScenario(
+        "rocinante,rocinante,rocinante+data,rocinante+data+flows,rocinante+audit", _plan_cpu(_CLAIMS)
     ),
-    "tls": Scenario(measure_rate, _MIRROR_RELEASE, is_secured=True, compared_with="mirror-release"),
-    "token-cpu": Scenario(
-        measure_token_cpu, FleetShape(16, Watches.NONE), ("rocinante", "data-frames", "unary"), 15.0, is_secured=True
+    "stock-cpu": CostScenario(
+        "rocinante,rocinante+grpcio,rocinante+grpcio+flows", _plan_cpu(FleetShape(32, Watches.NONE), 1_000)
     ),
-    "filter": Scenario(measure_rate, FleetShape(200, filters=1), compared_with="mirror"),
-    "filters": Scenario(measure_rate, FleetShape(200, filters=20), compared_with="mirror"),
-    "mirror-overload": Scenario(measure_overload, _MIRROR_RELEASE, seconds=10.0),
-    "no-mirror-overload": Scenario(measure_overload, _NO_MIRROR_RELEASE, seconds=10.0),
-    "table-overload": Scenario(partial(measure_overload, idle_flows=200_000), _MIRROR_RELEASE, seconds=10.0),
-    "lone-claim": Scenario(measure_lone_claim, FleetShape(1), ("rocinante", "baseline"), 3.0),
-    "idle": Scenario(measure_idle_cpu, FleetShape(1_000), seconds=18.0),  # two reports of each balancer
-    "start": Scenario(measure_start, FleetShape(200), seconds=120.0),
+    "bystander": CostScenario("rocinante", _plan_bystander(replace(_NO_MIRROR_RELEASE, balancers=200))),
+    "mirror-bytes": CostScenario("rocinante", _plan_bystander(FleetShape(200))),
+    "session-bytes": CostScenario("rocinante", _plan_bystander(FleetShape(200, has_sessions=True))),
+    "lone-claim": CostScenario("rocinante", CostPlan(LoneClaims, FleetShape(1), [CLOSED_LOOP], 0.4, _ROUNDS)),
 }
+_RATES: Final = {
+    "no-mirror-release": RunScenario("redis,rocinante", measure_rate, _NO_MIRROR_RELEASE),
+    "mirror-release": RunScenario("redis,rocinante", measure_rate, _MIRROR_RELEASE),
+}
+_GROUPS: Final = {"costs": list(_COSTS), "rates": list(_RATES)}
+SCENARIOS: Final[dict[str, CostScenario | RunScenario]] = {
+    **_COSTS,
+    **_RATES,
+    "mirror": RunScenario("redis,rocinante", measure_rate, FleetShape(200)),
+    "no-mirror": RunScenario("redis,rocinante", measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS)),
+    "tls": RunScenario("redis+tls,rocinante+tls", measure_rate, _MIRROR_RELEASE),
+    "filter": RunScenario("rocinante", measure_rate, FleetShape(200, filters=1)),
+    "filters": RunScenario("rocinante", measure_rate, FleetShape(200, filters=20)),
+    "mirror-cpu": CostScenario("redis,rocinante", _plan_cpu(_MIRROR_RELEASE, _FIXED_RATE)),
+    "no-mirror-cpu": CostScenario("redis,rocinante", _plan_cpu(_NO_MIRROR_RELEASE, _FIXED_RATE)),
+    "token-cpu": CostScenario(
+        "rocinante+tls,rocinante+tls+scoped", _plan_cpu(replace(_CLAIMS, has_sessions=True), CLOSED_LOOP)
+    ),
+    "mirror-overload": RunScenario("rocinante", measure_overload, _MIRROR_RELEASE, 10.0),
+    "no-mirror-overload": RunScenario("rocinante", measure_overload, _NO_MIRROR_RELEASE, 10.0),
+    "table-overload": RunScenario("rocinante", partial(measure_overload, idle_flows=200_000), _MIRROR_RELEASE, 10.0),
+    "idle": RunScenario("rocinante", measure_idle_cpu, FleetShape(1_000), 18.0),  # two reports of each balancer
+    "start": RunScenario("rocinante", measure_start, FleetShape(200), 120.0),
+}
+
+
+def select_setups(name: str, options: argparse.Namespace) -> list[Setup]:
+    """Returns the systems for a scenario. Raises ValueError if it cannot run on one of them."""
+    scenario = SCENARIOS[name]
+    names = options.systems or scenario.systems.split(",")
+    if name == "lone-claim" and options.baseline:
+        names = [f"rocinante@{options.baseline}", *names]
+    setups = parse_setups(names)
+    if isinstance(scenario, CostScenario):
+        shape, is_generic = scenario.plan.shape, scenario.plan.start_workload is start_balancers
+        rates = scenario.plan.rates if options.rate is None else [options.rate]
+        allows_grpcio = is_generic and shape == FleetShape(shape.balancers, Watches.NONE) and CLOSED_LOOP not in rates
+    else:
+        shape, is_generic, allows_grpcio = scenario.shape, scenario.measure is measure_rate, False
+        if options.rate == CLOSED_LOOP:
+            raise ValueError(f"{name} needs a positive --rate")
+    for setup in setups:
+        if (
+            (setup.product != "rocinante" and (not is_generic or shape.filters or shape.has_sessions))
+            or (setup.product == "etcd" and shape.has_releases)
+            or ("grpcio" in setup.options and not allows_grpcio)
+            or ("scoped" in setup.options and not shape.has_sessions)
+            or ("flows" in setup.options and shape.filters)
+            or (name == "lone-claim" and setup.options - {"tls", "audit"})
+        ):
+            raise ValueError(f"{name} cannot run on {setup.name}")
+    return setups
 
 
 def parse_options() -> argparse.Namespace:
-    parser = create_parser(__doc__, 3)
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", default=list(SCENARIOS), help="default: all")
-    parser.add_argument(
-        "--systems", type=comma_separated(), default="rocinante,etcd,redis", help="default: %(default)s"
-    )
-    parser.add_argument("--tree", type=Path, help="run the Rocinante nodes from this source tree")
-    parser.add_argument("--baseline", type=Path, help="also measure this source tree, as the system `baseline`")
+    parser = create_parser(__doc__, None)
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", default=list(_GROUPS))
+    parser.add_argument("--runs", type=int, default=3, help="number of runs (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, help="rounds in a run of a cost scenario (default: 5; 1 for bytes)")
+    parser.add_argument("--systems", type=comma_separated(), help="default: those of each scenario")
+    parser.add_argument("--baseline", type=Path, metavar="TREE", help="the source tree that lone-claim compares with")
     parser.add_argument("--balancers", type=int, help="size of the fleet")
-    parser.add_argument("--rate", type=int, help="use this many new flows per second, instead of searching")
+    parser.add_argument("--rate", type=int, help="only this many new flows per second; 0: one in flight per balancer")
     parser.add_argument(
         "--precision", type=float, default=PRECISION, help="ratio between the rates of a search (default: %(default)s)"
     )
-    parser.add_argument("--seconds", type=float, help="duration of the load (default: 20 for a rate)")
+    parser.add_argument("--seconds", type=float, help="duration of a turn or probe")
     parser.add_argument("--flows", type=int, default=1_000_000, help="size of the table in `start`")
     options = parser.parse_args()
-    if options.baseline:
-        options.systems.append("baseline")
-    elif "baseline" in options.systems:
-        parser.error("the system `baseline` needs --baseline")
+    options.scenarios = [name for given in options.scenarios for name in _GROUPS.get(given, [given])]
+    if unknown := set(options.scenarios) - set(SCENARIOS):
+        parser.error(f"{min(unknown)!r} is not one of {', '.join([*_GROUPS, *SCENARIOS])}")
     if not options.precision >= 1.02:
         parser.error("--precision must be at least 1.02")
-    for names, choices in ((options.scenarios, SCENARIOS), (options.systems, SYSTEMS)):
-        if unknown := set(names) - set(choices):
-            parser.error(f"{min(unknown)!r} is not one of {', '.join(choices)}")
-    if not any(set(SCENARIOS[name].systems) & set(options.systems) for name in options.scenarios):
-        parser.error("these scenarios run on none of these systems")
-    for name in ("rounds", "rate", "seconds", "flows"):
+    for name in ("runs", "rounds", "seconds", "flows"):
         if (value := getattr(options, name)) is not None and not value > 0:
             parser.error(f"--{name} must be positive")
+    if (options.rate or 0) < 0:
+        parser.error("--rate must not be negative")
     if options.balancers is not None and not REAL_AFFINITIES < options.balancers <= BALANCERS_MAX:
         parser.error(f"--balancers must be from {REAL_AFFINITIES + 1} to {BALANCERS_MAX}")
-    for name in ("tree", "baseline"):
-        if (tree := getattr(options, name)) and not (tree / "rocinante" / "version.py").exists():
-            parser.error(f"--{name}: {tree} does not contain the package rocinante")
+    if options.baseline and "lone-claim" not in options.scenarios:
+        parser.error("--baseline applies only to lone-claim; use --systems rocinante@TREE,rocinante")
+    try:
+        options.setups = {name: select_setups(name, options) for name in options.scenarios}
+    except ValueError as error:
+        parser.error(str(error))
     return options
 
 
-def start_target(system: str, scenario: Scenario, options: argparse.Namespace, stack: ExitStack) -> Target:
-    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-fleet-")), system)
-    if system not in _PROTOCOLS:
-        return EtcdTarget(stack, directory) if system == "etcd" else RedisTarget(stack, directory)
-    tree = options.baseline if system == "baseline" else options.tree
-    target = RocinanteTarget(stack, directory, tree, _PROTOCOLS[system], is_secured=scenario.is_secured)
-    followers = [pid for pid in target.system.pids() if pid != target.leader_pid]
-    print(f"    process IDs: leader {target.leader_pid} followers", *followers, file=sys.stderr, flush=True)
-    return target
+def run_costs(name: str, scenario: CostScenario, options: argparse.Namespace) -> dict[str, Comparison]:
+    plan = scenario.plan
+    plan = plan._replace(
+        shape=replace(plan.shape, balancers=options.balancers or plan.shape.balancers),
+        rates=plan.rates if options.rate is None else [options.rate],
+        seconds=options.seconds or plan.seconds,
+        rounds=options.rounds or plan.rounds,
+    )
+    comparisons = compare_costs(plan, options.setups[name], options.runs)
+    if plan.start_workload is LoneClaims:
+        return {name: comparisons.popitem()[1]}
+    return {
+        f"{name}, {rate:,} flows/s" if rate else f"{name}, {plan.shape.balancers} in flight": comparison
+        for rate, comparison in comparisons.items()
+    }
 
 
-def run_rounds(options: argparse.Namespace, results: Results) -> None:
-    """Runs every scenario once per round, so that a slow period of the host affects one run of each."""
-    order = random.Random(SEED)
-    rates: dict[tuple[str, FleetShape, bool], float] = {}
-    for round_number in range(1, options.rounds + 1):
-        for name in options.scenarios:
-            scenario = SCENARIOS[name]
-            systems = [system for system in scenario.systems if system in options.systems]
-            for system in order.sample(systems, len(systems)):
-                runs = results[name].get(system, [])
-                setup = (system, scenario.shape, scenario.is_secured)
-                plan = RunPlan(
-                    start_target=partial(start_target, system, scenario, options),
-                    shape=replace(scenario.shape, balancers=options.balancers or scenario.shape.balancers),
-                    seconds=options.seconds or scenario.seconds,
-                    flows=options.flows,
-                    rate=options.rate,
-                    previous_rate=rates.get(setup, 0),
-                    precision=options.precision,
-                )
-                metrics = scenario.measure(plan)
-                if scenario.measure is measure_rate:
-                    rates[setup] = metrics["flows/s"]
-                results[name][system] = [*runs, metrics]
-                print(f"{name} {round_number}/{options.rounds} {system}: {format_metrics(metrics)}", file=sys.stderr)
+def run_in_sequence(
+    name: str, scenario: RunScenario, options: argparse.Namespace, rates: dict[tuple[str, FleetShape], float]
+) -> dict[str, Comparison]:
+    """Runs the systems alternately. `rates` keeps the latest result of each search, from which the next one starts."""
+    setups: list[Setup] = options.setups[name]
+    comparison: Comparison = {setup.name: [] for setup in setups}
+    for run in range(options.runs):
+        for setup in order_turns(setups, run):
+            plan = RunPlan(
+                start_target=setup.start,
+                shape=replace(scenario.shape, balancers=options.balancers or scenario.shape.balancers),
+                seconds=options.seconds or scenario.seconds,
+                flows=options.flows,
+                rate=options.rate,
+                previous_rate=rates.get((setup.name, scenario.shape), 0),
+                precision=options.precision,
+            )
+            metrics = scenario.measure(plan)
+            if scenario.measure is measure_rate:
+                rates[setup.name, scenario.shape] = metrics["flows/s"]
+            comparison[setup.name].append([metrics])
+            print(f"  run {run + 1} {setup.name}: {format_metrics(metrics)}", file=sys.stderr, flush=True)
+    return {name: comparison}
 
 
-def compute_medians(runs: Sequence[Metrics]) -> Metrics:
-    return {name: median(run[name] for run in runs if name in run) for name in max(runs, key=len)}
-
-
-def print_results(results: Results) -> None:
-    for name, systems in results.items():
-        print(f"\n{name}")
-        for system, runs in sorted(systems.items()):
-            for number, run in enumerate(runs, 1):
-                print(f"  {system:11}  run {number}   {format_metrics(run)}")
-            print(f"  {system:11}  median  {format_metrics(compute_medians(runs))}")
-        if "rocinante" not in systems:
+def run_scenarios(options: argparse.Namespace, results: dict[str, Comparison]) -> list[str]:
+    """Fills `results`, and returns the failures. A scenario that fails does not prevent the others."""
+    rates: dict[tuple[str, FleetShape], float] = {}
+    failures = []
+    for name in options.scenarios:
+        print(name, file=sys.stderr, flush=True)
+        try:
+            if isinstance(scenario := SCENARIOS[name], CostScenario):
+                comparisons = run_costs(name, scenario, options)
+            else:
+                comparisons = run_in_sequence(name, scenario, options, rates)
+        except (FleetFailure, ConnectionError) as failure:
+            failures.append(f"{name} failed: {failure}")
+            print(failures[-1], file=sys.stderr, flush=True)
             continue
-        metric, value = next(iter(compute_medians(systems["rocinante"]).items()))
-        baselines = {system: runs for system, runs in systems.items() if system != "rocinante"}
-        if "rocinante" in results.get(original := SCENARIOS[name].compared_with, {}):
-            baselines[original] = results[original]["rocinante"]
-        for baseline, runs in sorted(baselines.items()):
-            if reference := compute_medians(runs)[metric]:
-                print(f"  {metric}: {value / reference:.2f} × {baseline}")
+        results |= comparisons
+        if str(options.json) != "-":
+            print(*(format_details(*item) for item in comparisons.items()), sep="\n", end="\n\n", flush=True)
+    return failures
 
 
 def main() -> None:
     options = parse_options()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    results: Results = defaultdict(dict)
+    results: dict[str, Comparison] = {}
     try:
-        run_rounds(options, results)
-    except FleetFailure as failure:
-        raise SystemExit(f"the benchmark failed: {failure}") from None
-    finally:  # the completed runs remain valid
+        failures = run_scenarios(options, results)
+    finally:  # the completed scenarios remain valid
         document = json.dumps({"version": __version__, **describe_host(), "results": results}, indent=2)
         if str(options.json) == "-":
             print(document)
         else:
-            print_results(results)
+            print(format_summary(results))
             if options.json:
                 options.json.write_text(document + "\n")
+    if failures:
+        raise SystemExit("\n".join(failures))
 
 
 if __name__ == "__main__":

@@ -10,20 +10,20 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
+from tests.benchmarks.fleet.flows import FIRST_PORT, Layout, make_flow, make_session
 from tests.benchmarks.fleet.generator import FLOW_DURATION_S, LoadGenerator, percentile_ms
+from tests.benchmarks.fleet.results import Metrics
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES, Verifier
-from tests.benchmarks.fleet.wire import FIRST_PORT
 from tests.benchmarks.systems import process_cpu_s
 
 CLAIM_P99_MS_MAX: Final = 100
 LAG_P99_MS_MAX: Final = 250
-WARM_UP_S: Final = FLOW_DURATION_S + 0.1
+_WARM_UP_S: Final = 0.1
 _HOPELESS_SHARE: Final = 0.0125
 """Once this share of a probe's planned flows is late, its p99 cannot meet the limit."""
 _SAMPLE_EVERY: Final = 11
 """Every 11th watch times each flow. The number is prime, so that the samples spread over nodes and filters."""
-Metrics = dict[str, float]
 
 
 class Watches(Enum):
@@ -40,6 +40,7 @@ class FleetShape:
     filters: int = 0
     """The number of different port filters. Each balancer claims flows to the port that it watches."""
     has_releases: bool = False
+    has_sessions: bool = False
 
 
 class CpuMeter:
@@ -71,6 +72,14 @@ class CpuMeter:
             for name, now_s in self._read_clocks().items()
         }
 
+    def read_per_flow(self, flows: int) -> Metrics:
+        """Returns the CPU time per flow of the leader and of all nodes."""
+        now_s = self._read_clocks()
+        return {
+            f"{name}_us/flow": 1e6 * (now_s[f"{name}_cpu_%"] - self._before_s[f"{name}_cpu_%"]) / max(1, flows)
+            for name in ("leader", "nodes")
+        }
+
 
 class Fleet:
     """Connects balancers to a system. `stack` closes them."""
@@ -83,9 +92,12 @@ class Fleet:
         self._verifier: Verifier | None = None
         is_rocinante = isinstance(target, RocinanteTarget)
         self._has_affinities = is_rocinante and shape.watches is not Watches.NONE
-        templates = target.get_templates(has_mirrors=self._is_mirror)
+        templates = target.get_templates(has_mirrors=self._is_mirror, has_sessions=shape.has_sessions)
+        layout = Layout.CONNECTION_TUPLE if "flows" in target.options else Layout.CONNECTION_KEY
+        if shape.has_sessions:
+            layout = Layout.SESSION_HASH
         self.generator = stack.enter_context(
-            closing(LoadGenerator(templates, target.protocol, has_releases=shape.has_releases))
+            closing(LoadGenerator(templates, target.protocol, layout, has_releases=shape.has_releases))
         )
         self.counters = self.generator.counters
         simulated = shape.balancers - (REAL_AFFINITIES if self._has_affinities else 0)
@@ -118,7 +130,8 @@ class Fleet:
             options: dict[str, Any] = {"port": FIRST_PORT} if filters else {}
             if not self._is_mirror:
                 options["mirror"] = False
-            self._verifier = Verifier(self._stack, target, self.counters, **options)
+            make_claimed = make_session if self._shape.has_sessions else make_flow
+            self._verifier = Verifier(self._stack, target, self.counters, make_claimed, **options)
 
     def has_loaded(self) -> bool:
         return bool(self.counters.loaded == self._watch_count)
@@ -169,19 +182,16 @@ class Fleet:
         """Offers `rate` new flows per second. `stops_early` ends the load once the p99 cannot meet its limit."""
         counters = self.counters
         with self.checking():
-            self.generator.run(WARM_UP_S, rate)
+            self.generator.run(_WARM_UP_S + FLOW_DURATION_S * self._shape.has_releases, rate)
             self.start_measurement()
             meter = CpuMeter(self.target)
             requests = counters.requests
             received_bytes = counters.received_bytes
             confirmed = counters.confirmed
             late_max = _HOPELESS_SHARE * rate * seconds if stops_early else math.inf
-            events_per_flow = max(1, counters.expected / counters.arrived)
+            events_per_flow = max(1, counters.expected / max(1, counters.arrived))
             self.generator.run(seconds, rate, late_max=late_max, late_deliveries_max=late_max * events_per_flow)
-            usage = {"seconds": meter.elapsed_s, **meter.read()}
-            usage["leader_us/flow"] = (
-                1e4 * usage["leader_cpu_%"] * meter.elapsed_s / max(1, counters.confirmed - confirmed)
-            )
+            usage = {"seconds": meter.elapsed_s, **meter.read_per_flow(counters.confirmed - confirmed), **meter.read()}
             usage["requests/s"] = (counters.requests - requests) / meter.elapsed_s
             usage["watch_MB/s"] = (counters.received_bytes - received_bytes) / meter.elapsed_s / 1e6
             catch_up_ms = self.catch_up()
@@ -194,6 +204,16 @@ class Fleet:
             "catch_up_ms": catch_up_ms,
             **usage,
         }
+
+    def saturate(self, seconds: float) -> Metrics:
+        """Keeps one claim of each balancer in flight. With releases, it follows the release of the previous flow."""
+        confirmed = self.counters.confirmed
+        with self.checking():
+            meter = CpuMeter(self.target)
+            self.generator.run(seconds, is_closed_loop=True)
+            usage = {"flows/s": (self.counters.confirmed - confirmed) / meter.elapsed_s, **meter.read()}
+            self.drain()
+            return {**meter.read_per_flow(self.counters.confirmed - confirmed), **usage}
 
     def verify(self) -> None:
         """Raises SystemExit unless every confirmed write has taken effect, and reached each sampled watch once.

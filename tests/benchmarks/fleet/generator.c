@@ -1,8 +1,8 @@
 /* The event loop of the fleet benchmark: one thread that drives the connections of all simulated balancers.
  *
- * generator.py is its only caller. Python opens the sockets and encodes the requests; this loop fills in flow numbers,
- * frames the requests for HTTP/2 or Redis, and takes the times. It finds flows, in requests and in events, by the first
- * bytes of their key, so it needs no decoder and does the same work per flow for every system. */
+ * generator.py is its only caller. Python opens the sockets and encodes the requests; this loop fills in the flows,
+ * frames the requests for HTTP/2 or Redis, and takes the times. It finds flows in events by the first bytes of their
+ * key, so it does the same work per flow for every system. */
 
 #define _GNU_SOURCE
 #include <endian.h>
@@ -24,17 +24,16 @@ int SSL_read(SSL *, void *, int), SSL_write(SSL *, const void *, int);
 int SSL_get_error(const SSL *, int), SSL_has_pending(const SSL *);
 enum { SSL_ERROR_WANT_READ = 2 };
 
-/* The compiler's command line defines BALANCERS_MAX, BATCH_FLOWS_MAX, FIRST_CLIENT_ADDRESS, HISTOGRAM_BINS, BINS_PER_S,
- * WINDOW_UPDATE_BYTES, DIRECT_FRAME, FAILURE_BYTES, FLOW_DURATION_S and the members of `Protocol` in wire.py. */
+/* The compiler's command line defines the constants in `_load_library` of generator.py. */
 enum {
     FLOWS_MAX = 1 << 25,
     CONNECTIONS_MAX = 5 * BALANCERS_MAX,
     TIMERS_MAX = 4 * BALANCERS_MAX,
     READ_BYTES = 1 << 18,
     REQUEST_BYTES_MAX = 1 << 17,
-    RESPONSE_BYTES_MAX = 1 << 15,
+    RESPONSE_BYTES_MAX = 1 << 16,
     EVENTS_MAX = 32, /* per iteration, so that reading delays new arrivals only briefly */
-    MARKER_BYTES = 8, /* a key is the marker, the client's address, the service's port and the client's port */
+    MARKER_BYTES = 8, /* of a key, before the client's address */
     NUMBER_END = 12,
     FRAME_HEADER_BYTES = 9,
     FRAME_BYTES_MAX = 16384,
@@ -113,7 +112,7 @@ typedef struct {
     Counters *counters;
     const uint8_t *marker;
     bool has_releases, is_closed_loop, allows_reloads;
-    int protocol, epoll, connection_count, balancer_count, timer_count;
+    int protocol, layout, epoll, connection_count, balancer_count, timer_count;
     unsigned short random[3];
     uint32_t next_flow, next_ending, first_measured, first_sentinel;
     double now_s, late_s, late_delivery_s, next_timer_s;
@@ -139,6 +138,19 @@ static uint32_t read_number(const uint8_t *at, int size) {
 
 static void write_number(uint8_t *at, int size, uint32_t number) {
     for (; size--; number >>= 8) at[size] = number;
+}
+
+/* flows.py derives a flow from its number in the same way. */
+static uint32_t mix(uint32_t value, uint32_t mask) {
+    uint32_t product = value * MULTIPLIER & mask;
+    return product ^ product >> 16;
+}
+
+static uint32_t make_client(uint32_t flow) { return 1u << 31 | mix(flow, INT32_MAX); }
+
+static uint32_t get_flow_number(uint32_t client) {
+    client &= INT32_MAX;
+    return (client ^ client >> 16) * INVERSE_MULTIPLIER & INT32_MAX;
 }
 
 /* Records the first failure, with the printable characters of the response that caused it. */
@@ -219,18 +231,42 @@ static uint8_t *write_literal_header(uint8_t *at, const char *name, uint64_t val
     return at + 1 + *at;
 }
 
-/* Writes the template for the flows in flight. In a template, the number of a flow is its position in the batch. */
-static uint8_t *fill_template(Fleet *fleet, uint8_t *start, const Bytes *templates, const Queue *queue, int port) {
-    uint32_t flows[BATCH_FLOWS_MAX];
-    flows[0] = queue->first;
-    for (int at = 1; at < queue->in_flight; at++) flows[at] = fleet->flows[flows[at - 1]].next;
-    uint8_t *end = mempcpy(start, templates[queue->in_flight].data, templates[queue->in_flight].size);
-    for (uint8_t *key = start; (key = memmem(key, end - key, fleet->marker, MARKER_BYTES)); key += NUMBER_END) {
-        uint32_t position = read_number(key + MARKER_BYTES, 4) - FIRST_CLIENT_ADDRESS;
-        write_number(key + MARKER_BYTES, 4, FIRST_CLIENT_ADDRESS + flows[position]);
-        write_number(key + NUMBER_END, 2, port);
+static void write_client(Fleet *fleet, uint8_t *at, uint32_t client, int service_port) {
+    uint32_t hash = mix(client, UINT32_MAX), port = 0x8000 | (hash & 0x7fff);
+    write_number(at, 4, client);
+    if (fleet->layout == CONNECTION_KEY) {
+        write_number(at + 4, 2, service_port);
+        write_number(at + 6, 2, port);
+    } else if (fleet->layout == CONNECTION_TUPLE) { /* a tag, and the port as a varint */
+        memcpy(at + 5, (uint8_t[]){0x80 | port, 0x80 | port >> 7, port >> 14}, 3);
+    } else {
+        write_number(at + 4, 4, hash);
+        write_number(at + 8, 4, hash = mix(hash, UINT32_MAX));
+        write_number(at + 12, 3, mix(hash, UINT32_MAX) >> 8);
     }
-    return end;
+}
+
+static const uint8_t *find_placeholder(const uint8_t *at, Bytes template, uint32_t placeholder) {
+    uint32_t bytes = htobe32(placeholder);
+    return memmem(at, template.data + template.size - at, &bytes, sizeof bytes);
+}
+
+/* Writes the template for the flows in flight. It lists their placeholders in order, for etcd several times. */
+static uint8_t *fill_template(Fleet *fleet, uint8_t *start, const Bytes *templates, const Queue *queue, int port) {
+    Bytes template = templates[queue->in_flight];
+    uint32_t clients[BATCH_FLOWS_MAX];
+    for (int at = 0, flow = queue->first; at < queue->in_flight; at++, flow = fleet->flows[flow].next)
+        clients[at] = make_client(flow);
+    memcpy(start, template.data, template.size);
+    const uint8_t *at = template.data;
+    for (int count = 0; (at = find_placeholder(at, template, CLIENT_PLACEHOLDER)); at += 4)
+        write_client(fleet, start + (at - template.data), clients[count++ % queue->in_flight], port);
+    at = template.data;
+    for (int count = 0; (at = find_placeholder(at, template, BACKEND_PLACEHOLDER)); at += 4) {
+        uint32_t backend = mix(mix(clients[count++], UINT32_MAX), UINT32_MAX) % BACKENDS;
+        write_number(start + (at - template.data), 4, FIRST_BACKEND_ADDRESS + backend);
+    }
+    return start + template.size;
 }
 
 static uint8_t *write_request(Fleet *fleet, uint8_t *at, Connection *balancer, Operation operation) {
@@ -412,7 +448,7 @@ static void receive_redis_replies(Fleet *fleet, Connection *balancer, const uint
 
 static void scan_keys(Fleet *fleet, Connection *watch, const uint8_t *key, const uint8_t *end) {
     for (; (key = memmem(key, end - key, fleet->marker, MARKER_BYTES)) && key + NUMBER_END <= end; key += NUMBER_END) {
-        uint32_t flow = read_number(key + MARKER_BYTES, 4) - FIRST_CLIENT_ADDRESS;
+        uint32_t flow = get_flow_number(read_number(key + MARKER_BYTES, 4));
         if (flow >= fleet->next_flow) return fail(fleet, "a watch received a flow that was never claimed");
         if (watch->is_sampled) {
             Counters *counters = fleet->counters;
@@ -554,13 +590,14 @@ static void receive(Fleet *fleet, Connection *connection) {
 
 /* --- the interface, documented in generator.py */
 
-Fleet *fleet_create(Counters *counters, const uint8_t *marker, const Templates *templates, int protocol,
+Fleet *fleet_create(Counters *counters, Bytes marker, const Templates *templates, int protocol, int layout,
                     bool has_releases, int epoll, int seed) {
     Fleet *fleet = calloc(1, sizeof *fleet); /* only the pages that are used take memory */
     if (!fleet) return NULL;
     fleet->counters = counters;
-    fleet->marker = marker;
+    fleet->marker = marker.data;
     fleet->protocol = protocol;
+    fleet->layout = layout;
     fleet->has_releases = has_releases;
     fleet->epoll = epoll;
     fleet->next_flow = fleet->next_ending = 1;

@@ -18,8 +18,10 @@ import numpy as np
 
 from rocinante.net.constants import STREAM_WINDOW_BYTES
 from rocinante.net.http2_extension_frames import FRAME_TYPE
+from tests.benchmarks.fleet import flows
+from tests.benchmarks.fleet.flows import Layout
 from tests.benchmarks.fleet.tls import LIBRARY_NAME
-from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, TIMEOUT_S, Protocol, RawConnection, Request, make_flow
+from tests.benchmarks.fleet.wire import TIMEOUT_S, Protocol, RawConnection, Request
 from tests.support.seeds import SEED
 
 BALANCERS_MAX: Final = 2_000
@@ -31,7 +33,6 @@ _FAILURE_BYTES: Final = 256
 _BINS_PER_S: Final = 10_000
 _HISTOGRAM_BINS: Final = 10 * _BINS_PER_S
 _POLL_INTERVAL_S: Final = 0.01
-_MARKER: Final = make_flow(0).key()[:8]
 
 
 class FleetFailure(Exception):
@@ -61,7 +62,7 @@ class Counters(ctypes.Structure):
 
 
 class Templates(NamedTuple):
-    """Functions that encode a message for `make_flow(0)` to `make_flow(count - 1)`, in the order of the C struct."""
+    """Functions that encode a message with a given number of placeholders, in the order of the C struct."""
 
     releases: Callable[[int], bytes] | None
     claims: Callable[[int], bytes]
@@ -94,14 +95,19 @@ def _load_library() -> ctypes.CDLL:
     definitions = {
         "BALANCERS_MAX": BALANCERS_MAX,
         "BATCH_FLOWS_MAX": BATCH_FLOWS_MAX,
-        "FIRST_CLIENT_ADDRESS": FIRST_CLIENT_ADDRESS,
+        "BACKENDS": flows.BACKENDS,
+        "FIRST_BACKEND_ADDRESS": flows.FIRST_BACKEND_ADDRESS,
+        "BACKEND_PLACEHOLDER": flows.BACKEND_PLACEHOLDER,
+        "CLIENT_PLACEHOLDER": flows.CLIENT_PLACEHOLDER,
+        "MULTIPLIER": flows.MULTIPLIER,
+        "INVERSE_MULTIPLIER": f"{pow(flows.MULTIPLIER, -1, 1 << 32)}u",
         "HISTOGRAM_BINS": _HISTOGRAM_BINS,
         "BINS_PER_S": _BINS_PER_S,
         "WINDOW_UPDATE_BYTES": STREAM_WINDOW_BYTES // 2,
         "DIRECT_FRAME": FRAME_TYPE,
         "FAILURE_BYTES": _FAILURE_BYTES,
         "FLOW_DURATION_S": FLOW_DURATION_S,
-        **{protocol.name: protocol.value for protocol in Protocol},
+        **{member.name: member.value for member in (*Protocol, *Layout)},
     }
     with tempfile.TemporaryDirectory() as directory:
         path = f"{directory}/generator.so"
@@ -117,7 +123,7 @@ def _load_library() -> ctypes.CDLL:
 class LoadGenerator:
     """Simulates balancers, and owns their connections."""
 
-    def __init__(self, templates: Templates, protocol: Protocol, *, has_releases: bool) -> None:
+    def __init__(self, templates: Templates, protocol: Protocol, layout: Layout, *, has_releases: bool) -> None:
         self.counters = Counters()
         self._library = _load_library()
         self._buffers: list[bytes] = []
@@ -129,7 +135,14 @@ class LoadGenerator:
         array = (_Bytes * len(messages))(*map(self._share, messages))
         self._fleet = c_void_p(
             self._library.fleet_create(
-                ctypes.byref(self.counters), _MARKER, array, protocol.value, has_releases, self._epoll.fileno(), SEED
+                ctypes.byref(self.counters),
+                self._share(flows.get_marker(layout)),
+                array,
+                protocol.value,
+                layout.value,
+                has_releases,
+                self._epoll.fileno(),
+                SEED,
             )
         )
         if not self._fleet:

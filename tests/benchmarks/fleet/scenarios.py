@@ -1,16 +1,12 @@
-"""The measurements of the fleet benchmark. Each runs on a new cluster, and its first metric is its result."""
+"""The measurements of the fleet benchmark that need the whole host. Each runs on a new cluster."""
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,21 +14,19 @@ import numpy as np
 
 from rocinante.flows import FlowColumns
 from tests.benchmarks.fleet.balancers import (
-    WARM_UP_S,
     CpuMeter,
     Fleet,
     FleetShape,
-    Metrics,
     meets_limits,
 )
+from tests.benchmarks.fleet.flows import FIRST_PORT
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
+from tests.benchmarks.fleet.results import Metrics, format_metrics
 from tests.benchmarks.fleet.search import PRECISION, find_highest_rate
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
-from tests.benchmarks.fleet.wire import FIRST_CLIENT_ADDRESS, FIRST_PORT, TIMEOUT_S
-from tests.support.tools import ROOT
+from tests.benchmarks.fleet.wire import TIMEOUT_S
 
-FULL_PROBE_S: Final = 20.0
-_SHORT_PROBE_S: Final = 1.0
+PROBE_S: Final = 2.0
 _LEFTOVER_FLOWS_MAX: Final = 250_000
 """A probe gets a new cluster if the earlier ones have left more flows."""
 _RECOVERY_WINDOW_S: Final = 0.25
@@ -41,6 +35,7 @@ _RECOVERED_S: Final = 2.0
 _START_RATE: Final = 500
 """New flows per second while a fleet starts."""
 _PRELOAD_BATCH_FLOWS: Final = 50_000
+_FIRST_PRELOADED_CLIENT: Final = 0x6400_0000
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +54,6 @@ class RunPlan:
         fleet = Fleet(stack, self.start_target(stack), self.shape)
         fleet.start()
         return fleet
-
-
-def format_metrics(metrics: Metrics) -> str:
-    return "  ".join(f"{name} {value:,.{0 if value >= 100 else 1}f}" for name, value in metrics.items())
 
 
 def _log(text: str) -> None:
@@ -86,33 +77,32 @@ def _search_rate(plan: RunPlan) -> Metrics:
     fleets: list[Fleet] = []
     with ExitStack() as stack:
 
-        def is_sustained(seconds: float, rate: int) -> bool:
+        def is_sustained(rate: int) -> bool:
             if not fleets:
                 stack.close()
                 fleets.append(plan.start_fleet(stack))
             try:
-                probe = probes[rate] = fleets[0].probe(rate, seconds, stops_early=True)
+                probe = fleets[0].probe(rate, plan.seconds, stops_early=True)
                 fleets[0].verify()
+                fleets[0].target.verify()
             except FleetFailure as failure:
                 _log(f"fail flows/s {rate:,}: {failure}")
                 fleets.clear()
                 return False
             if fleets[0].stored_flows > _LEFTOVER_FLOWS_MAX:
                 fleets.clear()
-            has_passed = probe["seconds"] >= seconds and meets_limits(probe)
+            has_passed = probe["seconds"] >= plan.seconds and meets_limits(probe)
+            if has_passed:
+                probes[rate] = probe
             _log(f"{'pass' if has_passed else 'fail'} {format_metrics(probe)}")
             return has_passed
 
-        short_probe = partial(is_sustained, min(_SHORT_PROBE_S, plan.seconds))
-        highest = find_highest_rate(
-            short_probe, partial(is_sustained, plan.seconds), plan.previous_rate, plan.precision
-        )
-    return probes[highest]
+        return probes[find_highest_rate(is_sustained, plan.previous_rate, plan.precision)]
 
 
 def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:
     """Offers twice the sustainable rate, and then half of it. `recovery_s` is missing if the fleet did not recover."""
-    rate = plan.rate or plan.previous_rate or _search_rate(replace(plan, seconds=FULL_PROBE_S))["flows/s"]
+    rate = plan.rate or plan.previous_rate or _search_rate(replace(plan, seconds=PROBE_S))["flows/s"]
     if not rate:
         raise FleetFailure("the cluster sustains no rate, so there is none to double")
     with ExitStack() as stack:
@@ -159,35 +149,6 @@ def _await_recovery(fleet: Fleet, rate: float) -> Metrics:
         ):
             last_late_s = time.monotonic()
     return {"recovery_s": last_late_s - started_s, "claim_recovery_s": last_late_claim_s - started_s}
-
-
-def measure_lone_claim(plan: RunPlan) -> Metrics:
-    """Measures the latency of `get_or_assign` on an idle cluster, with the client of the nodes' source tree."""
-    with ExitStack() as stack:
-        target = plan.start_target(stack)
-        assert isinstance(target, RocinanteTarget)
-        script = Path(__file__).with_name("lone_claims.py")
-        command = [sys.executable, "-P", str(script), ",".join(target.system.endpoints()), str(plan.seconds)]
-        environment = {**os.environ, "PYTHONPATH": str((target.tree or ROOT).resolve())}
-        metrics: Metrics = json.loads(subprocess.check_output(command, env=environment))
-    return metrics
-
-
-def measure_claim_cpu(plan: RunPlan) -> Metrics:
-    """Measures the CPU time per flow while each balancer has a single claim in flight. In a fleet with releases, the
-    claim follows the release of the balancer's previous flow."""
-    with ExitStack() as stack:
-        fleet = plan.start_fleet(stack)
-        fleet.generator.run(WARM_UP_S, is_closed_loop=True)
-        confirmed = fleet.counters.confirmed
-        meter = CpuMeter(fleet.target)
-        fleet.generator.run(plan.seconds, is_closed_loop=True)
-        fleet.drain()
-        usage = meter.read()
-        rate = (fleet.counters.confirmed - confirmed) / meter.elapsed_s
-        fleet.verify()
-    times_us = {f"{name}_us/flow": 1e4 * usage[f"{name}_cpu_%"] / rate for name in ("leader", "nodes")}
-    return {**times_us, "flows/s": rate, **usage}
 
 
 def measure_idle_cpu(plan: RunPlan) -> Metrics:
@@ -244,7 +205,8 @@ def _preload(target: RocinanteTarget, flows: int) -> None:
     for first in range(0, flows, _PRELOAD_BATCH_FLOWS):
         columns = FlowColumns(
             protocol="tcp",
-            source=FIRST_CLIENT_ADDRESS + np.arange(first, min(first + _PRELOAD_BATCH_FLOWS, flows), dtype=np.uint32),
+            source=_FIRST_PRELOADED_CLIENT
+            + np.arange(first, min(first + _PRELOAD_BATCH_FLOWS, flows), dtype=np.uint32),
             source_port=0,
             destination="198.51.100.7",
             destination_port=FIRST_PORT,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -12,20 +12,19 @@ from typing import Any, Final
 
 from rocinante.client import Client, FlowSelection, constants
 from rocinante.client.affinity.reporter import seconds_until_report
-from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WATCH, FLOW_WRITE
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_UPDATE, FLOW_WATCH, FLOW_WRITE
 from rocinante.client.methods import REPORT_AGENT
 from rocinante.client.streams import RESUMABLE_METADATA
-from rocinante.flows import FlowRecord, FlowTuple, encode_batch
-from rocinante.flows.batch import HEADER_BYTES
+from rocinante.flows import FlowRecord, encode_batch, service_address
+from rocinante.flows.batch import HEADER_BYTES, build_batch, encode_record
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.version import __version__
+from tests.benchmarks.fleet.flows import SERVICE_ADDRESS, SESSION_SERVICE, make_flow, make_placeholder
 from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, BalancerConnection, FleetFailure, LoadGenerator, Templates
 from tests.benchmarks.fleet.wire import (
-    BACKEND,
-    SERVICE_ADDRESS,
     TIMEOUT_S,
     TTL_MS,
     GrpcConnection,
@@ -34,19 +33,31 @@ from tests.benchmarks.fleet.wire import (
     Request,
     encode_command,
     frame_message,
-    make_flow,
 )
 from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RedisCluster, RocinanteCluster
-from tests.benchmarks.tls_auth import TOKEN, SecuredCluster
+from tests.benchmarks.tls_auth import FLOWS_TOKEN, SERVICE_TOKEN, TOKEN, SecuredCluster
 from tests.support.balancers import make_report
+from tests.support.ca import CertificateAuthority
 from tests.support.ports import HOST
 from tests.support.seeds import SEED
 
-_RECORDS: Final = [FlowRecord(make_flow(number), backend=BACKEND) for number in range(BATCH_FLOWS_MAX)]
-_ROWS: Final = [batch[HEADER_BYTES:] for record in _RECORDS for batch in encode_batch([record])]
-"""Key and value of each record. All systems store and deliver these 90 bytes."""
-_KEYS: Final = [row[:KEY_V4_BYTES] for row in _ROWS]
+_ROW: Final = encode_batch([make_placeholder()])[0][HEADER_BYTES:]
+"""The key and value of a record. All systems store these 90 bytes."""
+_KEY: Final = _ROW[:KEY_V4_BYTES]
+_VALUE: Final = _ROW[KEY_V4_BYTES:]
+_SCOPED_SERVICES: Final = (*(f"service{number}" for number in range(7)), SESSION_SERVICE)
 _REQUEST_TIMEOUT_S: Final = constants.AFFINITY_REQUEST_TIMEOUT_S
+
+
+def _build_object(record: FlowRecord) -> flow_pb2.FlowRecord:
+    flow, backend = record.original, record.backend
+    assert backend is not None
+    source = flow_pb2.Endpoint(address=flow.source, port=flow.source_port)
+    destination = flow_pb2.Endpoint(address=flow.destination, port=flow.destination_port)
+    return flow_pb2.FlowRecord(
+        original=flow_pb2.Tuple(zone=flow.zone, protocol=flow.protocol, source=source, destination=destination),
+        backend=flow_pb2.Endpoint(address=backend.address, port=backend.port),
+    )
 
 
 class Target(ABC):
@@ -57,9 +68,10 @@ class Target(ABC):
     followers: list[str]
     leader_pid: int
     protocol: Protocol
+    options: Collection[str] = ()
 
     @abstractmethod
-    def get_templates(self, *, has_mirrors: bool) -> Templates:
+    def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
         """Returns the encoders of a balancer's requests."""
 
     @abstractmethod
@@ -74,51 +86,63 @@ class Target(ABC):
     def count_flows(self) -> int:
         """Returns the number of generated flows that the system stores."""
 
+    def verify(self) -> None:
+        """Raises FleetFailure if the system did not run as intended."""
+        if isinstance(self.system, BenchmarkCluster) and self.system.endpoint("leader") != self.leader:
+            raise FleetFailure("the leader changed, so the wrong process was measured")
+
 
 class RocinanteTarget(Target):
     system: RocinanteCluster
 
     def __init__(
-        self,
-        stack: ExitStack,
-        directory: Path,
-        tree: Path | None = None,
-        protocol: Protocol = Protocol.DIRECT_FRAMES,
-        *,
-        is_secured: bool = False,
+        self, stack: ExitStack, directory: Path, tree: Path | None = None, options: Collection[str] = ()
     ) -> None:
         self.tree = tree
-        self.protocol = protocol
-        self.system = SecuredCluster(directory, tree) if is_secured else RocinanteCluster(directory, tree=tree)
-        stack.enter_context(self.system)
-        self._token = TOKEN if is_secured else ""
+        self.options = options
+        self.protocol = Protocol.DIRECT_FRAMES
+        if "unary" in options or "data" in options:
+            self.protocol = Protocol.UNARY if "unary" in options else Protocol.DATA_FRAMES
+        self._audit_file = directory / "audit.log"
+        auth = {"auditFile": str(self._audit_file)} if "audit" in options else {}
+        self._watch_token = self._write_token = ""
         self.client_options: dict[str, Any] = {}
-        if isinstance(self.system, SecuredCluster):
+        if "tls" in options:
+            self.system = SecuredCluster(directory, tree, _SCOPED_SERVICES if "scoped" in options else (), **auth)
+            self._watch_token, self._write_token = TOKEN, SERVICE_TOKEN if "scoped" in options else FLOWS_TOKEN
             self.client_options = {"cacert": self.system.ca_path, "token": TOKEN}
+        else:
+            self.system = RocinanteCluster(directory, tree=tree, auth=auth)
+        stack.enter_context(self.system)
         leader = self.system.wait_for_leader()
         self.followers = self.system.endpoints()
         self.leader = self.followers.pop(leader)
         self.leader_pid = self.system.pids()[leader]
         self.client = stack.enter_context(Client(self.leader, timeout_s=TIMEOUT_S, **self.client_options))
         self.client.flows.renew([make_flow(0)], 1)  # waits until the cluster version allows conditional writes
-        self._needs_polls = str(self.system.cluster.status(1)["version"]).startswith("0.5.")
         self._random = random.Random(SEED)
 
-    def get_templates(self, *, has_mirrors: bool) -> Templates:
-        return self.build_templates(_RECORDS)
+    def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
+        record = make_placeholder(is_session=has_sessions)
+        return Templates(partial(self._encode_releases, record), partial(self._encode_claims, record))
 
-    def build_templates(self, records: Sequence[FlowRecord]) -> Templates:
-        keys = [record.key for record in records]
-        return Templates(partial(self._encode_releases, keys), partial(self._encode_claims, records))
+    def _encode_releases(self, record: FlowRecord, count: int) -> bytes:
+        request = flow_pb2.DeleteFlowsRequest(await_links=True)
+        if "flows" in self.options:
+            request.tuples.extend([_build_object(record).original] * count)
+        else:
+            request.keys.extend([record.key] * count)
+        return self._encode_request("delete", request)
 
-    def _encode_releases(self, keys: Sequence[bytes], count: int) -> bytes:
-        return self._encode_request("delete", flow_pb2.DeleteFlowsRequest(keys=keys[:count], await_links=True))
-
-    def _encode_claims(self, records: Sequence[FlowRecord], count: int) -> bytes:
-        (batch,) = encode_batch(records[:count])
+    def _encode_claims(self, record: FlowRecord, count: int) -> bytes:
         request = flow_pb2.UpdateFlowsRequest(
-            batch=batch, if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS, await_links=True
+            if_absent=True, if_unassigned=True, fields=["backend"], ttl_ms=TTL_MS, await_links=True
         )
+        if "flows" in self.options:
+            request.flows.extend([_build_object(record)] * count)
+        else:
+            kind, row = encode_record(record)
+            request.batch = build_batch(kind, count, [row] * count)
         return self._encode_request("update", request)
 
     def _encode_request(self, field: str, request: Any) -> bytes:
@@ -127,10 +151,11 @@ class RocinanteTarget(Target):
             request = flow_pb2.WriteFlowsRequest(session=1, seq=1, ack=1, timeout_ms=timeout_ms, **{field: request})
         return frame_message(request)
 
-    def connect_balancers(self, count: int, token: str = "") -> list[BalancerConnection]:
+    def connect_balancers(self, count: int) -> list[BalancerConnection]:
         is_direct = self.protocol is Protocol.DIRECT_FRAMES
-        token = token or self._token
-        connections = [GrpcConnection(self.leader, token, has_direct_frames=is_direct) for _ in range(count)]
+        connections = [
+            GrpcConnection(self.leader, self._write_token, has_direct_frames=is_direct) for _ in range(count)
+        ]
         for connection in connections:
             connection.start_call("/rocinante.v1.Cluster/OpenSession", cluster_pb2.OpenSessionRequest())
         return [
@@ -152,11 +177,11 @@ class RocinanteTarget(Target):
             return BalancerConnection(connection, session, connection.start_stream(FLOW_WRITE.path))
         stream = connection.start_stream(FLOW_WRITE.path, ALLOWED_METADATA)
         if ALLOWED_METADATA not in (response := connection.receive_metadata()).items():
-            raise FleetFailure(f"the node has no write stream with direct frames ({response}); use --systems unary")
+            raise FleetFailure(f"the node has no write stream with direct frames ({response}); use rocinante+unary")
         return BalancerConnection(connection, session, stream)
 
     def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
-        connection = GrpcConnection(endpoint, self._token)
+        connection = GrpcConnection(endpoint, self._watch_token)
         request = flow_pb2.WatchFlowsRequest(
             filter=flow_pb2.FlowFilter(port=[port] if port else []),
             batches=True,
@@ -175,25 +200,23 @@ class RocinanteTarget(Target):
     def start_periodic_calls(self, generator: LoadGenerator, connection: RawConnection) -> None:
         """Schedules the calls that an affinity makes even when it is idle."""
         assert isinstance(connection, GrpcConnection)
-        if self._needs_polls:  # these nodes send no heartbeats
-            poll = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
-            request = Request(
-                frame_message(poll), connection.encode_headers(FLOW_GET.path, timeout_s=_REQUEST_TIMEOUT_S)
-            )
-            interval_s = constants.MIRROR_POLL_INTERVAL_S
-            generator.repeat_call(connection, request, self._random.uniform(0, interval_s), interval_s)
-        else:  # 0.5.0 rejects reports, so a real affinity rarely sends them there
-            number = self._random.randrange(1, 1 << 22)
-            report = make_report(number, version=__version__, pid=4_000 + number, lag_ms=300, claims=100_000)
-            request = Request(
-                frame_message(report), connection.encode_headers(REPORT_AGENT.path, timeout_s=_REQUEST_TIMEOUT_S)
-            )
-            generator.repeat_call(
-                connection, request, seconds_until_report(number), constants.AFFINITY_REPORT_INTERVAL_S
-            )
+        number = self._random.randrange(1, 1 << 22)
+        report = make_report(number, version=__version__, pid=4_000 + number, lag_ms=300, claims=100_000)
+        request = Request(
+            frame_message(report), connection.encode_headers(REPORT_AGENT.path, timeout_s=_REQUEST_TIMEOUT_S)
+        )
+        generator.repeat_call(connection, request, seconds_until_report(number), constants.AFFINITY_REPORT_INTERVAL_S)
 
     def count_flows(self) -> int:
-        return self.client.flows.count(FlowSelection(address=SERVICE_ADDRESS)).flows
+        addresses = (SERVICE_ADDRESS, service_address(SESSION_SERVICE))
+        return sum(self.client.flows.count(FlowSelection(address=address)).flows for address in addresses)
+
+    def verify(self) -> None:
+        super().verify()
+        if "audit" in self.options:
+            with self._audit_file.open() as lines:
+                if sum(1 for _ in lines) < 2:  # the constructor's renewal is the first
+                    raise FleetFailure("the audit log lacks the claims")
 
 
 class EtcdTarget(Target):
@@ -208,16 +231,15 @@ class EtcdTarget(Target):
         self.leader = self.followers.pop(leader)
         self.leader_pid = self.system.pids()[leader]
 
-    def get_templates(self, *, has_mirrors: bool) -> Templates:
+    def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
         return Templates(None, self._encode_claims)
 
     def _encode_claims(self, count: int) -> bytes:
         request = rpc_pb2.TxnRequest()
-        for row in _ROWS[:count]:
-            key = row[:KEY_V4_BYTES]
-            request.compare.add(key=key, version=0)
-            request.success.add(request_put=rpc_pb2.PutRequest(key=key, value=row[KEY_V4_BYTES:]))
-            request.failure.add(request_range=rpc_pb2.RangeRequest(key=key))
+        for _ in range(count):
+            request.compare.add(key=_KEY, version=0)
+            request.success.add(request_put=rpc_pb2.PutRequest(key=_KEY, value=_VALUE))
+            request.failure.add(request_range=rpc_pb2.RangeRequest(key=_KEY))
         return frame_message(request)
 
     def connect_balancers(self, count: int) -> list[BalancerConnection]:
@@ -254,28 +276,30 @@ class RedisTarget(Target):
     system: RedisCluster
     protocol = Protocol.REDIS
 
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
-        self.system = stack.enter_context(RedisCluster(directory, nodes=2))
+    def __init__(self, stack: ExitStack, directory: Path, *, has_tls: bool = False) -> None:
+        directory.mkdir(exist_ok=True)
+        self._has_tls = has_tls
+        tls = CertificateAuthority(directory).files() if has_tls else None
+        self.system = stack.enter_context(RedisCluster(directory, nodes=2, tls=tls))
         self.system.disable_log_rewrites()
-        self.leader, *self.followers = (f"{HOST}:{port}" for port in self.system.ports)
+        self.leader, *self.followers = (f"{HOST}:{port}" for port in self.system.tls_ports or self.system.ports)
         self.leader_pid = self.system.pids()[0]
 
-    def get_templates(self, *, has_mirrors: bool) -> Templates:
-        options = (b"NX", b"GET", b"PX", b"%d" % TTL_MS)
-        claims = [encode_command(b"SET", row[:KEY_V4_BYTES], row[KEY_V4_BYTES:], *options) for row in _ROWS]
+    def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
+        claim = encode_command(b"SET", _KEY, _VALUE, b"NX", b"GET", b"PX", b"%d" % TTL_MS)
         return Templates(
-            releases=lambda count: encode_command(b"DEL", *_KEYS[:count]),
-            claims=lambda count: b"".join(claims[:count]),
-            published_releases=(lambda count: b"".join(_KEYS[:count])) if has_mirrors else None,
-            published_claims=(lambda count: b"".join(_ROWS[:count])) if has_mirrors else None,
+            releases=lambda count: encode_command(b"DEL", *[_KEY] * count),
+            claims=lambda count: claim * count,
+            published_releases=(lambda count: _KEY * count) if has_mirrors else None,
+            published_claims=(lambda count: _ROW * count) if has_mirrors else None,
         )
 
     def connect_balancers(self, count: int) -> list[BalancerConnection]:
-        return [BalancerConnection(RawConnection(self.leader)) for _ in range(count)]
+        return [BalancerConnection(RawConnection(self.leader, has_tls=self._has_tls)) for _ in range(count)]
 
     def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
         assert (port, is_mirror) == (None, True)
-        return RawConnection(endpoint), Request(encode_command(b"SUBSCRIBE", b"flows"))
+        return RawConnection(endpoint, has_tls=self._has_tls), Request(encode_command(b"SUBSCRIBE", b"flows"))
 
     def count_flows(self) -> int:
         return int(min(self.system.key_counts()))

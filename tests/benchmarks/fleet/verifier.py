@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from rocinante.client import Client
 from rocinante.flows import Backend, FlowTuple
+from tests.benchmarks.fleet.flows import make_backend, make_flow
 from tests.benchmarks.fleet.generator import Counters, FleetFailure
 from tests.benchmarks.fleet.targets import RocinanteTarget
-from tests.benchmarks.fleet.wire import BACKEND, TIMEOUT_S, make_flow
+from tests.benchmarks.fleet.wire import TIMEOUT_S
 
 REAL_AFFINITIES: Final = 2
 _CHECK_INTERVAL_S: Final = 0.1
@@ -24,7 +25,14 @@ _RACE_SERVICE: Final = "10.99.77.8"
 class Verifier:
     """Runs affinities on their own clients. Their timeout is long, so they fall back only after an error."""
 
-    def __init__(self, stack: ExitStack, target: RocinanteTarget, counters: Counters, **options: Any) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        target: RocinanteTarget,
+        counters: Counters,
+        make_claimed: Callable[[int], FlowTuple],
+        **options: Any,
+    ) -> None:
         endpoints = target.system.endpoints()
         clients = [stack.enter_context(Client(endpoints, **target.client_options)) for _ in range(REAL_AFFINITIES)]
         self._affinities = [
@@ -32,10 +40,11 @@ class Verifier:
         ]
         self._pool = stack.enter_context(ThreadPoolExecutor(REAL_AFFINITIES + 1))
         self._counters = counters
+        self._make_claimed = make_claimed
         self._numbers = itertools.count()
 
     def has_mirrored(self, number: int) -> bool:
-        return all(affinity.get(make_flow(number)) == BACKEND for affinity in self._affinities)
+        return all(affinity.get(self._make_claimed(number)) == make_backend(number) for affinity in self._affinities)
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -54,9 +63,10 @@ class Verifier:
             contested = make_flow(next(self._numbers), _RACE_SERVICE)
             if len(backends := self._race(contested)) != 1:
                 raise SystemExit(f"racing affinities disagree about {contested}: {backends}")
-            claimed = make_flow(self._counters.last_confirmed)
-            if (backends := self._race(claimed)) != {BACKEND}:
-                raise SystemExit(f"{claimed} was confirmed with {BACKEND}, but the affinities returned {backends}")
+            number = self._counters.last_confirmed
+            claimed, backend = self._make_claimed(number), make_backend(number)
+            if (backends := self._race(claimed)) != {backend}:
+                raise SystemExit(f"{claimed} was confirmed with {backend}, but the affinities returned {backends}")
             if stopped.wait(_CHECK_INTERVAL_S):
                 return
 

@@ -1,4 +1,4 @@
-"""The flows, requests and connections that the load generator works with."""
+"""The requests and connections that the load generator works with."""
 
 from __future__ import annotations
 
@@ -10,18 +10,12 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from h2.connection import H2Connection
 
-from rocinante.flows import Backend, FlowTuple
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, SETTING_ID
 from rocinante.net.metadata import ENCODINGS, encode_timeout
 from rocinante.version import __version__
 from tests.benchmarks.fleet.tls import TlsSession
 
-SERVICE_ADDRESS: Final = "10.99.77.7"
-"""Lower than every client's address, so that the keys of all generated flows start with the same eight bytes."""
-FIRST_CLIENT_ADDRESS: Final = 0x6400_0000
-FIRST_PORT: Final = 443
-BACKEND: Final = Backend(bytes((10, 0, 0, 5)), 8443)
 TTL_MS: Final = 900_000
 """The lifetime that an affinity with the default TTL writes. It would renew a shorter one at its first lookup."""
 TIMEOUT_S: Final = 60.0
@@ -36,10 +30,6 @@ _END_HEADERS: Final = 4
 _INITIAL_WINDOW_SETTING: Final = 4
 _ADD_TO_TABLE: Final = 0x40
 _NEWEST_TABLE_ENTRY: Final = 0x80 | 62
-
-
-def make_flow(number: int, service: str = SERVICE_ADDRESS) -> FlowTuple:
-    return FlowTuple(0, 6, (FIRST_CLIENT_ADDRESS + number).to_bytes(4), 0, socket.inet_aton(service), FIRST_PORT)
 
 
 def frame_message(message: Message) -> bytes:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import subprocess
 import sys
@@ -14,67 +13,45 @@ import pytest
 import redis
 
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
+from tests.benchmarks.fleet.flows import make_flow
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
-from tests.benchmarks.fleet.search import PRECISION, find_highest_rate
 from tests.benchmarks.fleet.targets import RedisTarget, RocinanteTarget
-from tests.benchmarks.fleet.wire import make_flow
 from tests.support.tools import ROOT, requires
 
 
-def simulate_search(capacity: int, previous: int, spoiled: int = 0) -> tuple[int, list[int]]:
-    """Searches a system that takes 30 % more in a short probe. Returns the result and the rates of the full probes."""
-    numbers = itertools.count(1)
-    full_probes = []
-
-    def short_probe(rate: int) -> bool:
-        return next(numbers) != spoiled and rate <= 1.3 * capacity
-
-    def full_probe(rate: int) -> bool:
-        full_probes.append(rate)
-        return next(numbers) != spoiled and rate <= capacity
-
-    return find_highest_rate(short_probe, full_probe, previous), full_probes
-
-
-@pytest.mark.parametrize("previous", [0, 20_000])
-@pytest.mark.parametrize("capacity", [0, 50, 700, 20_000, 300_000])
-def test_rate_search_finds_capacity_despite_any_spoiled_probe(capacity: int, previous: int) -> None:
-    for spoiled in range(30):
-        rate, _ = simulate_search(capacity, previous, spoiled)
-        assert capacity / PRECISION <= rate <= capacity, f"with probe {spoiled} spoiled"
-
-
-def test_repeated_rate_search_completes_only_one_probe() -> None:
-    rate, _ = simulate_search(40_000, 0)
-    _, full_probes = simulate_search(40_000, rate)
-    assert [probed for probed in full_probes if probed <= 40_000] == [rate]
-    assert len(full_probes) == 3
-
-
-def run_benchmark(*arguments: str) -> Any:
-    options = ["--balancers", "14", "--rate", "300", "--seconds", "0.3", "--rounds", "1", "--json", "-"]
-    output = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.fleet", *arguments, *options], cwd=ROOT)
-    return json.loads(output)["results"]
+def run_benchmark(scenario: str, systems: str, rate: int = 300) -> dict[str, Any]:
+    """Returns the metrics of one short turn of each system."""
+    options = f"--balancers 14 --rate {rate} --seconds 0.3 --runs 1 --rounds 1 --json - --systems {systems}".split()
+    output = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.fleet", scenario, *options], cwd=ROOT)
+    (comparison,) = json.loads(output)["results"].values()
+    assert list(comparison) == systems.split(",")
+    return {system: turn for system, ((turn,),) in comparison.items()}
 
 
 @pytest.mark.slow
 @requires("etcd", "redis-server")
 @pytest.mark.parametrize(
-    ("scenario", "systems"), [("mirror", "etcd"), ("mirror-release", "data-frames,unary,redis"), ("tls", "rocinante")]
+    ("scenario", "systems"),
+    [("mirror", "etcd"), ("mirror-release", "rocinante+data+flows,rocinante+unary+tls,redis+tls")],
 )
 def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> None:
-    results = run_benchmark(scenario, "--systems", systems)[scenario]
-    assert set(results) == set(systems.split(","))
-    for (run,) in results.values():
-        assert 0 < run["claim_p50_ms"] <= run["claim_p99_ms"]
-        assert run["lag_p99_ms"] > 0
-        assert run["generator_cpu_%"] > 0
+    for turn in run_benchmark(scenario, systems).values():
+        assert 0 < turn["claim_p50_ms"] <= turn["claim_p99_ms"]
+        assert turn["lag_p99_ms"] > 0
+        assert turn["generator_cpu_%"] > 0
 
 
 @pytest.mark.slow
-def test_token_benchmark_measures_both_tokens() -> None:
-    (run,) = run_benchmark("token-cpu", "--systems", "rocinante")["token-cpu"]["rocinante"]
-    assert min(run["scoped_us/flow"], run["unscoped_us/flow"]) > 0
+def test_bystander_counts_received_bytes() -> None:
+    (turn,) = run_benchmark("session-bytes", "rocinante").values()
+    assert turn["bystander_bytes/flow"] > 15, "the hash of a session cannot be compressed"
+    assert turn["bystander_us/flow"] > 0
+
+
+@pytest.mark.slow
+def test_stock_client_claims_flows_with_audit_log() -> None:
+    (turn,) = run_benchmark("stock-cpu", "rocinante+grpcio+audit").values()
+    assert min(turn["leader_us/flow"], turn["client_us/flow"]) > 0
 
 
 @pytest.mark.slow

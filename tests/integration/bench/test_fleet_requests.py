@@ -22,8 +22,8 @@ from rocinante.client.methods import REPORT_AGENT
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
+from tests.benchmarks.fleet.flows import FIRST_PORT, make_backend, make_flow
 from tests.benchmarks.fleet.targets import RocinanteTarget
-from tests.benchmarks.fleet.wire import BACKEND, FIRST_PORT, make_flow
 from tests.support.polling import wait_until
 from tests.support.ports import HOST
 
@@ -120,8 +120,8 @@ def test_generator_sends_requests_of_real_affinity(
             client.flows.affinity(timeout_s=30, **options) as affinity,
         ):
             assert affinity.wait(30)
-            affinity.get_or_assign(make_flow(1), lambda: BACKEND)  # opens the stream
-            affinity.get_or_assign(make_flow(2), lambda: BACKEND)
+            affinity.get_or_assign(make_flow(1), lambda: make_backend(1))  # opens the stream
+            affinity.get_or_assign(make_flow(2), lambda: make_backend(2))
             affinity.release(make_flow(2))
             wait_until(lambda: REPORT_AGENT.path in real.calls, "the affinity reports")
         target.client.flows.delete([make_flow(1)])
