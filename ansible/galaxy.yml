@@ -10,4 +10,4 @@ license:
 tags: [database, networking, cluster, raft]
 dependencies: {}
 repository: https://example.invalid/rocinante
-build_ignore: [collections, extensions, .ansible]
+build_ignore: [collections, playbooks/collections, extensions, .ansible]

@@ -2,7 +2,7 @@
 configure_cluster: "{{ rocinante_cluster }}"
 configure_settings: "{{ rocinante_settings | default({}) }}"
 configure_tokens: "{{ rocinante_tokens | default(['anonymous']) }}"
-configure_access: "{{ rocinante_access | default([]) }}"
+configure_access: "{{ rocinante_access | default([]) | rocinante.cluster.hash_secrets }}"
 configure_tls: "{{ rocinante_tls | default(false) }}"
 configure_tls_directory: "{{ rocinante_tls_directory | default(configure_tls_default_directory) }}"
 configure_tls_days: "{{ rocinante_tls_days | default(397) }}"

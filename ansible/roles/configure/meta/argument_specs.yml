@@ -30,10 +30,11 @@ argument_specs:
       configure_access:
         type: list
         elements: dict
-        default: "{{ rocinante_access | default([]) }}"
+        default: "{{ rocinante_access | default([]) | rocinante.cluster.hash_secrets }}"
         description: >-
           The C(callers) of the access file and their permissions, with the hashes that C(rocinante access token)
-          prints. The access tokens always have all permissions. Applied by a reload.
+          prints. In C(rocinante_access), a caller may have the token itself as C(secret). The access tokens always have
+          all permissions. Applied by a reload.
       configure_tls:
         type: str
         default: "{{ rocinante_tls | default(false) }}"

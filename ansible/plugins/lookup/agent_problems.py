@@ -1,0 +1,142 @@
+"""The lookup `rocinante.cluster.agent_problems`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import yaml
+from ansible.errors import AnsibleError
+
+from ansible.plugins.lookup import LookupBase
+
+from ..plugin_utils.access import ANONYMOUS, explain_refusal, to_strings
+from ..plugin_utils.services import Inventory, render_services
+from ..plugin_utils.services_file import read_services_file
+from ..plugin_utils.variables import UndefinedValue, read_variable
+
+DOCUMENTATION = """
+name: agent_problems
+short_description: Lists the faults of the inventory that would stop the agents of this play
+version_added: 0.8.0
+author: The Rocinante developers
+description:
+  - Checks the groups in each host's services, and compares its token with C(rocinante_tokens) and C(rocinante_access).
+  - Contacts no host, and reports only what is certain. It ignores a value that depends on gathered facts.
+options:
+  _terms:
+    description: The roles that will be applied to the hosts of their groups, such as C(affinity).
+    required: true
+"""
+EXAMPLES = """
+- name: Show the problems
+  ansible.builtin.debug:
+    msg: "{{ query('rocinante.cluster.agent_problems', 'affinity', 'gateway') }}"
+"""
+RETURN = """
+_raw:
+  description: The problems, each with C(host), C(message) and C(kind), which is C(services) or C(token).
+  type: list
+  elements: dict
+"""
+
+_GROUPS: Final = {
+    "affinity": "sticky_sessions",
+    "balancer": "load_balancers",
+    "director": "directors",
+    "gateway": "gateways",
+    "ratelimit": "rate_limits",
+}
+_CREDENTIAL_OPTION: Final = re.compile(r"--(token-file|cert|config)\b")
+
+
+class LookupModule(LookupBase):  # type: ignore[misc]
+    def run(self, terms: list[str], variables: Mapping[str, Any], **_: object) -> list[dict[str, str]]:
+        inventory = Inventory(variables["groups"], variables["hostvars"])
+        kinds = (*_GROUPS.values(), "sniffers")
+        prefix = "rocinante_" if any(f"rocinante_{kind}" in inventory.groups for kind in kinds) else ""
+        problems = []
+        for name in variables["ansible_play_hosts_all"]:
+            if roles := [role for role in terms if name in inventory.groups.get(prefix + _GROUPS[role], ())]:
+                host = _AgentHost(name, inventory, self._loader, has_prefixed_groups=bool(prefix))
+                problems += [{"host": name, "kind": kind, "message": text} for kind, text in host.check(roles)]
+        return problems
+
+
+class _AgentHost:
+    def __init__(self, name: str, inventory: Inventory, loader: Any, *, has_prefixed_groups: bool) -> None:
+        self._name = name
+        self._inventory = inventory
+        self._loader = loader
+        self._has_prefixed_groups = has_prefixed_groups
+        self._own = inventory.hostvars[name]
+
+    def check(self, roles: list[str]) -> Iterator[tuple[str, str]]:
+        """Yields the kind and the message of each problem."""
+        services: dict[str, list[str]] = {}
+        for role in roles:
+            try:
+                services[role] = self._list_services(role)
+            except UndefinedValue:
+                continue
+            except AnsibleError as error:
+                yield "services", error.message
+        if token_roles := list(filter(self._presents_token, roles)):
+            names = dict.fromkeys(name for role in token_roles for name in services.get(role, ()))
+            with suppress(UndefinedValue):
+                if cause := self._explain_refusal(list(names)):
+                    yield "token", f"rocinante_agent_token of {self._name} {cause}"
+
+    def _read_option(self, option: str) -> Any:
+        """If the groups have no prefix, a variable without it may belong to other software."""
+        is_prefixed = f"rocinante_{option}" in self._own or not self._has_prefixed_groups
+        return read_variable(self._own, f"rocinante_{option}" if is_prefixed else option)
+
+    def _presents_token(self, role: str) -> bool:
+        options = (f"rocinante_{role}_options", f"{role}_options")
+        try:
+            return not any(_CREDENTIAL_OPTION.search(str(read_variable(self._own, name))) for name in options)
+        except UndefinedValue:
+            return False
+
+    def _list_services(self, role: str) -> list[str]:
+        """Returns the names of the services that the role's agent balances. The role reports a faulty file."""
+        variable, services = f"rocinante_{role}_services", self._read_option(f"{role}_services")
+        if isinstance(services, dict):
+            render_services(services, self._inventory, variable)
+        elif services:
+            with suppress(AnsibleError, yaml.YAMLError, LookupError, TypeError):
+                text = read_services_file(str(services), self._own, self._loader, variable)
+                services = yaml.load(text, yaml.BaseLoader)["services"]
+        return [
+            str(name)
+            for name, settings in (services.items() if isinstance(services, dict) else ())
+            if role == "affinity"
+            or (isinstance(settings, dict) and str(settings.get("protocol")).lower() in ("tcp", "udp"))
+        ]
+
+    def _explain_refusal(self, services: list[str]) -> str:
+        """Without `rocinante_datacenter`, the host may use any datacenter, so all must refuse its token."""
+        token = str(self._read_option("agent_token") or "").strip()
+        causes = [self._ask_node(node, token, services) for node in self._list_nodes()] if token else []
+        return causes[0] if causes and all(causes) else ""
+
+    def _list_nodes(self) -> Iterator[Mapping[str, Any]]:
+        """Yields the variables of one node in each datacenter that the host may use."""
+        wanted, seen = read_variable(self._own, "rocinante_datacenter"), set()
+        for name in self._inventory.groups.get("rocinante", ()):
+            node = self._inventory.hostvars[name]
+            datacenter = str(read_variable(node, "rocinante_datacenter"))
+            if datacenter not in seen and (wanted is None or datacenter == str(wanted)):
+                seen.add(datacenter)
+                yield node
+
+    def _ask_node(self, node: Mapping[str, Any], token: str, services: list[str]) -> str:
+        settings = read_variable(node, "rocinante_settings") or {}
+        has_own_files = not {"tokenFile", "accessFile"}.isdisjoint(settings.get("auth") or ())
+        if has_own_files or "configure_tokens" in node or "configure_access" in node:
+            return ""
+        node_tokens = to_strings(read_variable(node, "rocinante_tokens", ANONYMOUS))
+        return explain_refusal(token, services, node_tokens, read_variable(node, "rocinante_access", []))
