@@ -1,6 +1,8 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    facts_agent_roles: [gateway]
 
 - name: Find the active gateways
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'gateways') }}"

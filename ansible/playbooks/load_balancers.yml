@@ -1,6 +1,8 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    facts_agent_roles: [balancer]
 
 - name: Deploy the HAProxy stick table agent
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'load_balancers') }}"

@@ -1,6 +1,8 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    facts_agent_roles: [ratelimit]
 
 - name: Deploy the global rate limit agent
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'rate_limits') }}"

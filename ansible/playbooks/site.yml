@@ -1,6 +1,8 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    facts_agent_roles: [affinity, balancer, director, gateway, ratelimit]
 
 - name: Run the preflight checks on all hosts
   hosts: rocinante

@@ -16,6 +16,16 @@
   when: facts_agent_groups | length > 0 and not facts_group_prefix
   run_once: true
 
+# The playbooks that deploy agents name their roles. The others, such as backup.yml, must not depend on these settings.
+- name: Check the services and the tokens of the agents
+  ansible.builtin.include_role:
+    name: preflight
+    tasks_from: agents
+  when: preflight_agent_problems | length > 0
+  run_once: true
+  vars:
+    preflight_agent_problems: "{{ query('rocinante.cluster.agent_problems', *facts_agent_roles | default([])) }}"
+
 - name: Record that the inventory was checked
   ansible.builtin.set_fact:
     facts_inventory_checked: true

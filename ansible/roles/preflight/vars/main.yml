@@ -33,3 +33,16 @@ preflight_warning_ports: >-
   WARNING: on {{ inventory_hostname }} an outgoing connection can take port {{ preflight_unreserved | join(' or ') }}
   (net.ipv4.ip_local_port_range is {{ preflight_host.ephemeral.split() | join('-') }}), and then the node cannot start. Set
   net.ipv4.ip_local_reserved_ports={{ ([preflight_host.reserved] + preflight_unreserved) | select | join(',') }} in /etc/sysctl.d.
+# For tasks/agents.yml.
+preflight_agent_messages: >-
+  {%- set elsewhere = [] -%}
+  {%- for result in preflight_agent_configs.results | default([]) if result.content is defined -%}
+  {%- set node = hostvars[groups['rocinante'][0]] -%}
+  {%- set cluster = node.rocinante_settings.name | default(node.rocinante_cluster) | string -%}
+  {%- if (result.content | b64decode | from_yaml).artifact.cluster.name | default(cluster) | string != cluster -%}
+  {%- set _ = elsewhere.append(result.item) -%}
+  {%- endif -%}
+  {%- endfor -%}
+  {{ (preflight_agent_problems | rejectattr('kind', 'equalto', 'token') | list
+      + preflight_agent_problems | selectattr('kind', 'equalto', 'token') | rejectattr('host', 'in', elsewhere) | list)
+     | map(attribute='message') | unique | list }}
