@@ -121,9 +121,11 @@ async def change_states(
     force: bool = False,
     owner: str = "",
     deadline_after_ms: int = 0,
+    dry_run: bool = False,
 ) -> BackendChanges:
     """Sets the state of all the backends or of none, in one service or in each that has them. Raises NotFound for an
-    unknown backend, and FailedPrecondition for the last usable one or for another owner's state."""
+    unknown backend, and FailedPrecondition for the last usable one or for another owner's state. A dry run has
+    the same result or error, and writes nothing."""
     services = select_services(ctx, service, write=True)
     targets = parse_targets(backends)
     _check_options(state, reason, owner, deadline_after_ms)
@@ -139,7 +141,7 @@ async def change_states(
         now_ms = ctx.node.now_ms()
         deadline_ms = deadline_after_ms and now_ms + deadline_after_ms
         request = BackendIntent("", "", BackendState(state), reason, caller, now_ms, owner, deadline_ms)
-        if result := await _try_change(ctx, selection, request, force=force):
+        if result := await _try_change(ctx, selection, request, force=force, dry_run=dry_run):
             return result
     raise FailedPrecondition(
         "other requests keep changing the states of these backends: try again", reason=Reason.BACKEND_STATE_CHANGED
@@ -160,7 +162,7 @@ def _check_options(state: str, reason: str, owner: str, deadline_after_ms: int) 
 
 
 async def _try_change(
-    ctx: RequestContext, selection: Selection, request: BackendIntent, *, force: bool
+    ctx: RequestContext, selection: Selection, request: BackendIntent, *, force: bool, dry_run: bool
 ) -> BackendChanges | None:
     """Returns None if the write depends on the stored states, and one of them has changed in the meantime."""
     if len(selection) > _INTENTS_MAX:
@@ -174,6 +176,8 @@ async def _try_change(
             guarded.setdefault(service, []).append(address)
     if refusal := await _find_stranding(ctx, guarded):
         raise refusal
+    if dry_run:
+        return _summarize_steps(steps)
     records = [step.record for step in steps if step.record]
     if request.owner or request.deadline_ms:
         expected = {step.previous.key: step.expected_data for step in steps}
@@ -187,6 +191,10 @@ async def _try_change(
     if refusal := await _find_stranding(ctx, guarded):
         await _undo_write(ctx, steps)
         raise refusal
+    return _summarize_steps(steps)
+
+
+def _summarize_steps(steps: Sequence[_Step]) -> BackendChanges:
     changes = tuple(step.change for step in steps)
     services = tuple(sorted({change.service for change in changes}))
     return BackendChanges(any(change.changed for change in changes), services, changes)

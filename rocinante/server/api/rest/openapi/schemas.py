@@ -199,6 +199,7 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
         deadline_after_ms=optional_field(
             with_description(UINT, "Disable a drained backend after this time; the same value again keeps the deadline")
         ),
+        dry_run=optional_field(with_description(BOOLEAN, "Return the result or the error, and change nothing")),
     ),
     "BackendStateChange": object_schema(**field_schemas(BackendChanges)),
     "Changes": object_schema(
