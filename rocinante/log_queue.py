@@ -55,7 +55,7 @@ class LogQueue:
         self._is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._items: deque[_LogQueueItem] = deque()
         self._size_bytes = 0
-        self._is_writing = self._is_closed = False
+        self._is_writing = self._is_closed = self._is_stalled = False
         self._changed = threading.Condition()
         self._thread = threading.Thread(target=self._run_writer_thread, name="log", daemon=True)
         self._thread.start()
@@ -76,6 +76,13 @@ class LogQueue:
         """Waits until all queued output has been written. Returns False on timeout."""
         with self._changed:
             return self._changed.wait_for(self._is_idle, timeout_s)
+
+    def wait_for_capacity(self, timeout_s: float) -> None:
+        """Waits for the queue to drain if it is half full. Does not wait again for a reader that has stalled."""
+        if self._size_bytes < QUEUE_BYTES_MAX // 2:
+            self._is_stalled = False
+        elif not self._is_stalled:
+            self._is_stalled = not self.drain(timeout_s)
 
     def close(self, timeout_s: float) -> None:
         """Stops the writer thread after it has drained the queue, waiting at most `timeout_s`."""
@@ -210,6 +217,12 @@ def drain_log_queues() -> None:
     """Waits, with a timeout, until the queued log lines are written. Call this before `os._exit`."""
     for queue in _active_queues:
         queue.drain(DRAIN_TIMEOUT_S)
+
+
+def wait_for_capacity() -> None:
+    """Slows a background thread that logs faster than the output is written, so that no lines are dropped."""
+    for queue in _active_queues:
+        queue.wait_for_capacity(DRAIN_TIMEOUT_S)
 
 
 def dropped_lines() -> int:

@@ -145,13 +145,18 @@ def parse_flow_objects(
 def encode_flow_objects(kind: int, records: Buffer, origin: bytes, /) -> list[bytes] | None:
     """Return the records of a batch as length-prefixed FlowRecord messages. Returns None in the Python fallback."""
 
-def parse_flow_request(message: Buffer, /) -> tuple[int, int, int, int, int, bytes, bytes] | None:
-    """Return (lane, session, seq, ack, timeout_ms, flows, options) of a WriteFlowsRequest of the usual form.
+def expand_flow_results(response: Buffer, /) -> bytes | None:
+    """Return a serialized UpdateFlowsResponse with `results` in place of `applied` and `packed`.
+
+    Returns None if these are malformed, and always in the Python fallback."""
+
+def parse_flow_request(message: Buffer, /) -> tuple[int, int, int, int, int, bytes, bytes, bool] | None:
+    """Return (lane, session, seq, ack, timeout_ms, flows, options, has_objects) of a usual WriteFlowsRequest.
 
     That is a small message with a valid request ID, and valid flows of one address family. Lanes 0 and 1 delete IPv4
     and IPv6 flows, and `flows` is the result of `encode_keys`. Lanes 2 and 3 update them, and `flows` is a fixed-kind
-    batch. `options` are the unparsed fields that follow the flows. Returns None for any other message, and always in
-    the Python fallback."""
+    batch. `options` are the unparsed fields that follow the flows. `has_objects` says that the flows were converted
+    from protobuf messages. Returns None for any other message, and always in the Python fallback."""
 
 def wrap_flow_response(seq: int, tag: int, response: bytes, suffix: bytes, /) -> bytes:
     """Return a WriteFlowsResponse with `response` in the field with this one-byte tag, followed by `suffix`."""

@@ -5,10 +5,10 @@
 #include "glue.h"
 
 #include "byte_buffer.h"
-#include "flow_record.h"
+#include "flow_objects.h"
+#include "packed.h"
 #include "protobuf.h"
 
-enum { BATCH_V4 = 1, BATCH_V6 = 2, BATCH_VARIABLE = 3 }; /* BatchKind */
 enum { FRAME_HEADER_BYTES = 3, TAIL_BYTES_MIN = 3, COUNTERS = 4 };
 enum { PROTOCOL_ICMP = 1, PROTOCOL_ICMPV6 = 58 };
 enum { USER_FLAGS = SEEN_REPLY | ASSURED | NAT_SRC | NAT_DST };
@@ -30,6 +30,10 @@ enum {
     RECORD_ORIGIN = 15,
     RECORD_ID = 16,
 };
+enum { RESPONSE_RESULTS = 4, RESPONSE_APPLIED = 5, RESPONSE_PACKED = 6 }; /* UpdateFlowsResponse */
+enum { RESULT_APPLIED = 1, RESULT_FLOW = 2 };
+enum { PACKED_FOUND = 1, PACKED_ORIGINS = 2, PACKED_BATCH = 3, PACKED_VARIABLE = 4 };
+enum { VARIABLE_RECORD_FLAG = 0x80, ORIGINS_MAX = 127 }; /* tables/flow_lookup.py */
 enum { MESSAGE_BYTES_MAX = 512 }; /* a message with its tag and length, without name, application data and origin */
 enum { LENGTH_BYTES_MAX = 10 };
 
@@ -112,13 +116,14 @@ static int take_bytes(byte_span *input, uint64_t size, byte_span *taken) {
     return 1;
 }
 
+/* Gives up on a padded or overflowing varint, which protobuf libraries treat differently. */
 static int take_varint(byte_span *input, uint64_t *value) {
     *value = 0;
     for (unsigned shift = 0; shift < 64 && input->size; shift += 7) {
         uint8_t byte = *input->data++;
         input->size--;
         *value |= (uint64_t)(byte & 0x7F) << shift;
-        if (byte < 0x80) return 1;
+        if (byte < 0x80) return !shift || (byte && (shift < 63 || byte == 1));
     }
     return 0;
 }
@@ -127,17 +132,26 @@ static int take_field(byte_span *input, uint64_t *number, wire_value *value) {
     uint64_t tag, size;
     if (!take_varint(input, &tag)) return 0;
     *number = tag >> 3;
+    if (!*number || tag > UINT32_MAX) return 0;
     *value = (wire_value){0};
     if (!(tag & 7)) return take_varint(input, &value->integer);
     return (tag & 7) == WIRE_TYPE_LEN && take_varint(input, &size) && take_bytes(input, size, &value->bytes);
 }
 
-/* Reads the fields up to the number `last` into a zeroed array. Gives up on a repeated one, which protobuf merges. */
+static int is_ascii(byte_span text) {
+    for (size_t i = 0; i < text.size; i++)
+        if (text.data[i] >= 0x80) return 0;
+    return 1;
+}
+
+/* Reads the fields up to the number `last` into a zeroed array. Gives up on a repeated one, which protobuf merges, and
+   on a later one that protobuf may reject as invalid UTF-8. */
 static int read_fields(byte_span message, wire_value *fields, unsigned last) {
     for (unsigned seen = 0; message.size;) {
         uint64_t number;
         wire_value value;
         if (!take_field(&message, &number, &value)) return 0;
+        if (number > last && !is_ascii(value.bytes)) return 0;
         if (number > last) continue;
         if (seen & 1u << number) return 0;
         seen |= 1u << number;
@@ -214,6 +228,24 @@ static void store_value(uint8_t *value, size_t width, const flow_object *flow) {
     store_be16(value + FLAGS_OFFSET, (uint16_t)flags);
     value[STATE_OFFSET] = (uint8_t)flow->tcp_state;
     for (int i = 0; i < COUNTERS; i++) store_be64(value + COUNTERS_OFFSET + 8 * i, flow->counters[i]);
+}
+
+int convert_flow_object(const uint8_t *message, size_t size, uint8_t *record) {
+    flow_object flow;
+    if (!parse_object((byte_span){message, size}, &flow) || get_batch_kind(&flow) == BATCH_VARIABLE) return 0;
+    size_t key_bytes = get_key_bytes(&flow.original);
+    size_t value_bytes = key_bytes == KEY_V4_BYTES ? NARROW_BYTES : WIDE_BYTES;
+    store_key(record, &flow.original);
+    memset(record + key_bytes, 0, value_bytes);
+    store_value(record + key_bytes, get_address_bytes(value_bytes), &flow);
+    return get_batch_kind(&flow);
+}
+
+size_t convert_flow_tuple(const uint8_t *message, size_t size, uint8_t *key) {
+    flow_tuple tuple;
+    if (!parse_tuple((byte_span){message, size}, &tuple)) return 0;
+    store_key(key, &tuple);
+    return get_key_bytes(&tuple);
 }
 
 static int append_record(byte_buffer *records, int kind, const flow_object *flow) {
@@ -432,7 +464,104 @@ static PyObject *encode_flow_objects(PyObject *Py_UNUSED(module), PyObject *args
     return release_buffers(&bufs, messages);
 }
 
+/* --- the results of an update. Each function returns 0 to give up. */
+
+/* The unread parts of a PackedFlows message. Index 0 is for `batch`, and index 1 for `variable`. */
+typedef struct {
+    byte_span found, records[2];
+    int kinds[2];
+    byte_span origins[ORIGINS_MAX];
+    unsigned origin_count;
+} packed_flows;
+
+static int parse_packed_flows(byte_span message, packed_flows *packed) {
+    while (message.size) {
+        uint64_t number;
+        wire_value value;
+        byte_span header;
+        if (!take_field(&message, &number, &value) || !value.bytes.data) return 0;
+        if (number == PACKED_FOUND) {
+            packed->found = value.bytes;
+        } else if (number == PACKED_ORIGINS && packed->origin_count < ORIGINS_MAX) {
+            packed->origins[packed->origin_count++] = value.bytes;
+        } else if (number == PACKED_BATCH || number == PACKED_VARIABLE) {
+            if (!take_bytes(&value.bytes, HEADER_BYTES, &header)) return 0;
+            int kind = packed->kinds[number - PACKED_BATCH] = header.data[BATCH_KIND_OFFSET];
+            if (kind < BATCH_V4 || kind > BATCH_VARIABLE) return 0;
+            packed->records[number - PACKED_BATCH] = value.bytes;
+        } else {
+            return 0;
+        }
+    }
+    return 1;
+}
+
+/* Appends one element of `results`. `marker` is the flow's byte of `found`. */
+static int append_result(byte_buffer *output, packed_flows *packed, uint8_t marker, int is_applied) {
+    enum { PREFIX_BYTES_MAX = 4 + 2 * LENGTH_BYTES_MAX };
+    flow_object flow = {0};
+    byte_span origin = {0};
+    if (marker) {
+        unsigned origin_number = marker % VARIABLE_RECORD_FLAG, part = marker / VARIABLE_RECORD_FLAG;
+        if (!origin_number || origin_number > packed->origin_count) return 0;
+        if (!take_record(&packed->records[part], packed->kinds[part], &flow)) return 0;
+        origin = packed->origins[origin_number - 1];
+    }
+    size_t size_max = PREFIX_BYTES_MAX + MESSAGE_BYTES_MAX + flow.name.size + flow.data.size + origin.size;
+    uint8_t *p = byte_buffer_extend(output, size_max);
+    if (!p) return 0;
+    uint8_t *message = p + PREFIX_BYTES_MAX;
+    size_t size = marker ? (size_t)(put_object(message, &flow, origin) - message) : 0;
+    *p++ = RESPONSE_RESULTS << 3 | WIRE_TYPE_LEN;
+    p = put_varint(p, (is_applied ? 2 : 0) + (marker ? delimited_bytes(size) : 0));
+    p = put_varint_field(p, RESULT_APPLIED, is_applied != 0);
+    if (marker) {
+        *p++ = RESULT_FLOW << 3 | WIRE_TYPE_LEN;
+        p = put_varint(p, size);
+        memmove(p, message, size);
+    }
+    output->used = (size_t)(p + size - output->data);
+    return 1;
+}
+
+static int expand_response(byte_span response, byte_buffer *output) {
+    byte_span applied = {0}, packed_message = {0};
+    while (response.size) {
+        const uint8_t *start = response.data;
+        uint64_t number;
+        wire_value value;
+        if (!take_field(&response, &number, &value)) return 0;
+        if (number == RESPONSE_APPLIED || number == RESPONSE_PACKED) {
+            byte_span *field = number == RESPONSE_APPLIED ? &applied : &packed_message;
+            if (field->data || !value.bytes.data) return 0;
+            *field = value.bytes;
+            continue;
+        }
+        uint8_t *copy = byte_buffer_extend(output, (size_t)(response.data - start));
+        if (!copy) return 0;
+        memcpy(copy, start, (size_t)(response.data - start));
+    }
+    packed_flows packed = {0};
+    if (!parse_packed_flows(packed_message, &packed) || packed.found.size != applied.size) return 0;
+    for (size_t i = 0; i < applied.size; i++)
+        if (!append_result(output, &packed, packed.found.data[i], applied.data[i])) return 0;
+    return 1;
+}
+
+static PyObject *expand_flow_results(PyObject *Py_UNUSED(module), PyObject *object) {
+    buffer_set bufs;
+    bufs.count = 0;
+    byte_span response;
+    if (!(response.data = acquire_buffer(&bufs, object, 0, &response.size))) return NULL;
+    byte_buffer output = {0};
+    int is_expanded = expand_response(response, &output);
+    PyObject *expanded = bytes_or_none(is_expanded ? output.data : NULL, output.used);
+    free(output.data);
+    return release_buffers(&bufs, expanded);
+}
+
 PyMethodDef flow_object_methods[] = {
+    {"expand_flow_results", expand_flow_results, METH_O, NULL},
     {"parse_flow_objects", parse_flow_objects, METH_VARARGS, NULL},
     {"encode_flow_objects", encode_flow_objects, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},

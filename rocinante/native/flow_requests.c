@@ -3,13 +3,13 @@
 #include "glue.h"
 
 #include "bytes.h"
-#include "flow_record.h"
+#include "flow_objects.h"
 #include "packed.h"
 #include "protobuf.h"
 
 /* Protobuf tags */
 enum { SESSION_TAG = 0x09, SEQ_TAG = 0x11, ACK_TAG = 0x19, TIMEOUT_TAG = 0x20, UPDATE_TAG = 0x2A, DELETE_TAG = 0x32 };
-enum { BATCH_TAG = 0x0A, KEYS_TAG = 0x12, RESPONSE_SEQ_TAG = 0x09 };
+enum { BATCH_TAG = 0x0A, FLOWS_TAG = 0x12, TUPLES_TAG = 0x0A, KEYS_TAG = 0x12, RESPONSE_SEQ_TAG = 0x09 };
 enum { DELETE_V4, DELETE_V6, UPDATE_V4, UPDATE_V6 }; /* lanes */
 enum { MESSAGE_BYTES_MAX = 32768, OPTIONS_BYTES_MAX = 512 };
 enum { PROTOCOL_ICMP = 1, PROTOCOL_ICMPV6 = 58 };
@@ -44,19 +44,47 @@ static int take_varint(reader *input, size_t *value) {
     return 0;
 }
 
-/* `take_batch` and `take_keys` return NULL if the request is unusual, or with an exception set. */
+/* Reads the length and the content of a length-delimited field. Returns NULL if it is truncated. */
+static const uint8_t *take_delimited(reader *input, size_t *size) {
+    if (!take_varint(input, size) || *size > remaining(input)) return NULL;
+    input->next += *size;
+    return input->next - *size;
+}
 
-static PyObject *take_batch(reader *input, int *lane) {
-    size_t size;
+/* The following functions that return an object return NULL if the request is unusual, or with an exception set. */
+
+static PyObject *copy_valid_batch(const uint8_t *batch, size_t size, int *lane) {
     uint32_t count;
-    if (!take_tag(input, BATCH_TAG) || !take_varint(input, &size) || size > remaining(input)) return NULL;
-    const uint8_t *batch = input->next;
     const record_layout *layout = fixed_parse(batch, size, &count);
     if (!layout || !count || fixed_find_invalid(layout, batch + HEADER_BYTES, count) != count) return NULL;
     if (layout->key_bytes == KEY_V6_BYTES && fixed_may_be_mapped(batch + HEADER_BYTES)) return NULL;
     *lane = layout->key_bytes == KEY_V4_BYTES ? UPDATE_V4 : UPDATE_V6;
-    input->next += size;
     return PyBytes_FromStringAndSize((const char *)batch, (Py_ssize_t)size);
+}
+
+static PyObject *take_batch(reader *input, int *lane) {
+    size_t size;
+    const uint8_t *batch = take_tag(input, BATCH_TAG) ? take_delimited(input, &size) : NULL;
+    return batch ? copy_valid_batch(batch, size, lane) : NULL;
+}
+
+/* Converts `flows` to a batch, which must also be within the size limit of a message. */
+static PyObject *take_objects(reader *input, int *lane) {
+    uint8_t batch[MESSAGE_BYTES_MAX + KEY_V6_BYTES + WIDE_BYTES];
+    size_t batch_bytes = HEADER_BYTES;
+    uint32_t count = 0;
+    memcpy(batch, "RFB1\1\0\0\0", BATCH_COUNT_OFFSET);
+    for (; take_tag(input, FLOWS_TAG); count++) {
+        size_t size;
+        const uint8_t *message = take_delimited(input, &size);
+        int kind = message ? convert_flow_object(message, size, batch + batch_bytes) : 0;
+        if (!kind || (count && kind != batch[BATCH_KIND_OFFSET])) return NULL;
+        batch[BATCH_KIND_OFFSET] = (uint8_t)kind;
+        batch_bytes += kind == BATCH_V4 ? KEY_V4_BYTES + NARROW_BYTES : KEY_V6_BYTES + WIDE_BYTES;
+        if (batch_bytes > MESSAGE_BYTES_MAX) return NULL;
+    }
+    store_be32(batch + BATCH_COUNT_OFFSET, count);
+    return copy_valid_batch(batch, batch_bytes, lane);
 }
 
 /* Returns whether a key passes `check_key` (flows/key.py) and has no IPv4-mapped addresses. */
@@ -89,6 +117,27 @@ static PyObject *take_keys(reader *input, int *lane) {
     return keys;
 }
 
+/* Like `take_keys`, for `tuples`. */
+static PyObject *take_tuples(reader *input, int *lane) {
+    uint8_t keys[MESSAGE_BYTES_MAX + 1 + KEY_V6_BYTES];
+    size_t keys_bytes = 4, key_bytes = 0;
+    uint32_t count = 0;
+    for (; take_tag(input, TUPLES_TAG); count++) {
+        size_t size;
+        const uint8_t *message = take_delimited(input, &size);
+        uint8_t *key = keys + keys_bytes + 1;
+        size_t length = message ? convert_flow_tuple(message, size, key) : 0;
+        if (!length || (count && length != key_bytes) || !is_plain_key(key, length)) return NULL;
+        key[-1] = (uint8_t)length;
+        key_bytes = length;
+        keys_bytes += 1 + length;
+        if (keys_bytes > MESSAGE_BYTES_MAX) return NULL;
+    }
+    store_be32(keys, count);
+    *lane = key_bytes == KEY_V4_BYTES ? DELETE_V4 : DELETE_V6;
+    return PyBytes_FromStringAndSize((const char *)keys, (Py_ssize_t)keys_bytes);
+}
+
 static PyObject *parse_request(reader input) {
     unsigned long long session = take_fixed64(&input, SESSION_TAG);
     unsigned long long seq = take_fixed64(&input, SEQ_TAG);
@@ -99,15 +148,17 @@ static PyObject *parse_request(reader input) {
     if (take_tag(&input, TIMEOUT_TAG) && !take_varint(&input, &timeout_ms)) return NULL;
     int is_update = take_tag(&input, UPDATE_TAG);
     if (!is_update && !take_tag(&input, DELETE_TAG)) return NULL;
-    if (!take_varint(&input, &size) || size != remaining(&input)) return NULL;
+    if (!take_varint(&input, &size) || !size || size != remaining(&input)) return NULL;
     int lane = 0;
-    PyObject *flows = is_update ? take_batch(&input, &lane) : take_keys(&input, &lane);
+    int has_objects = *input.next == (is_update ? FLOWS_TAG : TUPLES_TAG);
+    PyObject *flows = is_update ? (has_objects ? take_objects : take_batch)(&input, &lane)
+                                : (has_objects ? take_tuples : take_keys)(&input, &lane);
     if (!flows || remaining(&input) > OPTIONS_BYTES_MAX) {
         Py_XDECREF(flows);
         return NULL;
     }
-    return Py_BuildValue("(iKKKnNN)", lane, session, seq, ack, (Py_ssize_t)timeout_ms, flows,
-                         bytes_or_none(input.next, remaining(&input)));
+    return Py_BuildValue("(iKKKnNNO)", lane, session, seq, ack, (Py_ssize_t)timeout_ms, flows,
+                         bytes_or_none(input.next, remaining(&input)), has_objects ? Py_True : Py_False);
 }
 
 static PyObject *parse_flow_request(PyObject *module, PyObject *message) {

@@ -28,6 +28,10 @@ def encode_flow_objects(*_arguments: object) -> None:
     return None
 
 
+def expand_flow_results(_response: Buffer) -> None:
+    return None
+
+
 def fill_times(*_arguments: object) -> None:
     return None
 

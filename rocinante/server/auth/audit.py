@@ -9,19 +9,21 @@ writes the lines, so requests never wait for the disk."""
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import threading
+import time
 from asyncio import CancelledError
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from json.encoder import encode_basestring
 from logging.handlers import WatchedFileHandler
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Final, NamedTuple
 
+from rocinante import log_queue
 from rocinante.errors import ConfigError, OutcomeUnknown, RocinanteError
 from rocinante.server.auth import constants
 from rocinante.server.auth.principal import Principal
@@ -51,8 +53,10 @@ class AuditLog:
 
     def __init__(self) -> None:
         self.is_enabled = False
-        self._queue: SimpleQueue[tuple[datetime, AuditRecord] | None] = SimpleQueue()
-        self._dropped = 0
+        self._queue: SimpleQueue[tuple[float, Sequence[AuditRecord]] | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._queued = self._dropped = 0
+        """Numbers of records, guarded by the lock."""
         self._thread: threading.Thread | None = None
         self._file, self._handler = _NO_FILE, logging.Handler()
         self._to_log = False
@@ -92,10 +96,21 @@ class AuditLog:
 
     def submit(self, record: AuditRecord) -> None:
         """Queues a record for the writer thread. If the queue is full, drops the record and counts it."""
-        if self._queue.qsize() < constants.AUDIT_LINES_MAX:
-            self._queue.put((datetime.now(UTC), record))
-        else:
-            self._dropped += 1
+        self.submit_all((record,))
+
+    def submit_all(self, records: Sequence[AuditRecord]) -> None:
+        """Like `submit`, for records that share their time and one write to the file."""
+        with self._lock:
+            accepted = records[: constants.AUDIT_LINES_MAX - self._queued]
+            self._queued += len(accepted)
+            self._dropped += len(records) - len(accepted)
+            if accepted:
+                self._queue.put((time.time(), accepted))
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether the writer thread has fallen so far behind that callers should slow down."""
+        return self._queued >= constants.AUDIT_BACKLOG_LINES
 
     def close(self) -> None:
         """Flushes the queued records and stops the writer thread."""
@@ -108,17 +123,22 @@ class AuditLog:
 
     def _run_writer_loop(self) -> None:
         while (item := self._queue.get()) is not None:
-            if self._dropped:
+            lines = _format_records(*item)
+            with self._lock:
+                self._queued -= len(lines)
                 lost, self._dropped = self._dropped, 0
+            if lost:
                 logger.warning("dropped %d audit records because the audit log could not be written fast enough", lost)
-            self._write_line(_format_record(*item))
+            if self._file != _NO_FILE:
+                self._handler.emit(_make_log_record("\n".join(lines)))
+            if self._to_log:
+                self._log_lines(lines)
 
-    def _write_line(self, line: str) -> None:
-        record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, line, (), None)
-        if self._file != _NO_FILE:
-            self._handler.emit(record)
-        if self._to_log:
-            logger.handle(record)
+    def _log_lines(self, lines: Sequence[str]) -> None:
+        for line in lines:
+            if self._file == _NO_FILE:  # a stalled log must not delay the file
+                log_queue.wait_for_capacity()
+            logger.handle(_make_log_record(line))
 
 
 class _AuditFileHandler(WatchedFileHandler):
@@ -149,17 +169,18 @@ def _open_audit_file(file: Path) -> logging.Handler:
         raise ConfigError([f"{file}: cannot write the audit log: {error.strerror}"]) from None
 
 
-def _format_record(timestamp: datetime, record: AuditRecord) -> str:
-    principal = record.principal
-    content = {
-        "time": timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        "by": principal.name,
-        "shown_by": principal.auth_method,
-        "from": record.address,
-        "right": record.permission,
-        "did": record.operation,
-        "what": record.subject[: constants.AUDIT_CHARACTERS_MAX],
-        "count": record.item_count,
-        "outcome": record.outcome,
-    }
-    return json.dumps(content, ensure_ascii=False).encode(errors="backslashreplace").decode()
+def _make_log_record(text: str) -> logging.LogRecord:
+    return logger.makeRecord(logger.name, logging.INFO, __file__, 0, text, (), None)
+
+
+def _format_records(time_s: float, records: Sequence[AuditRecord]) -> list[str]:
+    """Formats each record as a JSON object, at a fraction of the cost of `json.dumps`."""
+    timestamp = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    quote = encode_basestring
+    lines = [
+        f'{{"time": "{timestamp}", "by": {quote(principal.name)}, "shown_by": {quote(principal.auth_method)}, '
+        f'"from": {quote(address)}, "right": {quote(permission)}, "did": {quote(operation)}, '
+        f'"what": {quote(subject[: constants.AUDIT_CHARACTERS_MAX])}, "count": {count:d}, "outcome": {quote(outcome)}}}'
+        for principal, address, permission, operation, subject, count, outcome in records
+    ]
+    return [line if line.isascii() else line.encode(errors="backslashreplace").decode() for line in lines]

@@ -18,6 +18,8 @@ REVOKED_SESSIONS_MAX: Final = 100_000
 """Maximum number of logged-out browser sessions that are remembered. Each is kept until its cookie expires."""
 AUDIT_LINES_MAX: Final = 100_000
 """Maximum number of audit records waiting to be written. Further records are dropped and counted."""
+AUDIT_BACKLOG_LINES: Final = 20_000
+"""Number of waiting audit records from which flow writes no longer share rounds, which slows them down."""
 AUDIT_CHARACTERS_MAX: Final = 1_000
 """Maximum number of characters of the changed key or member in an audit record."""
 AUDIT_CLOSE_TIMEOUT_S: Final = 5.0

@@ -58,6 +58,9 @@ def call_flow_functions() -> None:
     messages = record_call(EXTENSION, "encode_flow_objects", 1, payload(batch), b"dc1")
     for request in (b"\x12" + messages[0], b""):
         record_call(EXTENSION, "parse_flow_objects", request, 1, 255, 1024)
+    response = flow_pb2.UpdateFlowsResponse(applied=b"\1", packed={"found": b"\1", "origins": ["dc1"], "batch": batch})
+    assert record_call(EXTENSION, "expand_flow_results", response.SerializeToString())
+    assert record_call(EXTENSION, "expand_flow_results", b"\xff") is None
     for candidate in (batch, b""):
         record_call(EXTENSION, "fill_times", candidate, 1, 2, np.ones(256, np.uint64), np.zeros(1, np.int64))
     (batch,) = encode_batch(

@@ -20,7 +20,7 @@ from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.tokens import bearer_header, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
 from rocinante.pb.v1 import admin_pb2, backend_pb2, cluster_pb2, flow_pb2
-from rocinante.server.api.grpc.router import _describe_change
+from rocinante.server.api.grpc.audit_subjects import describe_change
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.policy_store import PolicyStore
@@ -199,4 +199,4 @@ def test_write_is_audited_after_client_cancels(
 
 def test_grpc_time_change_is_described_with_both_times() -> None:
     response = cluster_pb2.SetTimeResponse(previous_ms=5, now_ms=9)
-    assert _describe_change(cluster_pb2.SetTimeRequest(expected_ms=8), response) == "from 5 ms to 9 ms"
+    assert describe_change(cluster_pb2.SetTimeRequest(expected_ms=8), response) == "from 5 ms to 9 ms"

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import random
 from contextlib import closing
+from copy import copy
 
 import grpc
 import pytest
@@ -16,17 +18,21 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.client import CallFailed
+from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
 from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.grpc.flow_writes.sources import WriteStream
+from rocinante.server.api.grpc.router import GrpcRouter
+from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
-from tests.integration.grpc.write_stream import WRITE, RawWriteStream, claim, make_flow, release, summarize
+from tests.integration.grpc.write_stream import WRITE, RawWriteStream, as_objects, claim, make_flow, release, summarize
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
+from tests.support.native_backends import require_c_extension
 from tests.support.polling import wait_until
 
 A, B = make_flow(1), make_flow(2)
@@ -47,12 +53,19 @@ def make_random_request(rng):
         claim(*flows, fields=["color"]),
         claim(*flows, decisions=[{"decided_ms": 5}]),
         claim(A, batch=b"", flows=[record_to_message(FlowRecord(flows[0], backend_name="web"))]),
+        as_objects(claim(A, *flows, backend="[2001:db8::5]:80")),
+        as_objects(claim(*flows, fields=["color"])),
+        as_objects(release(A, *flows)),
+        pb.UpdateFlowsRequest(flows=[{"original": {"protocol": 6}}]),
+        pb.DeleteFlowsRequest(tuples=[{"protocol": 6}]),
         release(*flows, origin="*"),
         release(A, *flows),
         pb.DeleteFlowsRequest(keys=[alternate_key(flows[0].key())]),
         pb.DeleteFlowsRequest(keys=[flows[0].key()[::-1]]),
     ]
-    return rng.choice(usual * 6 + unusual)
+    if rng.random() < 0.3:
+        return rng.choice(unusual)
+    return rng.choice([as_objects, copy])(rng.choice(usual))
 
 
 def call_unary(client, message):
@@ -70,12 +83,15 @@ def call_unary(client, message):
 
 @either_transport
 @pytest.mark.parametrize("seed", range(2))
-def test_stream_and_unary_calls_match_general_handlers(serve, monkeypatch, seed):
+def test_stream_and_unary_calls_match_general_handlers(serve, monkeypatch, tmp_path, seed):
     monkeypatch.setattr(LocalNode, "now_ms", lambda _node: 4 * 10**12)
 
     def run(*, is_streamed):
         rng = random.Random(seed)
-        with LocalNode() as node, closing(RawGrpcClient(f"127.0.0.1:{serve(node).port}")) as client:
+        store, audit_path = PolicyStore(), tmp_path / "audit"
+        audit_path.write_text("")
+        store.audit.configure(to_log=False, file=audit_path)
+        with LocalNode() as node, closing(RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=store).port}")) as client:
             stream = RawWriteStream(client)
             messages = [stream.wrap(make_random_request(rng)) for _ in range(300)]
             messages += rng.sample(messages, 20)  # retries
@@ -87,22 +103,48 @@ def test_stream_and_unary_calls_match_general_handlers(serve, monkeypatch, seed)
                     result = getattr(response, response.WhichOneof("result"))
                     assert result.history == node.state.history_token(result.index)
                     result.index, result.history = 0, b""
-            return responses, sorted(node.state.list_flows(FlowFilter(), 999, b"", 0).flows)
+            store.audit.close()
+            records = [json.loads(line) | {"time": None} for line in audit_path.read_text().splitlines()]
+            for record in records:
+                record["from"] = record["from"].partition(":")[0]
+            return responses, sorted(node.state.list_flows(FlowFilter(), 999, b"", 0).flows), records
 
     streamed, unary = run(is_streamed=True), run(is_streamed=False)
     monkeypatch.setattr(native.compiled, "parse_flow_request", lambda _message: None)
+    monkeypatch.setattr(native.compiled, "parse_flow_objects", lambda *_arguments: None)
+    monkeypatch.setattr(native.compiled, "expand_flow_results", lambda _response: None)
+    assert len(streamed[2]) > 200
     assert streamed == unary == run(is_streamed=False)
     assert {0, 1, 2, "INVALID_ARGUMENT"} <= set(map(summarize, streamed[0]))
+
+
+def test_audited_objects_never_reach_general_handlers(node, serve, monkeypatch, tmp_path):
+    require_c_extension()
+    store = PolicyStore()
+    store.audit.configure(to_log=False, file=tmp_path / "audit")
+    with closing(RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=store).port}")) as client:
+        stream = RawWriteStream(client)
+        assert stream.exchange(release(A)) == [0]
+        monkeypatch.setattr(GrpcRouter, "dispatch", lambda _router, _route, call, _payload: reject(call))
+        renewal = claim(A, if_absent=False, if_present=True, fields=["deadline_ms"])
+        assert stream.exchange(*map(as_objects, (claim(A, B), renewal, release(A, B)))) == [2, 1, 2]
+    store.audit.close()
+
+
+async def reject(call):
+    call.finish(GrpcStatus.INTERNAL)
 
 
 @either_transport
 def test_bad_request_fails_alone(grpc_client):
     stream = RawWriteStream(grpc_client)
+    with_invalid_origin = pb.UpdateFlowsRequest(flows=[record_to_message(FlowRecord(A), "~~~~~")])
     bad_requests = [
         b"",
         b"\xff",
         b"\x20\x01" * 100,
         claim(A, batch=b"short"),
+        stream.wrap(with_invalid_origin).SerializeToString().replace(b"~~~~~", b"\xff" * 5),
         claim(*map(make_flow, range(limits.FLOW_UPDATE_RECORDS_MAX + 1))),
         pb.DeleteFlowsRequest(keys=[b""] * 3_000_000),
         stream.wrap(claim(A), seq=0),

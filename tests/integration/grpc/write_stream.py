@@ -5,8 +5,10 @@ from __future__ import annotations
 from itertools import count
 from queue import SimpleQueue
 
-from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.flows import FlowRecord, FlowTuple, decode_batch
 from rocinante.flows.batch import encode_single_batch
+from rocinante.flows.key import unpack_key
+from rocinante.formats.flow_messages import record_to_message, tuple_to_message
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -26,6 +28,17 @@ def claim(*flows, backend="10.0.0.1:80", **options):
 
 def release(*flows, **options):
     return pb.DeleteFlowsRequest(keys=[flow.key() for flow in flows], **options)
+
+
+def as_objects(request):
+    """Converts a result of `claim` or `release` to the form of the manual's examples."""
+    if isinstance(request, pb.UpdateFlowsRequest):
+        request.flows.extend(map(record_to_message, decode_batch(request.batch)))
+        request.ClearField("batch")
+    else:
+        request.tuples.extend(tuple_to_message(unpack_key(key)) for key in request.keys)
+        request.ClearField("keys")
+    return request
 
 
 def summarize(response):

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,9 @@ from rocinante import log_queue
 from rocinante.cli.agent.run import AgentRunner
 from rocinante.errors import EXIT_STORAGE
 from rocinante.log_queue import dropped_lines, queued_output
+from rocinante.server.auth import audit
+from rocinante.server.auth import constants as auth_constants
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.daemon.systemd import JournalHandler
 from tests.integration.node.helpers import get_metrics, send_rest, wait_log
 from tests.support.cluster import ADDRESS, WAIT_TIMEOUT_S, Cluster
@@ -50,6 +54,22 @@ def test_oldest_log_lines_are_dropped_and_counted_when_reader_stalls(tmp_path: P
     assert numbers == sorted(numbers)
     assert 0 < dropped == LINES - len(numbers)
     assert sum(map(int, re.findall(r"(\d+) log lines were dropped", text))) == dropped
+
+
+def test_burst_of_audit_records_does_not_overflow_the_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_queue, "QUEUE_BYTES_MAX", 2_000)
+    monkeypatch.setattr(log_queue, "DRAIN_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(auth_constants, "AUDIT_CLOSE_TIMEOUT_S", WAIT_TIMEOUT_S)
+    sent: list[object] = []
+    monkeypatch.setattr(
+        audit.logger, "handle", lambda record: log_queue.submit_log_line(partial(sent.append, record), 100)
+    )
+    with stderr_to(tmp_path / "log"), queued_output("stderr"):
+        log = audit.AuditLog()
+        log.configure(to_log=True, file=Path())
+        log.submit_all([audit.AuditRecord(UNRESTRICTED_PRINCIPAL, "", "", "")] * 100)
+        log.close()
+    assert len(sent) == 100
 
 
 def test_log_lines_written_to_closed_pipe_are_counted_as_dropped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ TESTS: Final = (
     "tests/unit/native/test_batches.py",
     "tests/unit/native/test_checksum_module.py",
     "tests/unit/native/test_wal_writer.py",
+    "tests/unit/native/test_flow_objects.py",
     "tests/unit/native/test_flow_requests.py",
     "tests/unit/native/test_index.py",
     "tests/unit/native/test_stick_updates.py",

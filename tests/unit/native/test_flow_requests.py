@@ -7,19 +7,46 @@ import pytest
 from rocinante import native
 from rocinante.native import fallback
 from rocinante.pb.v1 import flow_pb2 as pb
-from tests.fuzz.targets.flow_requests import check_direct_frames, check_flow_request, frame_seeds, request_seeds
+from tests.fuzz.targets.flow_requests import (
+    check_direct_frames,
+    check_flow_request,
+    check_flow_results,
+    frame_seeds,
+    request_seeds,
+    response_seeds,
+)
 from tests.support.native_backends import require_c_extension
 
 
-@pytest.mark.parametrize("lane", range(4))
-def test_parser_agrees_with_protobuf_on_truncated_and_corrupt_requests(lane):
+@pytest.mark.parametrize("number", range(8))
+def test_parser_agrees_with_protobuf_on_truncated_and_corrupt_requests(number):
     require_c_extension()
-    message = request_seeds()[lane]
-    assert native.compiled.parse_flow_request(message)[:5] == (lane, 9, 3, 2, 500)
+    message = request_seeds()[number]
+    assert native.compiled.parse_flow_request(message)[:5] == (number % 4, 9, 3, 2, 500)
     for offset in range(len(message) + 1):
         check_flow_request(message[:offset])
         for byte in (0, 1, 6, 0x10, 0x12, 0x28, 0x3A, 0x80, 0xFF):
             check_flow_request(message[:offset] + bytes((byte,)) + message[offset + 1 :])
+
+
+@pytest.mark.parametrize(("count", "is_usual"), [(363, True), (364, False), (1500, False)])
+def test_objects_are_unusual_if_their_batch_is_large(count, is_usual):
+    require_c_extension()
+    endpoint = {"address": bytes(4)}
+    flows = [{"original": {"source": endpoint, "destination": endpoint}}] * count
+    message = pb.WriteFlowsRequest(session=1, seq=1, update={"flows": flows}).SerializeToString()
+    assert (native.compiled.parse_flow_request(message) is not None) == is_usual
+
+
+def test_results_agree_with_python_for_truncated_and_corrupt_responses():
+    require_c_extension()
+    (response,) = response_seeds()
+    results = pb.UpdateFlowsResponse.FromString(native.compiled.expand_flow_results(response)).results
+    assert [(result.applied, result.flow.origin) for result in results] == [(True, "dc2"), (False, ""), (False, "dc1")]
+    for offset in range(len(response) + 1):
+        check_flow_results(response[:offset])
+        for byte in (0, 1, 3, 0x80, 0xFF):
+            check_flow_results(response[:offset] + bytes((byte,)) + response[offset + 1 :])
 
 
 def test_direct_frames_agree_with_fallback_when_truncated_or_corrupt():

@@ -315,6 +315,8 @@ class GrpcSharedResources:
         self._slow_worker = EagerExecutor(max_workers=1, thread_name_prefix="grpc-slow")
         self.dispatch_unary: Callable[[TransportCall, bytes], Awaitable[None]]
         """Runs the handler of a unary call that has been admitted. Set by the router."""
+        self.close_callbacks: list[Callable[[], None]] = []
+        """Functions that run when the server has stopped."""
         self.streams = StreamRegistry()
         self.leader_loss = LeaderLossMonitor(leader.has_leader, self.now_s)
 
@@ -324,7 +326,9 @@ class GrpcSharedResources:
         return "https" if self.tls is not None and not self.tls.allow_plaintext else "http"
 
     def close(self) -> None:
-        """Shuts down the thread pools without waiting for their work to finish."""
+        """Runs the `close_callbacks`, and shuts down the thread pools without waiting for their work to finish."""
+        for callback in self.close_callbacks:
+            callback()
         for workers in (self._workers, self.readers, self._slow_worker):
             workers.close()
 

@@ -3,11 +3,10 @@ watches of `watch/`."""
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final
 
 from rocinante import limits
@@ -16,11 +15,12 @@ from rocinante.flows import FlowError, check_key, unpack_record
 from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
 from rocinante.flows.session import SESSION_ZONE
-from rocinante.formats import flow_messages, flow_objects, protobuf_wire
+from rocinante.formats import flow_messages, flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.flow_put import PutFastPath
+from rocinante.server.api.grpc.flow_results import expand_results
 from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
@@ -34,11 +34,9 @@ from rocinante.state.events import AppliedEvents
 from rocinante.tables.aggregation import FlowGroup, merge_groups
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import decode_put
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, parse_packed_keys
+from rocinante.tables.flow_lookup import parse_packed_keys
 from rocinante.tables.flow_rows import StoredFlow
 
-_RESULT_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse, "results")
-_RESULT_FLOW_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse.Result, "flow")
 _INLINE_KEYS_BYTES_MAX: Final = 2_048 * KEY_V4_BYTES
 """Packed keys up to this total size are looked up directly on the event loop (about 0.5 ms)."""
 
@@ -132,12 +130,8 @@ class FlowService(GrpcService):
         response.history = self._state.history_token(response.index)
         if encoded_batch:
             return response
-        is_small = len(request.flows) <= flows.INLINE_FLOWS_MAX
-        return (
-            _expand_update_response(response)
-            if is_small
-            else await ctx.offload(partial(_expand_update_response, response))
-        )
+        expand = partial(expand_results, response.SerializeToString())
+        return expand() if len(request.flows) <= flows.INLINE_FLOWS_MAX else await ctx.offload(expand)
 
     def _publish_before_commit(self, reader: str, body: bytes) -> None:
         """Sends the flows of a small write to watches before it is committed. `body` is the body of its command."""
@@ -325,41 +319,6 @@ def _select_objects(
     parsed: flow_objects.ParsedObjects | None, messages: Iterable[pb.FlowRecord]
 ) -> flow_updates.BatchSource:
     return partial(flow_messages.records_from_messages, messages) if parsed is None else parsed.batch
-
-
-def _expand_update_response(response: pb.UpdateFlowsResponse) -> bytes:
-    """Serializes an UpdateFlows response with one result message per flow, in place of its batches."""
-    packed = response.packed
-    # A marker selects a batch and an origin. Nearly all responses have a single marker.
-    encoded = {
-        marker: flow_objects.encode_objects(
-            packed.variable if marker & VARIABLE_RECORD_FLAG else packed.batch,
-            packed.origins[(marker & ~VARIABLE_RECORD_FLAG) - 1],
-        )
-        for marker in set(packed.found) - {0}
-    }
-    positions = {0: itertools.count(), VARIABLE_RECORD_FLAG: itertools.count()}
-    header = pb.UpdateFlowsResponse(
-        index=response.index,
-        records=response.records,
-        leader=response.leader,
-        decisions_checked=response.decisions_checked,
-        history=response.history,
-    )
-    parts = [header.SerializeToString()]
-    for applied, marker in zip(response.applied, packed.found, strict=True):
-        flow = encoded[marker][next(positions[marker & VARIABLE_RECORD_FLAG])] if marker else b""
-        parts += _encode_result_prefix(applied, len(flow)), flow
-    return b"".join(parts)
-
-
-@lru_cache(maxsize=1024)
-def _encode_result_prefix(applied: int, flow_bytes: int) -> bytes:
-    """Returns the part of an element of `results` that precedes its length-prefixed flow."""
-    fields = pb.UpdateFlowsResponse.Result(applied=bool(applied)).SerializeToString()
-    if flow_bytes:
-        fields += _RESULT_FLOW_TAG
-    return _RESULT_TAG + protobuf_wire.encode_varint(len(fields) + flow_bytes) + fields
 
 
 def _flow_count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:

@@ -7,6 +7,7 @@ deduplication and results are the same as for any other write.
 - `sources.py`: a stream or a unary call, with its queue of requests and its form of response.
 - `messages.py`: the encoding of the stream's messages.
 - `commands.py`: converts the usual requests to commands.
+- `audit.py`: writes their audit records.
 - `rounds.py`: proposes them, and passes every other request to the general handler of Update or Delete."""
 
 __all__: list[str] = []

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.identity import is_valid_name
 from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc.flow_results import expand_results
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.handlers import flow_updates, flows
 from rocinante.server.auth import flow_access
@@ -115,16 +116,18 @@ class ResponseEncoder:
         self._new_deletion = partial(pb.DeleteFlowsResponse, index=index, leader=leader, history=history)
         self._deletions: dict[bytes, bytes] = {}
 
-    def encode(self, path: str, outcome: CommandResult) -> bytes:
-        """Returns the response of the method `path`. Raises the command's error."""
+    def encode(self, path: str, outcome: CommandResult, has_objects: bool) -> bytes:
+        """Returns the response of the method `path`, in the form of the request. Raises the command's error."""
         if isinstance(outcome, bytes):
             if path is UPDATE_PATH and outcome[0] == UPDATE_OUTCOME_TAG:
-                return outcome[1:] + self._update_fields
+                response = outcome[1:] + self._update_fields
+                return expand_results(response) if has_objects else response
             if path is DELETE_PATH:
                 if outcome not in self._deletions:
                     self._deletions[outcome] = self._encode_value(path, outcome)
                 return self._deletions[outcome]
-        return self._encode_value(path, outcome)
+        response = self._encode_value(path, outcome)
+        return expand_results(response) if has_objects and path is UPDATE_PATH else response
 
     def _encode_value(self, path: str, outcome: CommandResult) -> bytes:
         value = decode_outcome_if_encoded(outcome)

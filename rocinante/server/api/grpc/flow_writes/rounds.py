@@ -2,8 +2,8 @@
 lone request does not wait, and rounds grow with the load.
 
 A round takes only requests that are small, valid and permitted. Any other runs *alone* in the general handler, which
-also produces all rejections and audit records. If a round fails as a whole, for example because the table is full,
-its requests continue alone, so that none fails because of another. Their request IDs make that safe."""
+also produces all rejections. If a round fails as a whole, for example because the table is full, its requests continue
+alone, so that none fails because of another. Their request IDs make that safe."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from rocinante.net.metadata import reason_metadata
 from rocinante.net.server_call import IncomingCall
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, TransportCall, session_from_metadata
+from rocinante.server.api.grpc.flow_writes.audit import RoundAuditor
 from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS, CommandTemplates, ResponseEncoder, is_permitted
 from rocinante.server.api.grpc.flow_writes.messages import WrappedRequest
 from rocinante.server.api.grpc.flow_writes.sources import (
@@ -35,17 +36,20 @@ from rocinante.server.api.grpc.flow_writes.sources import (
 from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.handlers.context import SESSION_KEYS
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import SessionCommand
 
 _LANE_COUNT: Final = len(LANE_PATHS)
-_Member = tuple[WriteSource, QueuedRequest, SessionCommand]
+_Member = tuple[WriteSource, QueuedRequest, SessionCommand, bool]
+"""A request of a round: its source, the request, its command, and whether it has protobuf objects."""
 
 
 class _Round:
     """The requests of one proposal. They are sorted by lane, as far as the order within each source allows."""
 
-    def __init__(self, shared: GrpcSharedResources) -> None:
+    def __init__(self, shared: GrpcSharedResources, auditor: RoundAuditor | None) -> None:
+        self.auditor = auditor
         self._templates = CommandTemplates(shared.node, shared.leader.status().datacenter)
         self._authenticate = None if shared.policy_store.policy.is_open else shared.authenticate
         self._default_timeout_s = shared.node.request_timeout_s
@@ -63,10 +67,10 @@ class _Round:
         principal = self._authenticate(source.call) if self._authenticate else None
         position = size_bytes = 0
         while queue and size_bytes < constants.FLOW_ROUND_SOURCE_BYTES and position < constants.FLOW_ROUND_PASSES:
-            parsed, message, arrival_s = queue[0]
+            parsed, message, arrival_s = request = queue[0]
             if parsed is None:
                 break
-            lane, session, seq, ack, timeout_ms, flows, options = parsed
+            lane, session, seq, ack, timeout_ms, flows, options, has_objects = parsed
             deadline_s = arrival_s + (timeout_ms / 1000 or self._default_timeout_s)
             template = self._templates[lane, options]
             if template is None or deadline_s < self._deadline_s_min:
@@ -79,8 +83,11 @@ class _Round:
             if arrival_s < self.first_arrival_s:
                 self.first_arrival_s = arrival_s
             position += (lane - position) % _LANE_COUNT
-            self._passes[position].append((source, queue.popleft(), (kind, session, seq, ack, encode_body(flows))))
-            size_bytes += len(message) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES
+            command = kind, session, seq, ack, encode_body(flows)
+            self._passes[position].append((source, queue.popleft(), command, has_objects))
+            if self.auditor is not None:
+                self.auditor.begin(request, source.call, principal or UNRESTRICTED_PRINCIPAL, (lane, options))
+            size_bytes += len(flows if has_objects else message) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES
         if not size_bytes:
             return False
         self.size_bytes += size_bytes
@@ -118,6 +125,8 @@ class FlowWriteScheduler:
         self._tasks: set[asyncio.Task[None]] = set()
         self._stream_count = 0
         self._trailer = ResponseTrailer((), b"")
+        self._auditor = RoundAuditor(shared.policy_store.audit)
+        shared.close_callbacks.append(self._auditor.close)
 
     async def serve_stream(self, ctx: GrpcContext, messages: AsyncIterator[bytes]) -> None:
         if self._stream_count >= limits.FLOW_STREAMS_MAX:
@@ -125,10 +134,12 @@ class FlowWriteScheduler:
                 f"this node already has {limits.FLOW_STREAMS_MAX} write streams: use separate Update and Delete calls"
             )
         self._stream_count += 1
+        self._auditor.stream_addresses[ctx.incoming] = ctx.incoming.address
         try:
             await WriteStream(ctx.incoming, self._add_source, self._shared.now_s).serve(messages)
         finally:
             self._stream_count -= 1
+            del self._auditor.stream_addresses[ctx.incoming]
 
     def try_accept_call(self, call: IncomingCall, request: bytes) -> bool:
         """Takes over a unary call if it has the usual form. Returns whether it did."""
@@ -137,7 +148,7 @@ class FlowWriteScheduler:
             request_id = session_from_metadata(call.metadata)
         except InvalidArgument:
             return False
-        if request_id is None or len(request) > INLINE_BYTES_MAX or shared.policy_store.audit.is_enabled:
+        if request_id is None or len(request) > INLINE_BYTES_MAX:
             return False
         timeout_ms = max(1, ceil(1000 * shared.timeout_s(call, uses_client_deadline=True)))
         message = WrappedRequest(call.path, request, request_id, timeout_ms).encode()
@@ -172,13 +183,15 @@ class FlowWriteScheduler:
             self._wait_timer = None
         ready = self._ready
         try:
-            new_round = _Round(self._shared)
-            is_audited = self._shared.policy_store.audit.is_enabled
+            audit = self._shared.policy_store.audit
+            new_round = _Round(self._shared, self._auditor if audit.is_enabled else None)
+            # Rounds can produce records faster than the node's log takes them, and none may be dropped for that reason.
+            is_throttled = audit.is_backlogged
             while ready and new_round.size_bytes < constants.FLOW_ROUND_BYTES:
                 source = ready.popleft()
                 if not source.queue:
                     source.resume()
-                elif is_audited or not new_round.take_requests(source):
+                elif is_throttled or not new_round.take_requests(source):
                     self._run_alone(source, [source.queue.popleft()])
             if new_round.sources:
                 self._propose(new_round)
@@ -189,7 +202,7 @@ class FlowWriteScheduler:
     def _propose(self, new_round: _Round) -> None:
         shared = self._shared
         passes = new_round.list_passes()
-        commands = [command for _, members in passes for _, _, command in members]
+        commands = [command for _, members in passes for _, _, command, _ in members]
         try:
             future = shared.node.propose_flow_writes(commands, timeout_s=new_round.deadline_s - shared.now_s())
         except RocinanteError as error:
@@ -222,16 +235,22 @@ class FlowWriteScheduler:
         encode = ResponseEncoder(outcome.index, shared.leader.status().leader, history).encode
         results: Any = outcome.result
         remaining = iter(results)
-        for path, members in finished.list_passes():
+        passes = finished.list_passes()
+        for path, members in passes:
             succeeded = len(members)
-            for (source, _, (_, _, seq, _, _)), result in zip(members, remaining, strict=False):
+            for (source, request, (_, _, seq, _, _), has_objects), result in zip(members, remaining, strict=False):
                 try:
-                    source.respond(seq, path, encode(path, result), trailer)
+                    source.respond(seq, path, encode(path, result, has_objects), trailer)
                 except RocinanteError as error:
+                    if (pending := self._auditor.remove(request)) and error.may_have_happened:
+                        self._auditor.record_unknown_outcome(pending)
                     succeeded -= 1
                     self._stats[path].record_completion(error.code.value, latency_s)
                     self._fail(source, seq, error)
             self._stats[path].record_completion(GrpcStatus.OK.name, latency_s, succeeded)
+        if finished.auditor is not None:
+            requests = [member[1] for _, members in passes for member in members]
+            finished.auditor.record_outcomes(zip(requests, results, strict=True))
         for source in finished.sources:
             source.resume()
 
@@ -244,8 +263,10 @@ class FlowWriteScheduler:
     def _dissolve(self, failed: _Round, error: RocinanteError) -> None:
         requests: defaultdict[WriteSource, list[QueuedRequest]] = defaultdict(list)
         for _, members in failed.list_passes():
-            for source, request, _ in members:
+            for source, request, _, _ in members:
                 requests[source].append(request)
+                if not error.may_have_happened:
+                    self._auditor.remove(request)
         for source, own in requests.items():
             self._run_alone(source, own, error)
 
@@ -253,8 +274,8 @@ class FlowWriteScheduler:
         self, source: WriteSource, requests: Sequence[QueuedRequest], round_error: RocinanteError | None = None
     ) -> None:
         async def run() -> None:
-            for _, message, arrival_s in requests:
-                await self._call_handler(source, message, arrival_s, round_error)
+            for request in requests:
+                await self._call_handler(source, request, round_error)
                 source.flush()
             source.resume()
 
@@ -263,9 +284,11 @@ class FlowWriteScheduler:
         task.add_done_callback(self._tasks.discard)
 
     async def _call_handler(
-        self, source: WriteSource, message: bytes, arrival_s: float, round_error: RocinanteError | None
+        self, source: WriteSource, request: QueuedRequest, round_error: RocinanteError | None
     ) -> None:
         shared = self._shared
+        _, message, arrival_s = request
+        pending = self._auditor.remove(request)
         try:
             wrapped = WrappedRequest.decode(message)
         except InvalidArgument as error:
@@ -279,6 +302,7 @@ class FlowWriteScheduler:
         # Most requests of a round that has timed out are about to time out too. Retrying them would add to an overload.
         margin_s = constants.FLOW_ROUND_TIMEOUT_S_MIN if isinstance(round_error, OutcomeUnknown) else 0.0
         if deadline_s <= shared.now_s() + margin_s:
+            self._auditor.record_unknown_outcome(pending)
             self._fail(source, seq, round_error or Unavailable("timed out: the write was not proposed"))
             return
         call = _EmbeddedCall(source.call, wrapped, deadline_s)
@@ -287,6 +311,8 @@ class FlowWriteScheduler:
         if call.message is not None:
             source.respond(seq, wrapped.path, call.message, trailer)
         elif isinstance(round_error, OutcomeUnknown):  # a rejection would claim that nothing was written
+            if call.status is not GrpcStatus.DEADLINE_EXCEEDED:  # otherwise the router has written the record
+                self._auditor.record_unknown_outcome(pending)
             self._fail(source, seq, round_error)
         else:
             source.fail(seq, call.status, call.text, trailer)

@@ -22,7 +22,7 @@ from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
 from rocinante.server.api.grpc.flow_writes.messages import RESPONSE_TAGS, wrap_error
 
-ParsedRequest = tuple[int, int, int, int, int, bytes, bytes]
+ParsedRequest = tuple[int, int, int, int, int, bytes, bytes, bool]
 """The result of `parse_flow_request` (`native/_compiled.pyi`)."""
 QueuedRequest = tuple[ParsedRequest | None, bytes, float]
 """A WriteFlowsRequest: its fields if it has the usual form, the message, and its arrival time."""
