@@ -1,7 +1,7 @@
 """The flows that an affinity holds, with their lock, queues and eviction. Performs no network I/O.
 
-Every change of state is decided by `transitions.step`. The table derives the rest from the new state: the
-backend of lock-free lookups, the queues, the waiting callers and the saved write.
+`transitions.step` decides each change of state, except for three frequent ones that are inlined here. The table derives
+the rest from the new state: the backend of lock-free lookups, the queues, the waiting callers and the saved write.
 
 Thread-safe. Lookups read `assignments` without the lock."""
 
@@ -48,7 +48,7 @@ from rocinante.client.affinity.states import (
     is_awaited,
 )
 from rocinante.client.affinity.stored import StoredAssignment
-from rocinante.client.affinity.transitions import step
+from rocinante.client.affinity.transitions import can_occur, step
 from rocinante.client.affinity.write_queue import WriteQueue
 from rocinante.client.blocking_primitives import TaskAwareCondition
 from rocinante.flows import Backend, FlowTuple
@@ -103,6 +103,7 @@ class AssignmentTable:
         self.is_degraded = False
         """Whether callers skip waiting for their writes because the cluster was recently slow or unavailable."""
         self.is_closed = False
+        self._impossible_event = ""
         for assignment in self._saved_writes.load() if self._saved_writes else ():
             with self.lock:
                 self._insert(assignment)
@@ -133,6 +134,26 @@ class AssignmentTable:
     def count_error(self) -> None:
         with self.lock:
             self.counters["errors"] += 1
+
+    def check_invariants(self) -> None:
+        """Raises `AssertionError` if an impossible event has occurred, or if anything that the table derives from the
+        states disagrees with them. It visits every flow, so only tests and simulations call it."""
+        with self.lock:
+            assert not self._impossible_event, self._impossible_event
+            entries = set(self.assignments.values())
+            pending = {entry for entry in entries if isinstance(entry.state, Pending)}
+            queued = list(self._queue)
+            assert len(set(queued)) == len(queued), "a write is in two queues"
+            assert pending.issuperset(queued), "a queued flow has no pending write"
+            assert len(pending) - len(queued) <= self._in_flight, "a pending write is neither queued nor in flight"
+            assert entries.issuperset(self.ahead_of_mirror.values()), "a removed flow waits for the mirror"
+            assert entries.issuperset(self._urgent_assignments.values()), "a removed flow is urgent"
+            awaited = {entry for entry in entries if entry.write_future is not None}
+            assert awaited == self._awaited_assignments.keys(), "a waiting caller is not registered"
+            assert all(is_awaited(entry.state) for entry in awaited), "a caller waits for a settled flow"
+            for entry in entries:
+                assert not isinstance(entry.state, Unknown), "an unknown flow has an entry"
+                assert entry.backend in (None, get_served_backend(entry.state)), "lookups return an outdated backend"
 
     # --- called by the application
 
@@ -419,6 +440,8 @@ class AssignmentTable:
         previous = assignment.state
         state, conflict = step(previous, event)
         if state is previous:
+            if not can_occur(previous, event.kind):
+                self._impossible_event = f"{event.kind.name} cannot occur in {previous}"
             return
         if isinstance(state, Unknown):
             self._remove(assignment)

@@ -1,7 +1,9 @@
 """The state machine of a flow in an affinity: a pure function of a state (`states.py`) and an event (`events.py`).
 
-`TRANSITIONS`, at the end of this module, is the only definition. Each row lists every kind of event once, so a new
-state or event needs a decision for each of its cells. `_keep` marks the events that change nothing or cannot occur.
+`TRANSITIONS`, at the end of this module, defines it. Each row lists every kind of event once, so a new state or event
+needs a decision for each of its cells. `_keep` marks the events that change nothing, and `_impossible` those that
+cannot occur. For speed, `AssignmentTable` inlines three cells: a claim, its confirmation, and a first lookup in the
+mirror.
 
 These are the usual paths:
 
@@ -55,7 +57,17 @@ def step(state: State, event: Event) -> Step:
     return _CELLS[type(state)][event.kind](state, event)
 
 
+def can_occur(state: State, kind: On) -> bool:
+    return _CELLS[type(state)][kind] is not _impossible
+
+
 def _keep(state: State, _event: Event) -> Step:
+    return Step(state)
+
+
+def _impossible(state: State, _event: Event) -> Step:
+    """Ignores an event that only a bug can cause. An exception would stop a load balancer because of one flow, so it is
+    left to `AssignmentTable.check_invariants`."""
     return Step(state)
 
 
@@ -188,10 +200,12 @@ def _restore_lost(state: Recorded, event: Event) -> Step:
 
 
 _FOUND: Final = On.SAME | On.NEWER | On.OLDER
-_ABSENT: Final = On.DELETED | On.EXPIRED | On.VANISHED
-_USED: Final = On.LOOKUP | On.RECALL | On.CLAIM
-_WRITE_RESULT: Final = On.REVIVED | On.PRECEDED | On.REFUSED | On.RELEASED
-_STREAM: Final = On.LOST | On.CAUGHT_UP
+_USED: Final = On.LOOKUP | On.CLAIM
+_READ_AS_ABSENT: Final = On.EXPIRED | On.VANISHED
+_WRITE_RESULT: Final = On.REVIVED | On.REFUSED | On.RELEASED
+_NEVER_WHILE_PENDING: Final = On.RECALL | _READ_AS_ABSENT | On.CAUGHT_UP
+"""A flow with a pending write is not read, and does not wait for the stream."""
+_NEVER_WHILE_READABLE: Final = On.RECALL | _WRITE_RESULT
 
 TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = {
     Unknown: {
@@ -201,7 +215,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.RELEASE: _release,
         _FOUND: _adopt,
         On.REVIVED: _release_again,
-        On.LOOKUP | On.FALLBACK | On.PRECEDED | _ABSENT | On.REFUSED | On.RELEASED | _STREAM | On.IDLE: _keep,
+        On.LOOKUP | On.FALLBACK | On.PRECEDED | On.DELETED | _READ_AS_ABSENT | On.REFUSED | On.RELEASED: _impossible,
+        On.LOST | On.CAUGHT_UP | On.IDLE: _impossible,
     },
     Claiming: {
         On.MOVE: _move,
@@ -211,7 +226,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.OLDER: _overwrite,
         On.REFUSED: _claim_again,
         On.IDLE: _forget,
-        _USED | On.REVIVED | On.PRECEDED | _ABSENT | On.RELEASED | _STREAM: _keep,
+        _USED | On.PRECEDED | On.DELETED | On.LOST: _keep,
+        _NEVER_WHILE_PENDING | On.REVIVED | On.RELEASED: _impossible,
     },
     Guessed: {
         On.MOVE: _move,
@@ -220,7 +236,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.OLDER: _overwrite,
         On.REFUSED: _hide_record,
         On.IDLE: _forget,
-        _USED | On.FALLBACK | On.REVIVED | On.PRECEDED | _ABSENT | On.RELEASED | _STREAM: _keep,
+        _USED | On.PRECEDED | On.DELETED | On.LOST: _keep,
+        _NEVER_WHILE_PENDING | On.FALLBACK | On.REVIVED | On.RELEASED: _impossible,
     },
     Moving: {
         On.MOVE: _move,
@@ -231,7 +248,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.PRECEDED: _outrank,
         On.REFUSED: _hide_record,
         On.IDLE: _forget,
-        _USED | On.REVIVED | _ABSENT | On.RELEASED | _STREAM: _keep,
+        _USED | On.DELETED | On.LOST: _keep,
+        _NEVER_WHILE_PENDING | On.REVIVED | On.RELEASED: _impossible,
     },
     Releasing: {
         On.CLAIM | On.MOVE: _step_successor,
@@ -240,7 +258,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.PRECEDED: _outrank,
         On.RELEASED: _hide_record,
         On.IDLE: _forget,
-        On.LOOKUP | On.RECALL | _FOUND | On.REVIVED | _ABSENT | On.REFUSED | _STREAM: _keep,
+        On.DELETED | On.LOST: _keep,
+        _NEVER_WHILE_PENDING | On.LOOKUP | _FOUND | On.REVIVED | On.REFUSED: _impossible,
     },
     Replacing: {
         On.MOVE | On.FALLBACK: _step_successor,
@@ -248,14 +267,16 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.PRECEDED: _step_release,
         On.RELEASED: _start_successor,
         On.IDLE: _forget,
-        _USED | _FOUND | On.REVIVED | _ABSENT | On.REFUSED | _STREAM: _keep,
+        _USED | On.DELETED | On.LOST: _keep,
+        _NEVER_WHILE_PENDING | _FOUND | On.REVIVED | On.REFUSED: _impossible,
     },
     Released: {
         On.CLAIM: _claim,
         On.MOVE: _move,
         On.RELEASE: _release,
         On.CAUGHT_UP | On.IDLE: _forget,
-        On.LOOKUP | On.RECALL | On.FALLBACK | _FOUND | _ABSENT | _WRITE_RESULT | On.LOST: _keep,
+        On.PRECEDED | On.LOST: _keep,
+        On.LOOKUP | On.RECALL | On.FALLBACK | _FOUND | On.DELETED | _READ_AS_ABSENT | _WRITE_RESULT: _impossible,
     },
     Confirmed: {
         On.MOVE: _move,
@@ -265,7 +286,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.EXPIRED: _become(Missing),
         On.VANISHED: _become(Dormant),
         On.LOST: _become(Unverified),
-        _USED | On.FALLBACK | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+        _USED | On.PRECEDED: _keep,
+        _NEVER_WHILE_READABLE | On.FALLBACK | On.CAUGHT_UP: _impossible,
     },
     Recalled: {
         On.MOVE: _move,
@@ -276,7 +298,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.DELETED | On.VANISHED | On.IDLE: _forget,
         On.EXPIRED: _resume_repair_or(_keep_if_in_use),
         On.LOST: _become(Unverified),
-        _USED | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+        _USED | On.PRECEDED: _keep,
+        _NEVER_WHILE_READABLE | On.CAUGHT_UP: _impossible,
     },
     Unverified: {
         On.MOVE: _move,
@@ -284,7 +307,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.SAME | On.NEWER: _adopt,
         On.OLDER | On.EXPIRED | On.VANISHED: _restore_lost,
         On.DELETED | On.IDLE: _forget,
-        _USED | On.FALLBACK | _WRITE_RESULT | _STREAM: _keep,
+        _USED | On.PRECEDED | On.LOST: _keep,
+        _NEVER_WHILE_READABLE | On.FALLBACK | On.CAUGHT_UP: _impossible,
     },
     Missing: {
         On.MOVE: _move,
@@ -293,7 +317,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.DELETED | On.IDLE: _forget,
         On.LOST: _become(Unverified),
         On.CAUGHT_UP: _become(Restoring),
-        _USED | On.FALLBACK | On.EXPIRED | On.VANISHED | _WRITE_RESULT: _keep,
+        _USED | On.PRECEDED | _READ_AS_ABSENT: _keep,
+        _NEVER_WHILE_READABLE | On.FALLBACK: _impossible,
     },
     Dormant: {
         On.LOOKUP: _become(Missing),
@@ -302,7 +327,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         _FOUND: _adopt,
         On.DELETED | On.IDLE: _forget,
         On.LOST: _become(Unverified),
-        On.RECALL | On.CLAIM | On.FALLBACK | On.EXPIRED | On.VANISHED | _WRITE_RESULT | On.CAUGHT_UP: _keep,
+        On.CLAIM | On.PRECEDED | _READ_AS_ABSENT: _keep,
+        _NEVER_WHILE_READABLE | On.FALLBACK | On.CAUGHT_UP: _impossible,
     },
     Restoring: {
         On.MOVE: _move,
@@ -313,7 +339,8 @@ TRANSITIONS: Final[dict[type[State], dict[On, Callable[[Any, Event], Step]]]] = 
         On.REFUSED: _hide_record,
         On.DELETED | On.IDLE: _forget,
         On.LOST: _restore_lost,
-        _USED | On.FALLBACK | On.PRECEDED | On.EXPIRED | On.VANISHED | On.RELEASED | On.CAUGHT_UP: _keep,
+        _USED | On.PRECEDED: _keep,
+        _NEVER_WHILE_PENDING | On.FALLBACK | On.RELEASED: _impossible,
     },
 }
 _CELLS: Final = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import FlowAssignment
@@ -27,6 +28,10 @@ class WriteQueue:
 
     def __len__(self) -> int:
         return self.sendable_count + len(self._rejected)
+
+    def __iter__(self) -> Iterator[FlowAssignment]:
+        for queue in (*self._by_priority, self._rejected):
+            yield from queue.values()
 
     @property
     def sendable_count(self) -> int:
