@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from functools import partial
 
-from tests.sim.affinity.suite import SCENARIOS, report_unchecked_share, run
+from tests.sim.affinity.suite import SCENARIOS, report_shares, run
 from tests.sim.runner import build_parser, run_from_args
 
 if __name__ == "__main__":
     parser = build_parser("affinity")
     parser.add_argument("--scenario", choices=SCENARIOS, help="default: mixed for even seeds, outage for odd ones")
     args = parser.parse_args()
-    sys.exit(run_from_args("affinity", partial(run, scenario=args.scenario), args, report_unchecked_share))
+    sys.exit(run_from_args("affinity", partial(run, scenario=args.scenario), args, report_shares))

@@ -35,6 +35,7 @@ class Connectivity:
         self._isolated_since_s: dict[Balancer, float] = {}
         self._down_since_s: dict[ServingSite, float] = {}
         self._partitioned_since_s = math.inf
+        self._was_wan_partitioned = False
 
     def observe(self) -> None:
         fleet = self._fleet
@@ -66,6 +67,10 @@ class Connectivity:
                     self._isolated_since_s[balancer] = self._down_since_s[balancer.site]
             else:
                 self._isolated_since_s.pop(balancer, None)
+        if self._was_wan_partitioned and not fleet.wan.partitioned:
+            # TCP now delivers what a node sent during the partition, even if its process has died since.
+            self._partitioned_since_s = min(self._down_since_s.values(), default=math.inf)
+        self._was_wan_partitioned = bool(fleet.wan.partitioned)
         is_partitioned = fleet.wan.partitioned or not all(site.is_serving for site in fleet.sites)
         self._partitioned_since_s = min(self._partitioned_since_s, now_s) if is_partitioned else math.inf
         if self.is_full:

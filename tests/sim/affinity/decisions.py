@@ -43,6 +43,8 @@ class Decision:
     """The sites whose lookups return this assignment, and since when."""
     is_confirmed_at_once: bool = False
     is_confirmed: bool = False
+    is_stored_unlinked: bool = False
+    """Whether a site first stored it while a link was not live."""
     is_queued: bool = False
     """Whether the decision cannot have left its load balancer yet."""
     may_be_logged: bool = False
@@ -86,10 +88,12 @@ class Decision:
 
     def may_outrank(self, other: Decision) -> bool:
         """Like `outranks`, but also true if the clocks decide the order, or if the other decision is a guess that did
-        not know of this one. Another site backdates such a guess, so it can lose although it is stored."""
+        not know of this one, and that another site stored without its link. That site backdates the guess, so it can
+        lose although it is stored."""
         is_simultaneous = abs(self.decided_s - other.decided_s) <= CLOCK_ERROR_S
         is_remote_guess = not other.is_confirmed_at_once and other.balancer.site is not self.balancer.site
-        is_backdated = is_remote_guess and self not in other.find_replaced(includes_revived=True)
+        is_unaware = is_remote_guess and self not in other.find_replaced(includes_revived=True)
+        is_backdated = is_unaware and other.is_stored_unlinked
         return self.outranks(other) or (self.is_confirmed_at_once and (is_simultaneous or is_backdated))
 
 

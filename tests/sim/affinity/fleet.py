@@ -24,7 +24,7 @@ from tests.sim.affinity.state_store import MemoryStateStore
 from tests.sim.affinity.transport import ENDPOINTS, SimTransport
 from tests.sim.cluster.wan import Wan
 from tests.sim.failover.plan import Disk, Plan
-from tests.sim.scheduler import Scheduler
+from tests.sim.scheduler import Scheduler, SimulationFailure
 
 READY_TIMEOUT_S: Final = 3.0
 BATCH_RECORDS: Final = 8
@@ -133,13 +133,26 @@ class Balancer:
             self.network.close()
 
     def assign(self, client: int, choice: str) -> str:
-        return str(self.process.call(lambda: self.affinity.get_or_assign(client_flow(client), lambda: choice)))
+        return str(self._call(lambda: self.affinity.get_or_assign(client_flow(client), lambda: choice)))
 
     def reassign(self, client: int, failed: str, choice: str) -> str:
-        return str(self.process.call(lambda: self.affinity.reassign(client_flow(client), failed, lambda: choice)))
+        return str(self._call(lambda: self.affinity.reassign(client_flow(client), failed, lambda: choice)))
 
     def release(self, client: int) -> None:
-        self.process.call(lambda: self.affinity.release(client_flow(client)))
+        self._call(lambda: self.affinity.release(client_flow(client)))
+
+    def _call(self, function: Callable[[], object]) -> object:
+        result = self.process.call(function)
+        self.check_table()
+        return result
+
+    def check_table(self) -> None:
+        if not self.process.threads:
+            return  # not started, or killed in the middle of a change
+        try:
+            self.affinity._table.check_invariants()
+        except AssertionError as error:
+            raise SimulationFailure(f"[table] {self.name}: {error}") from error
 
 
 class Fleet:
@@ -198,6 +211,8 @@ class Fleet:
 
     def run(self, seconds: float) -> None:
         self.scheduler.run_until(self.scheduler.now + seconds)
+        for balancer in self.balancers:
+            balancer.check_table()
 
     def is_replicating(self) -> bool:
         """Returns whether all sites run, and all their links are live."""

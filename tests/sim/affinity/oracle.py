@@ -28,6 +28,7 @@ REPEATED_RELEASE_S: Final = 2.5
 EXPIRY_MARGIN_S: Final = 0.6
 BOUND_LOOKUPS: Final = "lookups: bound"
 UNCHECKED_LOOKUPS: Final = "lookups: bound, any backend accepted"
+AMBIGUOUS_LOOKUPS: Final = "lookups: bound, several backends permitted"
 
 
 @dataclass
@@ -115,7 +116,7 @@ class ClientOracle:
         may_have_expired = not is_in_use and any(decision.has_expired for decision in assignments)
         may_have_ended = may_have_expired or len(assignments) < len(permitted)
         count(UNCHECKED_LOOKUPS, may_have_ended)
-        count(f"{BOUND_LOOKUPS}, several backends permitted", len(assignments) > 1 and not may_have_ended)
+        count(AMBIGUOUS_LOOKUPS, len(assignments) > 1 and not may_have_ended)
         return may_have_ended
 
     # --- the passage of time
@@ -153,6 +154,7 @@ class ClientOracle:
         for decision in assignments:
             holding = decision.holders.get(site)
             if decision is stored:
+                decision.is_stored_unlinked |= not (decision.is_confirmed or self.connectivity.is_linked)
                 decision.is_confirmed = True
                 decision.stored_s.setdefault(site, now_s)
                 holding = holding or Holding(now_s, now_s)
@@ -288,9 +290,7 @@ class ClientOracle:
 
     def _undo_release(self, client: ClientState, release: Decision, limit: str) -> None:
         release.is_undone = True
-        for decision in release.find_replaced(includes_revived=True):
-            if decision.backend:
-                decision.holders.clear()  # they may have forgotten it, so an even older record can return
+        _forget_released(release)
         self._note_limit(client, release, limit)
 
     def _note_limit(self, client: ClientState, decision: Decision, limit: str) -> None:
@@ -342,6 +342,8 @@ class ClientOracle:
         assert client.followed is not None
         release = Decision(None, balancer, called_s, [client.followed], awaits_repetition=self._is_repairing)
         self._decide(client, release)
+        if release.awaits_repetition and len(self._fleet.sites) == 1:
+            _forget_released(release)  # no tombstone rejects a write-back
         is_forgotten = len(self._fleet.sites) == 1 and balancer in self._unaware_of_loss
         if self._is_repairing and is_forgotten and not all(map(self.connectivity.is_connected, self._fleet.balancers)):
             self._undo_release(client, release, "released by a process that started after the loss")
@@ -390,6 +392,13 @@ class ClientOracle:
         client.decisions = [winner]
         winner.replaces += others
         winner.has_expired = False
+
+
+def _forget_released(release: Decision) -> None:
+    """Accepts that nobody remembers the assignments that a release has ended, so an even older one can return."""
+    for decision in release.find_replaced(includes_revived=True):
+        if decision.backend:
+            decision.holders.clear()
 
 
 def _match_record(assignments: list[Decision], record: SiteRecord | None) -> Decision | None:

@@ -115,9 +115,16 @@ class AffinityScenario(Simulation):
             self._visit(client, self._random.choice(self._fleet.balancers))
         self._settle()
         for client in self._oracle.clients:
-            backends = {balancer.name: self._visit(client, balancer) for balancer in self._fleet.balancers}
+            started_s = self.scheduler.now
+            backends = self._visit_all(client)
+            if any(decision.decided_s >= started_s for decision in client.decisions):
+                self._settle()  # the flow has ended meanwhile, as the oracle permits, and its new claim must spread
+                backends = self._visit_all(client)
             if len(set(backends.values())) > 1:
                 raise SimulationFailure(f"[diverged] client{client.number}: {backends}")
+
+    def _visit_all(self, client: ClientState) -> dict[str, str]:
+        return {balancer.name: self._visit(client, balancer) for balancer in self._fleet.balancers}
 
     def _settle(self) -> None:
         for _ in range(round(AGREEMENT_S / STEP_S) + 1):

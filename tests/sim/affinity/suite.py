@@ -1,16 +1,17 @@
-"""Selects the scenario of a seed, and limits the share of lookups that the oracle cannot check."""
+"""Selects the scenario of a seed, and limits the shares of lookups that the oracle cannot check exactly."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from tests.sim.affinity.oracle import BOUND_LOOKUPS, UNCHECKED_LOOKUPS
+from tests.sim.affinity.oracle import AMBIGUOUS_LOOKUPS, BOUND_LOOKUPS, UNCHECKED_LOOKUPS
 from tests.sim.affinity.outage import OutageScenario
 from tests.sim.affinity.scenario import AffinityScenario
 from tests.sim.runner import RunResult
 
 SCENARIOS: Final = {"mixed": AffinityScenario, "outage": OutageScenario}
-UNCHECKED_SHARE_MAX: Final = 0.02
+SHARES_MAX: Final = {UNCHECKED_LOOKUPS: 0.02, AMBIGUOUS_LOOKUPS: 0.12}
+"""Limits on kinds of lookups, as shares of those of bound clients."""
 _SEEDS_MIN: Final = 100
 """With fewer seeds, the share depends too much on their selection."""
 
@@ -20,12 +21,16 @@ def run(seed: int, *, verbose: bool = False, scenario: str | None = None) -> Run
     return SCENARIOS[scenario or ("outage" if seed % 2 else "mixed")](seed, verbose=verbose).run()
 
 
-def get_unchecked_share(total: RunResult) -> float:
-    return total.counts[UNCHECKED_LOOKUPS] / max(1, total.counts[BOUND_LOOKUPS])
+def get_share(total: RunResult, kind: str) -> float:
+    return total.counts[kind] / max(1, total.counts[BOUND_LOOKUPS])
 
 
-def report_unchecked_share(total: RunResult) -> bool:
-    """Prints the share of unchecked lookups, and returns whether it is acceptable."""
-    share = get_unchecked_share(total)
-    print(f"{share:.2%} of the lookups of bound clients accept any backend (limit: {UNCHECKED_SHARE_MAX:.0%})")
-    return share < UNCHECKED_SHARE_MAX or total.seeds < _SEEDS_MIN
+def list_excessive_shares(total: RunResult) -> list[str]:
+    return [kind for kind, share_max in SHARES_MAX.items() if get_share(total, kind) >= share_max]
+
+
+def report_shares(total: RunResult) -> bool:
+    """Prints the limited shares of lookups, and returns whether they are acceptable."""
+    for kind, share_max in SHARES_MAX.items():
+        print(f"{kind}: {get_share(total, kind):.2%} of the lookups of bound clients (limit: {share_max:.0%})")
+    return not list_excessive_shares(total) or total.seeds < _SEEDS_MIN

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.sim.affinity.oracle import BOUND_LOOKUPS
-from tests.sim.affinity.suite import UNCHECKED_SHARE_MAX, get_unchecked_share, run
+from tests.sim.affinity.suite import list_excessive_shares, run
 from tests.sim.failover.plan import Disk
 from tests.sim.runner import RunResult, run_seeds
 
@@ -17,9 +17,12 @@ MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
 """These find each mutant in tests/mutation/mutants_affinity.py."""
 REGRESSION_SEEDS = (
     95, 174, 202, 232, 570, 704, 1013, 1368, 2410, 2996, 100004, 200520, 300570, 300668, 301708, 400202, 500886, 501968,
+    20930402, 20930750,
 )  # fmt: skip
 SEEDS = (*MUTANT_SEEDS, *REGRESSION_SEEDS, *range(2, 8))
-OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121, 191, 289, 359, 411, 669, 400191, 400437, 401005, 401115, 401805, 501229)
+OUTAGE_SEEDS = (
+    3, 7, 11, 13, 15, 49, 121, 191, 289, 359, 411, 669, 400191, 400437, 401005, 401115, 401805, 501229, 20930553,
+)  # fmt: skip
 EVENTS = (
     "agent crash",
     "agent restart",
@@ -47,4 +50,4 @@ def test_clients_keep_their_backends() -> None:
     assert [event for event in EVENTS if not total.counts[f"event: {event}"]] == []
     bound = [total.counts[f"{BOUND_LOOKUPS}, {mode} mirror"] for mode in ("with", "without")]
     assert min(bound) > total.counts["lookups"] / 5, "the documented limits must not excuse most lookups"
-    assert get_unchecked_share(total) < UNCHECKED_SHARE_MAX
+    assert list_excessive_shares(total) == []
