@@ -14,6 +14,8 @@ const SOURCES = [
   { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, intervalMs: 10_000, emptyIntervalMs: 10_000, parse: parseIncidents },
 ];
 const EMPTY_FLEET = { agents: [], groups: [], balancers: [], matches: 0 };
+/** For this long after a node's start, balancers and agents are still connecting, so all sources are polled often. */
+const STARTUP_MS = 60_000;
 const REFRESH_AFTER_CHANGE_MS = 1000;
 /** The status is polled every two seconds. This is slightly less to allow for timer jitter. */
 const STATUS_INTERVAL_MS = 1900;
@@ -118,6 +120,7 @@ export class ClusterStore {
       const items = source.parse(await get(source.path));
       this[source.name] = items;
       if (source.isEmpty?.(items) ?? !items.length) waitMs = source.emptyIntervalMs;
+      if (this.status?.uptime_ms < STARTUP_MS) waitMs = Math.min(waitMs, STATUS_INTERVAL_MS);
     } catch (error) {
       if (error.status === 404) { // an older node lacks this route; the status poll detects other failures
         waitMs = source.olderPath ? 0 : Infinity;

@@ -11,6 +11,29 @@ import { viewUrl } from "./router.js";
  */
 export const parseIncidents = ({ incidents, events }) => (incidents ?? events.map((event) => ({ ...event, from_ms: event.at_ms, to_ms: event.at_ms, times: 1 }))).reverse();
 
+/** Time within which the nodes of a new cluster normally start and elect their first leader. */
+const BOOTSTRAP_MS = 60_000;
+
+/** Returns the time at which the cluster was first started, or 0 if the incidents do not reach back to it. */
+export function findClusterStart(incidents) {
+  const bootstrap = incidents.findLast(({ kind }) => kind === "bootstrap");
+  const oldestMs = Math.min(...incidents.map(({ from_ms: from, to_ms: to }) => from || to).filter(Boolean));
+  return bootstrap && bootstrap.from_ms - oldestMs < BOOTSTRAP_MS ? oldestMs : 0;
+}
+
+/** Removes what is part of every cluster's normal start: the first event of each of these kinds, or of each node. */
+export function omitClusterStart(incidents) {
+  const startMs = findClusterStart(incidents);
+  const seen = new Set();
+  const isRoutine = ({ kind, level, subject, from_ms: from }) => {
+    const key = kind === "started" ? `${kind} ${subject}` : kind;
+    const isFirst = !seen.has(key);
+    seen.add(key);
+    return isFirst && level === "info" && from - startMs < BOOTSTRAP_MS && ["started", "leader", "bootstrap", "busiest-backend"].includes(kind);
+  };
+  return startMs ? [...incidents].reverse().filter((incident) => !isRoutine(incident)).reverse() : incidents;
+}
+
 /** Formats the time range of an incident, such as "12:42:10 – 13:01:16, 19 min, occurred 69 times". */
 export function formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs) {
   const start = from && formatEventTime(from, nowMs);

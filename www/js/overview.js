@@ -7,7 +7,7 @@ import { confirmDialog } from "./dialog.js";
 import { byId, h, setClass, setText, toast } from "./dom.js";
 import { formatAgo, formatBytes, formatCompact, formatCount, formatDuration, formatPercent, formatRate, roleName } from "./format.js";
 import { GettingStarted } from "./getting-started.js";
-import { IncidentList } from "./incidents.js";
+import { IncidentList, omitClusterStart } from "./incidents.js";
 import { LinkPanel } from "./links.js";
 import { nodeUrl } from "./node-urls.js";
 import { setEnabled } from "./permissions.js";
@@ -73,7 +73,9 @@ export class Overview {
     this.agents.update(store);
     this.balancers.update(store);
     this.timeline.update(store);
-    this.incidents.show(store.incidents.slice(0, INCIDENTS_MAX), status.now_ms);
+    const incidents = omitClusterStart(store.incidents);
+    this.incidents.show(incidents.slice(0, INCIDENTS_MAX), status.now_ms);
+    byId("no-incidents").hidden = incidents.length > 0 || !store.incidents.length;
     this.gettingStarted.update(store);
     this.anomalies.update(store);
   }

@@ -1,16 +1,20 @@
-// State timeline of the last hour: one band per node, per link direction and for the agents, colored during incidents.
-// A write latency chart follows. The leftmost colored span shows what failed first.
+// State timeline of the last hour, or of the whole life of a younger cluster. It has one band per node, per link
+// direction and for the agents, colored during incidents. A write latency chart follows.
+// The leftmost colored span shows what failed first.
 import { get } from "./api.js";
 import { createAreaChart } from "./area-chart.js";
 import { timeTicks } from "./chart.js";
 import { byId, h, setClass, setText } from "./dom.js";
 import { formatDuration, formatLag, formatMinute, formatPercent } from "./format.js";
-import { formatTimeRange, historyUrl } from "./incidents.js";
+import { findClusterStart, formatTimeRange, historyUrl } from "./incidents.js";
 import { KeyedList } from "./keyed-list.js";
 
 export const HOUR_MS = 3_600_000;
 const POINTS = 120;
-const REFRESH_MS = 30_000;
+const SPAN_MIN_MS = 10_000;
+/** The shortest time range that the history API accepts. */
+const HISTORY_MIN_S = 60;
+const REFRESH_MIN_MS = 2000;
 /** Number of most recent points that the nodes may not have reported yet. */
 const PENDING_POINTS = 2;
 const LEVELS = ["info", "good", "unknown", "warn", "bad"];
@@ -26,6 +30,7 @@ export class Timeline {
      */
     this.gaps = new Map([[null, [[null, null]]]]);
     this.loadedAt = -Infinity;
+    this.spanMs = HOUR_MS;
     this.latencyChart = createAreaChart();
     byId("latency-chart").append(this.latencyChart.svg);
     byId("latency-chart").addEventListener("click", (event) => this.openHistory(event));
@@ -33,6 +38,8 @@ export class Timeline {
 
   update({ status, links, agents, fleet, incidents, isDisconnected }) {
     const nowMs = status.now_ms;
+    this.spanMs = Math.max(SPAN_MIN_MS, Math.min(HOUR_MS, nowMs - findClusterStart(incidents)));
+    setText(byId("timeline-title"), this.spanMs < HOUR_MS ? "Since the start" : "Last hour");
     const recent = incidents.filter(({ level, to_ms: to, from_ms: from }) => level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS)));
     const incidentsWhere = (predicate) => recent.filter(predicate);
     const nodes = [{ ...status, connected: true }, ...status.peers].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
@@ -56,9 +63,9 @@ export class Timeline {
       const notReady = agents.filter(({ state }) => state !== "ready").length;
       bands.push({ name: "agents", note: String(agents.length), value: notReady ? `${notReady} not ready` : "all ready", incidents: incidentsWhere(({ kind }) => kind.startsWith("agent-")) });
     }
-    this.bands.show(bands.map((band) => ({ ...band, gaps: band.gaps ?? this.gaps.get(null), nowMs })));
+    this.bands.show(bands.map((band) => ({ ...band, gaps: band.gaps ?? this.gaps.get(null), nowMs, spanMs: this.spanMs })));
     this.nowMs = nowMs;
-    if (!isDisconnected && performance.now() - this.loadedAt > REFRESH_MS) this.load();
+    if (!isDisconnected && performance.now() - this.loadedAt > Math.max(REFRESH_MIN_MS, this.spanMs / POINTS)) this.load();
   }
 
   createBand() {
@@ -77,7 +84,7 @@ export class Timeline {
       setText(value, band.value);
       setText(description, band.incidents.map((incident) => `${incident.text}, ${formatTimeRange(incident, band.nowMs)}`).join("; "));
       const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "no data", from_ms: from, to_ms: to, times: 1 }));
-      const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band.nowMs)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+      const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
       const serialized = JSON.stringify(spans);
       if (serialized === rendered) return;
       rendered = serialized;
@@ -89,13 +96,13 @@ export class Timeline {
   /** Opens the History view at the clicked time. */
   openHistory(event) {
     const { left, width } = event.currentTarget.getBoundingClientRect();
-    this.router.go(historyUrl(this.nowMs - HOUR_MS * (1 - (event.clientX - left) / width)));
+    this.router.go(historyUrl(this.nowMs - this.spanMs * (1 - (event.clientX - left) / width)));
   }
 
   async load() {
     this.loadedAt = performance.now();
     try {
-      const series = await get(`/v1/history?seconds=${HOUR_MS / 1000}&points=${POINTS}&figure=commit_ms&figure=processor`);
+      const series = await get(`/v1/history?seconds=${Math.max(HISTORY_MIN_S, Math.ceil(this.spanMs / 1000))}&points=${POINTS}&figure=commit_ms&figure=processor`);
       this.gaps = findGaps(series);
       this.draw(series);
     } catch {
@@ -115,14 +122,14 @@ export class Timeline {
     const ratio = latest / median;
     byId("latency-row").hidden = !samples.length;
     if (!samples.length) return;
-    this.latencyChart.draw(values.map((value, index) => ({ x: 1 - (now - startMs - (index + 0.5) * step) / HOUR_MS, value })), Math.max(10, ...samples));
+    this.latencyChart.draw(values.map((value, index) => ({ x: 1 - (now - startMs - (index + 0.5) * step) / this.spanMs, value })), Math.max(10, ...samples));
     setText(byId("latency-value"), `${latest < 10 ? `${latest.toFixed(1)} ms` : formatDuration(latest)}${ratio >= 3 ? `, ×${Math.round(ratio)}` : ""}`);
     setClass(byId("latency-value"), `band-value${ratio >= 3 && latest > 50 ? " degraded" : ""}`);
-    const ticks = timeTicks(now - HOUR_MS, now).filter((timeMs) => now - timeMs < 0.94 * HOUR_MS && now - timeMs > 0.06 * HOUR_MS);
+    const ticks = timeTicks(now - this.spanMs, now).filter((timeMs) => now - timeMs < 0.94 * this.spanMs && now - timeMs > 0.06 * this.spanMs);
     byId("timeline-axis").replaceChildren(
       ...ticks.map((timeMs) => {
         const tick = h("span", {}, formatMinute(timeMs));
-        tick.style.left = `${100 * (1 - (now - timeMs) / HOUR_MS)}%`;
+        tick.style.left = `${100 * (1 - (now - timeMs) / this.spanMs)}%`;
         return tick;
       }),
     );
@@ -158,9 +165,9 @@ function visibleEpisodes(incident, nowMs) {
  * Returns the position of an incident on its band, in thousandths. Its end, and the start of a short incident, may be
  * drawn too wide.
  */
-function layoutSpan({ level, text, from_ms: from, to_ms: to, times }, nowMs) {
-  const toPosition = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / HOUR_MS))));
-  const left = toPosition(from || nowMs - HOUR_MS);
+function layoutSpan({ level, text, from_ms: from, to_ms: to, times }, { nowMs, spanMs }) {
+  const toPosition = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / spanMs))));
+  const left = toPosition(from || nowMs - spanMs);
   return { level, left, width: toPosition(to || nowMs) - left, title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}` };
 }
 

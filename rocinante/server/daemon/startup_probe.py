@@ -145,4 +145,4 @@ class StartupProbeServer:
                 JSON_CONTENT_TYPE,
                 reason_headers(Reason.NOT_READY).items(),
             )
-        return HttpReply(503, f"{reason}\n")
+        return HttpReply(503, f"{reason}\n", headers=[("Refresh", 1)])  # a browser then reloads until it has the web UI

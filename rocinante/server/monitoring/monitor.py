@@ -61,6 +61,7 @@ from rocinante.server.monitoring.incidents import IncidentTimeline
 from rocinante.server.monitoring.stats import NodeCounters, NodeMetricsCollector, WriteLatencySampler, to_metric_tuple
 from rocinante.server.monitoring.stats_history import MetricsHistory
 from rocinante.server.monitoring.top_talkers import TrafficSampler
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -357,7 +358,9 @@ class ClusterMonitor:
             self._record_event(
                 "leader", HealthLevel.INFO, f"{status.name} became the leader in term {status.term}{suffix}"
             )
-        if previous.rules != status.rules:
+        if previous.rules == FIRST_CLUSTER_VERSION.number != status.rules:  # every new cluster passes through it
+            self._record_event("bootstrap", HealthLevel.INFO, f"the cluster started with version {status.rules}")
+        elif previous.rules != status.rules:
             text = f"cluster version upgraded to {status.rules}; nodes of older versions are now rejected"
             self._record_event("rules", HealthLevel.INFO, text)
         self._record_membership_changes(previous, status)

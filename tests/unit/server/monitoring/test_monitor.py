@@ -63,15 +63,24 @@ def test_health_check_error_is_logged_not_raised(caplog: pytest.LogCaptureFixtur
     assert "health check failed with an unexpected error" in caplog.text
 
 
-def test_cluster_version_change_is_always_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first leader of a new cluster also raises the cluster version, although no node was upgraded."""
+def test_cluster_version_upgrade_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNode() as node:
         status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=FakeClock().runtime_env())
-        monitor.run_checks()
-        monkeypatch.setattr(node, "status", lambda: replace(status, rules=status.rules + 1))
-        monitor.run_checks()
+        for version in (7, 8):
+            monkeypatch.setattr(node, "status", lambda version=version: replace(status, rules=version))
+            monitor.run_checks()
         (event,) = [event for event in monitor.events(0, 0) if event.kind == "rules"]
-        assert event.text.startswith(f"cluster version upgraded to {status.rules + 1}")
+        assert event.text.startswith("cluster version upgraded to 8")
+
+
+def test_new_cluster_is_not_reported_as_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalNode() as node:
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=FakeClock().runtime_env())
+        for version in (1, 8):
+            monkeypatch.setattr(node, "status", lambda version=version: replace(status, rules=version))
+            monitor.run_checks()
+        texts = [event.text for event in monitor.events(0, 0) if event.kind in ("bootstrap", "rules")]
+    assert texts == ["the cluster started with version 8"]
 
 
 def test_no_leader_reported_after_election_grace_period(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
