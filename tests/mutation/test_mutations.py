@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 import pytest
@@ -15,15 +16,23 @@ MUTANTS_MIN = 100
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_every_mutant_is_detected() -> None:
-    """The scripts, tests and seeds are not run without a mutant here, because other tests cover that."""
-    mutants = MUTANTS.values()
+def test_every_patch_applies() -> None:
+    for mutant in MUTANTS.values():
+        patch_sources(mutant.patches)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("share", [pytest.param(4, id="sample"), pytest.param(1, id="all", marks=pytest.mark.extended)])
+def test_mutants_are_detected(share: int) -> None:
+    """The scripts, tests and seeds are not run without a mutant here, because other tests cover that. A hash of the
+    name selects the sample, so that a new mutant does not change it for the others."""
+    mutants = [mutant for mutant in MUTANTS.values() if zlib.crc32(mutant.name.encode()) % share == 0]
     jobs = [
         MutationJob(mutant.name, mutant.script, () if mutant.script else (mutant.seed,), mutant.simulator)
         for mutant in mutants
     ]
-    detections = dict(zip(MUTANTS, run_jobs(jobs), strict=True))
+    detections = dict(zip((mutant.name for mutant in mutants), run_jobs(jobs), strict=True))
     assert {name: detection.error for name, detection in detections.items() if detection.error} == {}
     assert [name for name, detection in detections.items() if not (detection.script_failure or detection.seed)] == []
     assert len(detections) >= MUTANTS_MIN

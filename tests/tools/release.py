@@ -35,6 +35,8 @@ GATE: Final = {
     "harness-types": Suite("make harness-types", "the names that the optional suites use still exist"),
     "core-faults": Suite(f"make faults ARGS='--seed {{seed}} {_FAULT_ARGUMENTS}'", "consistency under faults"),
     "sanitize": Suite("make sanitize", "memory errors in the C extension"),
+    "simulate": Suite("make simulate SEEDS={seed}-{last_seed}", "every simulator, with new seeds"),
+    "mutants": Suite("make all-mutants", "the tests detect every injected bug"),
     "logins-grpcio": Suite("make logins-grpcio", "real logins through faults, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
         "make molecule SCENARIO=upgrade", "deployment, upgrades and rollbacks under load; the conntrack agent"
@@ -52,9 +54,6 @@ GATE: Final = {
 }
 OPTIONAL: Final = {
     "conformance": Suite("make conformance", "the Raft core"),
-    "simulate": Suite(
-        "make simulate SEEDS={seed}-{last_seed}", "Raft, the state machine, links, the affinity or an agent's logic"
-    ),
     "fuzz": Suite("make fuzz SECONDS=5 SEED={seed}", "a decoder, a file format or input validation"),
     "chaos": Suite("make chaos", "elections, shutdown or the client's retries"),
     "faults": Suite("make faults ARGS='--seed {seed}'", "Raft, storage, membership or health probes"),
