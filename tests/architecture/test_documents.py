@@ -101,6 +101,13 @@ def test_faults_listed_in_testing_page_exist() -> None:
     assert not {name for name in references if not fnmatch.filter(known_faults, name)}
 
 
+def test_tests_named_in_testing_page_exist() -> None:
+    names = re.findall(r"`(test_\w+)`", (ROOT / "docs" / "internals" / "testing.md").read_text())
+    sources = "".join(path.read_text() for path in list_tracked_files("tests/**/test_*.py"))
+    assert names
+    assert [name for name in names if f"def {name}(" not in sources] == []
+
+
 def test_definitions_referenced_in_architecture_page_exist() -> None:
     """Checks each reference such as `server/node/consensus/driver.py: Driver._process_ready`, which names a file under
     rocinante/ and a definition in it."""

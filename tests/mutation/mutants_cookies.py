@@ -19,7 +19,7 @@ def _define(test: str, *rules: tuple[str, str, str, str]) -> list[Mutant]:
     file_name, _, test_name = test.partition("::")
     script = f"tests/unit/agents/affinity/test_{file_name}.py::test_{test_name}"
     return [
-        agent_mutant("affinity", f"cookies: {name}", "docs/sessions.md", (file, old, new), script=script)
+        agent_mutant("affinity", f"cookies: {name}", "docs/session-keys.md", (file, old, new), script=script)
         for name, file, old, new in rules
     ]
 

@@ -53,7 +53,7 @@ LAYER4_PROXIES: Final = [
     agent_mutant(
         "affinity",
         f"layer-4 proxies: {name}",
-        "docs/sessions.md",
+        "docs/tcp-udp-proxies.md",
         (f"agents/affinity/{module}.py", old, new),
         script=f"tests/unit/agents/affinity/test_layer4_proxies.py::test_{test}",
     )

@@ -28,7 +28,8 @@ from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-MANUALS = [ROOT / "docs" / name for name in ("sessions.md", "backends.md", "haproxy.md")]
+PAGES = "sessions session-keys nginx caddy envoy services affinity-agent tcp-udp-proxies backends haproxy"
+MANUALS = [ROOT / "docs" / f"{name}.md" for name in PAGES.split()]
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
