@@ -2,6 +2,8 @@
 # The host must already be in the inventory:  ansible-playbook playbooks/add_node.yml -e membership_host=dc1d
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_next_step: Run site.yml to update the other datacenters.
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -91,6 +93,6 @@
         configure_stage: true
 
 - name: Update the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false

@@ -1,6 +1,9 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_groups: [rocinante]
+    summary_catch_up: A datacenter is saved only if the run includes one of its hosts. Run backup.yml for the others.
 
 # Without any_errors_fatal: a host that is down or fails must not prevent a backup from the others.
 - name: Back up each datacenter to the control machine

@@ -3,6 +3,8 @@
   ansible.builtin.import_playbook: inventory.yml
   vars:
     facts_agent_roles: [director]
+    summary_groups: ["{{ facts_group_prefix }}directors"]
+    summary_catch_up: When they are back, run directors.yml.
 
 - name: Find the active directors
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'directors') }}"

@@ -3,6 +3,8 @@
   ansible.builtin.import_playbook: inventory.yml
   vars:
     facts_agent_roles: [gateway]
+    summary_groups: ["{{ facts_group_prefix }}gateways"]
+    summary_catch_up: When they are back, run gateways.yml.
 
 - name: Find the active gateways
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'gateways') }}"

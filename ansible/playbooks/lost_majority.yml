@@ -110,7 +110,7 @@
       changed_when: false
 
 - name: Update the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "&agent_restored_True"
     agent_update_token: false

@@ -1,10 +1,11 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_groups: []
 
-# site.yml has collected them already, and leaves a group without the prefix alone.
 - name: Collect the nodes of the inventory
-  hosts: "{{ '!all' if scrape_only_prefixed | default(false) else 'rocinante' }}"
+  hosts: rocinante
   gather_facts: false
   any_errors_fatal: true
   roles:
@@ -14,7 +15,7 @@
         facts_compare: false
 
 - name: Write the scrape configuration
-  hosts: "{{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups else '!all' if scrape_only_prefixed | default(false) else 'prometheus' }}"
+  hosts: "{{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups else 'prometheus' }}"
   become: true
   gather_facts: false
   roles:

@@ -3,6 +3,8 @@
 # It may be unreachable. Remove it from the inventory afterwards.
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_next_step: "Remove {{ membership_host | default('') }} from the inventory, and run site.yml to update the other nodes."
 
 - name: Run the preflight checks
   hosts: rocinante:!{{ membership_host | default('none', true) }}
@@ -33,7 +35,6 @@
   hosts: "{{ membership_host | default('none', true) }}"
   become: true
   gather_facts: false
-  ignore_unreachable: true
   tasks:
     - name: Gather cluster facts
       ansible.builtin.import_role:
@@ -42,16 +43,25 @@
         # The host may be lost, and is no longer a member.
         facts_compare: false
 
+    - name: Check whether the host is down
+      ansible.builtin.import_role:
+        name: facts
+        tasks_from: probe
+      vars:
+        facts_probe_hosts: ["{{ inventory_hostname }}"]
+        # A host that is only slow would keep its node running.
+        facts_probe_timeout_s: "{{ ansible_timeout | default(60) }}"
+
     - name: Stop and disable the node
       ansible.builtin.systemd_service:
         name: "rocinante@{{ facts_node.name }}"
         state: stopped
         enabled: false
-      register: remove_node_stopped
+      when: inventory_hostname not in facts_probe_known.facts_down
 
 - name: Update the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_removed_host: "{{ membership_host }}"
-    agent_scope: "{{ '!' ~ membership_host if hostvars[membership_host | default('')].remove_node_stopped.unreachable | default(false) else '&all' }}"
+    agent_scope: "{{ '!' ~ membership_host if membership_host | default('') in hostvars['localhost'].facts_down | default([]) else '&all' }}"
     agent_update_token: false

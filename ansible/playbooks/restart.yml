@@ -1,6 +1,9 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_groups: [rocinante]
+    summary_catch_up: To restart them too, run restart.yml with a --limit that includes them.
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -37,6 +40,6 @@
         roll_what: restart
 
 - name: Verify the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false

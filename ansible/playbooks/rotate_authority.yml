@@ -52,7 +52,7 @@
 
 # The first step may have been interrupted before it reached them.
 - name: Make sure that the agents trust the next CA
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
     agent_update_token: false
@@ -107,26 +107,16 @@
           run_once: true
       when: configure_clients_know | default(false) | bool
 
-    - name: Print the next step
-      ansible.builtin.debug:
-        msg: >-
+    - name: Record the next step
+      ansible.builtin.set_fact:
+        facts_next_step: >-
           Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
           clients other than the agents of the inventory. It now contains both CAs.
-          Then run this playbook again with -e configure_clients_know=true
+          Then run rotate_authority.yml again with -e configure_clients_know=true
       run_once: true
       when: not configure_clients_know | default(false) | bool
 
 - name: Update the CA file of the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false
-
-- name: Verify the result
-  hosts: rocinante
-  become: true
-  gather_facts: false
-  tasks:
-    - name: Name the hosts that were left out
-      ansible.builtin.import_role:
-        name: facts
-        tasks_from: left_out

@@ -88,7 +88,7 @@
         roll_hand_over: false
 
 - name: Update the agents while the nodes accept both tokens
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
 
 - name: Revoke the old tokens, one node at a time
   hosts: rocinante_roll
@@ -107,7 +107,7 @@
         roll_hand_over: false
 
 - name: Verify the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false
 
@@ -116,11 +116,6 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Name the hosts that were left out
-      ansible.builtin.import_role:
-        name: facts
-        tasks_from: left_out
-
     - name: Verify the access tokens
       ansible.builtin.import_role:
         name: configure

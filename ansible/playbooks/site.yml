@@ -4,6 +4,7 @@
   vars:
     facts_agent_roles: [affinity, balancer, director, gateway, ratelimit]
 
+# A role's arguments are validated once, at its first entry point that has them.
 - name: Run the preflight checks on all hosts
   hosts: rocinante
   become: true
@@ -16,6 +17,7 @@
       ansible.builtin.import_role:
         name: preflight
         tasks_from: platform
+        rolespec_validate: false
   roles:
     - role: facts
       vars:
@@ -24,12 +26,13 @@
     - preflight
   tasks:
     - name: Verify that no new host joins a running cluster
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: membership
         tasks_from: check
+        rolespec_validate: false
 
     - name: Verify that the configuration does not partition the cluster
-      ansible.builtin.include_role:
+      ansible.builtin.import_role:
         name: configure
         tasks_from: check
 
@@ -40,9 +43,10 @@
       when: facts_peers | length < 3 and not facts_identity.leftovers
 
     - name: Validate the backup schedule settings
-      ansible.builtin.import_role:
+      ansible.builtin.include_role:
         name: backup
         tasks_from: check_schedule
+      when: rocinante_backup_schedule is defined or backup_schedule is defined
 
 - name: Install and configure
   hosts: rocinante
@@ -51,76 +55,69 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   vars_files: [../roles/facts/vars/main.yml]
-  pre_tasks:
+  tasks:
     - name: Remove a failed first deployment
       ansible.builtin.include_role:
         name: membership
         tasks_from: start_over
       when: facts_identity.leftovers | length > 0
-  roles:
-    - install
-    - role: configure
+
+    - name: Install the package
+      ansible.builtin.import_role:
+        name: install
+
+    - name: Configure and start the node
+      ansible.builtin.import_role:
+        name: configure
+        rolespec_validate: false
       vars:
         configure_stage: true
 
-- name: Wait for all datacenters
-  hosts: rocinante
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  vars_files: [../roles/facts/vars/main.yml]
-  tasks:
     - name: Check the health and determine the restart order
       when: not ansible_check_mode
       block:
         # Before the health check, so that no fault of the cluster delays a revocation.
         - name: Reload tokens, permissions, datacenters and links
-          ansible.builtin.include_role:
+          ansible.builtin.import_role:
             name: configure
             tasks_from: reload
-          when: configure_running.stdout_lines[:1] == ['active'] and (configure_staged or not configure_restart_needed)
+            rolespec_validate: false
+          when: not configure_is_current and configure_unit_state == 'active' and (configure_staged or not configure_restart_needed)
 
-        # Its settings may be the reason, and it has no vote that the cluster could miss.
         - name: Apply the settings of a node that has never joined
+          ansible.builtin.include_role:
+            name: configure
+            tasks_from: unjoined
           when: configure_restart_needed and facts_identity.is_new
-          block:
-            - name: Restart the node
-              ansible.builtin.include_role:
-                name: configure
-                tasks_from: activate
 
-            - name: Record the restart
-              ansible.builtin.set_fact:
-                configure_restart_needed: false
-
+        # The check covers all nodes of the datacenter, so an unchanged host need not repeat it.
         - name: Wait until the cluster is healthy
           ansible.builtin.include_role:
             name: gate
           vars:
             gate_except: "{{ facts_unreachable }}"
+          when: not configure_is_current or inventory_hostname == facts_asker
 
         - name: Reload a node that was still starting
           ansible.builtin.include_role:
             name: configure
             tasks_from: reload
-          when: configure_running.stdout_lines[:1] in [['activating'], ['reloading']] and not configure_restart_needed
+          when: configure_unit_state in ['activating', 'reloading'] and not configure_restart_needed
 
         - name: Remove configuration files left by a failed run
           ansible.builtin.include_role:
             name: configure
             tasks_from: clean
-          when: not configure_restart_needed and (configure_staged or configure_running.stdout is search('[.](next|previous)$', multiline=true))
+          when: not configure_restart_needed and (configure_staged or configure_has_leftovers)
 
         - name: Queue the nodes that run with outdated settings
           ansible.builtin.include_role:
             name: roll
             tasks_from: order
-          vars:
-            roll_wanted: "{{ configure_restart_needed }}"
+          when: configure_restart_needed
 
 - name: Restart the nodes with outdated settings, one at a time
-  hosts: rocinante_roll
+  hosts: "{{ 'rocinante_roll' if 'rocinante_roll' in groups else '!all' }}"
   become: true
   gather_facts: false
   serial: 1
@@ -149,24 +146,19 @@
   tasks:
     - name: Decide whether to finish the migration to TLS
       ansible.builtin.set_fact:
-        site_tls_only: "{{ site_tls_mode == 'true' and site_without_tls | length == 0 and configure_tls_plain and not ansible_check_mode }}"
+        site_tls_only: "{{ site_is_migrating and site_without_tls | length == 0 and not ansible_check_mode }}"
+        facts_next_step: "{{ site_tls_advice if site_is_migrating and site_without_tls | length > 0 else '' }}"
 
     - name: Install or remove the clients' CA file
       ansible.builtin.include_role:
         name: configure
         tasks_from: "{{ 'tls_clients' if site_tls_only else 'plaintext_clients' }}"
       when: site_tls_only or site_tls_mode == 'both' and site_outside | length == 0
-
-    - name: Report why plaintext is still accepted
-      ansible.builtin.debug:
-        msg: >-
-          Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
-          yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
-      when:
-        - site_tls_mode == 'true'
-        - site_without_tls | length > 0
-        - configure_tls_plain | default(false) | bool
   vars:
+    site_is_migrating: "{{ site_tls_mode == 'true' and configure_tls_plain }}"
+    site_tls_advice: >-
+      Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
+      yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
     site_tls_mode: "{{ rocinante_tls | default(false) | string | lower }}"
     site_outside: "{{ facts_peers | map(attribute='host') | difference(ansible_play_hosts_all) }}"
     # Nodes and agents outside this run, and nodes for which TLS is disabled.
@@ -177,13 +169,14 @@
            | selectattr('rocinante_tls', 'in', [false, 'false', 'False']) | map(attribute='inventory_hostname') | list }}
 
 - name: Move the agents to TLS while plaintext still works
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: >-
       {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='site_tls_only', default=false) is any else '!all' }}
 
 - name: Disable plaintext once all nodes and agents use TLS
-  hosts: rocinante
+  hosts: >-
+    {{ 'rocinante' if hostvars is defined and hostvars.values() | map(attribute='site_tls_only', default=false) is any else '!all' }}
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -201,26 +194,13 @@
   gather_facts: false
   tasks:
     - name: Enable or remove scheduled backups
-      ansible.builtin.import_role:
+      ansible.builtin.include_role:
         name: backup
         tasks_from: schedule
+        rolespec_validate: false
+      when: rocinante_backup_schedule is defined or backup_schedule is defined or (facts_stored.stdout | from_json).has_backup_schedule
 
-- name: Check the package of the hosts that run only agents
-  hosts:
-    - "{{ facts_hosts_pattern }}"
-    - "!rocinante"
-  become: true
-  gather_facts: false
-  vars_files: [../roles/facts/vars/main.yml]
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  tasks:
-    - name: Compare the package with the installed version
-      ansible.builtin.import_role:
-        name: agent
-        tasks_from: plan
-
-- name: Select the agents whose settings this playbook applies
+- name: Prepare the hosts of the agents
   hosts: "{{ facts_hosts_pattern }}"
   become: true
   gather_facts: false
@@ -228,56 +208,68 @@
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Select the agents of the host
+    - name: Inspect the host
+      ansible.builtin.import_role:
+        name: agent
+        tasks_from: inspect
+
+    - name: Install the package and the files that the agents share
       ansible.builtin.include_role:
         name: agent
         tasks_from: select
-      when: group_names | intersect(facts_agent_groups) | length > 0
+      when: agent_state.units | length > 0 or group_names | intersect(facts_agent_groups) | length > 0
 
-- name: Configure the gateways
-  ansible.builtin.import_playbook: gateways.yml
-  vars:
-    agent_group: "{{ 'agent_selected_gateways' if 'agent_selected_gateways' in groups else '!all' }}"
+    - name: Queue the hosts
+      ansible.builtin.import_role:
+        name: agent
+        tasks_from: order
+      vars:
+        agent_order_filter: agent_due
 
-- name: Configure the directors
-  ansible.builtin.import_playbook: directors.yml
-  vars:
-    agent_group: "{{ 'agent_selected_directors' if 'agent_selected_directors' in groups else '!all' }}"
-
-- name: Configure the HAProxy agents
-  ansible.builtin.import_playbook: load_balancers.yml
-  vars:
-    agent_group: "{{ 'agent_selected_load_balancers' if 'agent_selected_load_balancers' in groups else '!all' }}"
-
-- name: Configure the rate limit agents
-  ansible.builtin.import_playbook: rate_limits.yml
-  vars:
-    agent_group: "{{ 'agent_selected_rate_limits' if 'agent_selected_rate_limits' in groups else '!all' }}"
-
-- name: Configure the affinity agents
-  ansible.builtin.import_playbook: sticky_sessions.yml
-  vars:
-    agent_group: "{{ 'agent_selected_sticky_sessions' if 'agent_selected_sticky_sessions' in groups else '!all' }}"
-
-- name: Update the agents
-  ansible.builtin.import_playbook: agents.yml
-
-- name: Configure Prometheus
-  ansible.builtin.import_playbook: prometheus.yml
-  vars:
-    scrape_only_prefixed: true
-
-- name: Verify the result
-  hosts: rocinante
+- name: Configure and verify the agents, one host at a time
+  hosts: "{{ hostvars['localhost'].agent_queue | default(['!all'], true) }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
+  vars:
+    agent_prepared: true
+  serial: 1
+  any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
-    - name: Name the hosts that were left out
-      ansible.builtin.import_role:
-        name: facts
-        tasks_from: left_out
+    # Each role updates and verifies all agents of its host.
+    - name: Run the role of each agent, or update agents that no role configures
+      ansible.builtin.include_role:
+        name: "{{ site_role }}"
+        tasks_from: "{{ 'main' if agent_roles else 'update' }}"
+      loop: "{{ agent_roles or ['agent'] }}"
+      loop_control:
+        loop_var: site_role
+
+# A group without the prefix is left alone.
+- name: Write the scrape configuration
+  hosts: "{{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups else '!all' }}"
+  become: true
+  gather_facts: false
+  roles:
+    - scrape
+
+# Without any_errors_fatal, so that the run reports the problems of all hosts.
+- name: Verify the result
+  hosts: "{{ facts_hosts_pattern }}"
+  become: true
+  gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
+  tasks:
+    - name: Verify the agents that were not updated
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: "{{ 'check_version' if install_mismatch | default('') else 'verify' }}"
+      when: not agent_due and (agent_state.units | length > 0 or install_mismatch | default('') | length > 0)
 
     - name: Verify the access tokens
-      ansible.builtin.import_role:
+      ansible.builtin.include_role:
         name: configure
         tasks_from: verify_access
+        rolespec_validate: false
+      when: "'rocinante' in group_names"

@@ -3,6 +3,8 @@
   ansible.builtin.import_playbook: inventory.yml
   vars:
     facts_agent_roles: [affinity]
+    summary_groups: ["{{ facts_group_prefix }}sticky_sessions"]
+    summary_catch_up: When they are back, run sticky_sessions.yml.
 
 - name: Deploy the affinity agent
   hosts: "{{ agent_group | default(facts_group_prefix ~ 'sticky_sessions') }}"

@@ -3,6 +3,9 @@
 # Data and backups are kept unless -e uninstall_data=true and -e uninstall_backups=true are set.
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_groups: []
+    summary_next_step: Remove the uninstalled hosts from the inventory, and run site.yml.
 
 - name: Select the hosts
   hosts: all

@@ -1,6 +1,8 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_catch_up: They keep their version. When they are back, run upgrade.yml with the same package, and then site.yml.
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -61,7 +63,7 @@
         agent_upgrade: true
 
 - name: Upgrade the nodes one at a time
-  hosts: rocinante_roll
+  hosts: "{{ 'rocinante_roll' if 'rocinante_roll' in groups else '!all' }}"
   become: true
   gather_facts: false
   serial: 1
@@ -78,7 +80,7 @@
 
 # After the nodes, because the agents have their own order, and a node's package may still be rolled back until here.
 - name: Upgrade the agents
-  ansible.builtin.import_playbook: agents.yml
+  ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false
 
@@ -97,8 +99,8 @@
       when: rocinante_finalize_upgrade | default(false) | bool
 
     - name: Report the hold
-      ansible.builtin.debug:
-        msg: >-
+      ansible.builtin.set_fact:
+        facts_next_step: >-
           The upgrade of {{ rocinante_datacenter }} is held at cluster version {{ gate_rules }}. Run upgrade.yml with the previous package to
           roll back, or with -e rocinante_finalize_upgrade=true to finalize it.
-      when: gate_held and install_compared.rc != 0 and not rocinante_finalize_upgrade | default(false) | bool
+      when: gate_held and install_compared.rc | default(1) != 0 and not rocinante_finalize_upgrade | default(false) | bool

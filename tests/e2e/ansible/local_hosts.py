@@ -52,17 +52,21 @@ class LocalHosts:
         self.root = root
         self.hosts: dict[str, dict[str, Any]] = {}
         """The inventory variables of each host."""
+        self.groups: dict[str, Any] = {}
+        """The other groups of the inventory."""
+        self.prefix: list[str] = []
+        """The command that runs Ansible."""
         for name in ("bin", "faults"):
             (root / name).mkdir()
-        self._write_script("systemctl", FAKE_SYSTEMCTL.format(root=root, python=sys.executable))
-        self._write_script("rocinante", f'exec {sys.executable} -m rocinante.cli.main "$@"\n')
+        self.write_script("systemctl", FAKE_SYSTEMCTL.format(root=root, python=sys.executable))
+        self.write_script("rocinante", f'exec {sys.executable} -m rocinante.cli.main "$@"\n')
         for datacenter, names in datacenters.items():
             nodes = [self._add_host(name, datacenter) for name in names]
             cluster = {"name": "shop", "datacenter": datacenter, "controllers": nodes}
             for name in names:
                 (root / name / "rocinante.yaml").write_text(yaml.safe_dump({"artifact": {"cluster": cluster}}))
 
-    def _write_script(self, name: str, script: str) -> None:
+    def write_script(self, name: str, script: str) -> None:
         file = self.root / "bin" / name
         file.write_text(f"#!/bin/sh\nexport PYTHONPATH={ROOT}\n{FAULT_CHECK_SCRIPT.format(root=self.root)}{script}")
         file.chmod(0o755)
@@ -101,7 +105,7 @@ class LocalHosts:
         faults = self.root / "faults"
         (faults / f"{len(list(faults.iterdir()))}.{'once' if once else 'always'}").write_text(pattern)
 
-    def run_playbook(self, playbook: str, **variables: object) -> tuple[int, str]:
+    def run_playbook(self, playbook: str, *options: str, **variables: object) -> tuple[int, str]:
         """Runs a playbook and returns its exit status and last fatal message (its full output if it did not fail with
         one)."""
         group_vars = {
@@ -113,14 +117,14 @@ class LocalHosts:
             "ansible_remote_tmp": str(self.root / "remote"),
         }
         inventory = self.root / "hosts.yml"
-        inventory.write_text(yaml.safe_dump({"rocinante": {"vars": group_vars, "hosts": self.hosts}}))
+        inventory.write_text(yaml.safe_dump({"rocinante": {"vars": group_vars, "hosts": self.hosts}} | self.groups))
         backup_vars = {
             "backup_config": f"{self.root}/{{{{ inventory_hostname }}}}/rocinante.yaml",
             "backup_owner": os.getuid(),
         }
         path = f"PATH={self.root / 'bin'}:{BIN}:{os.environ['PATH']}"
-        command = ("ansible-playbook", "-i", str(inventory), "-e", json.dumps(backup_vars | variables), playbook)
-        result = run_ansible(self.root, "env", path, *command)
+        command = ("ansible-playbook", "-i", str(inventory), "-e", json.dumps(backup_vars | variables), *options)
+        result = run_ansible(self.root, *self.prefix, "env", path, *command, playbook)
         (self.root / "play.log").write_text(result.stdout + result.stderr)
         failures = [line for line in result.stdout.splitlines() if line.startswith("fatal:")]
         return result.returncode, failures[-1] if failures and result.returncode else result.stdout + result.stderr

@@ -62,7 +62,7 @@ def test_rolling_plays_use_serial_one() -> None:
         (name, play)
         for name in PLAYBOOKS
         for play in load_yaml("playbooks", name)
-        if play.get("hosts") == "rocinante_roll"
+        if "rocinante_roll" in play.get("hosts", "")
     ]
     assert {name for name, _ in rolling_plays} == {f"{name}.yml" for name in names.split()}
     for name, play in rolling_plays:
@@ -135,6 +135,19 @@ def test_check_mode_runs_same_validation_commands() -> None:
         assert all("ansible_check_mode" in task["when"] for task in check_mode_tasks)
 
 
+def test_comparison_with_the_inventory_covers_each_written_file() -> None:
+    """The configure role skips write.yml if the listed files match, so it would not repair any other."""
+    expected = load_yaml("roles", "configure", "vars", "main.yml")["configure_files"]
+    written = {
+        re.sub(r"{{.*?}}", "", arguments["dest"].removeprefix("/etc/rocinante/"))
+        for name in ("write.yml", "tls.yml")
+        for task in iter_tasks(load_yaml("roles", "configure", "tasks", name))
+        for arguments in task.values()
+        if isinstance(arguments, dict) and "dest" in arguments
+    }
+    assert {name for name in written if f"'{name}'" not in expected} == {"tokens"}  # written only if it is missing
+
+
 def test_local_tasks_override_inventory_become() -> None:
     """The keyword alone would run sudo on the control machine if the inventory sets ansible_become."""
     for path in COLLECTION.glob("roles/*/tasks/*.yml"):
@@ -154,19 +167,27 @@ def test_local_tasks_override_inventory_become() -> None:
         "restore",
         "rotate_authority",
         "rotate_secrets",
-        "site",
         "upgrade",
     ],
 )
 def test_node_playbook_ends_with_agents(name: str) -> None:
     plays = load_yaml("playbooks", f"{name}.yml")
     # Finalizing comes later, because a failed agent must stop the run while a rollback is still possible.
-    while plays[-1]["name"] in ("Finalize or report a held upgrade", "Verify the result", "Configure Prometheus"):
+    while plays[-1]["name"] in ("Finalize or report a held upgrade", "Verify the result"):
         plays.pop()
-    assert plays[-1]["ansible.builtin.import_playbook"] == "agents.yml"
+    assert plays[-1]["ansible.builtin.import_playbook"] == "update_agents.yml"
 
 
-@pytest.mark.parametrize("name", sorted(set(PLAYBOOKS) - {"inventory.yml"}))
+def test_site_playbook_verifies_agents_after_the_last_change_of_a_node() -> None:
+    names = [play["name"] for play in load_yaml("playbooks", "site.yml")]
+    assert names[names.index("Prepare the hosts of the agents") + 1 :] == [
+        "Configure and verify the agents, one host at a time",
+        "Write the scrape configuration",
+        "Verify the result",
+    ]
+
+
+@pytest.mark.parametrize("name", sorted(set(PLAYBOOKS) - {"inventory.yml", "update_agents.yml"}))
 def test_playbook_begins_with_the_inventory_check(name: str) -> None:
     assert load_yaml("playbooks", name)[0]["ansible.builtin.import_playbook"] == "inventory.yml"
 
@@ -185,6 +206,7 @@ def test_known_variable_list_is_complete() -> None:
     """The facts role rejects near misses of these names, so the list must include every variable that is read."""
     known = set(load_yaml("roles", "facts", "vars", "main.yml")["facts_known"])
     files = [path for subdir in ("roles", "playbooks") for path in COLLECTION.glob(f"{subdir}/**/*") if path.is_file()]
+    files = [path for path in files if path.suffix != ".pyc"]
     used = {name for path in files for name in re.findall(r"\brocinante_[a-z_]+", path.read_text())}
     groups_and_files = {"rocinante_roll", "rocinante_restore_", "rocinante_restore_True", "rocinante_"}
     groups_and_files.add("rocinante_prometheus")

@@ -106,7 +106,9 @@ def test_site_playbook_with_limit_rejects_new_host_if_peer_unreachable(
     (tmp_path / "host_vars").mkdir()
     (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
     status, output = run_plays(tmp_path, [load_validation_play()], {}, f"--limit={limit}")
-    assert '"unreachable": true' in output
+    assert output.count("a does not respond") == 1
+    assert "UNREACHABLE" not in output
+    assert ("fatal:" in output) == bool(message)
     assert (status != 0) == bool(message), output
     assert message in output
 
@@ -129,7 +131,7 @@ def test_rolling_restart_recovers_node_after_failure(
     (tmp_path / "rocinante.yaml.next").write_text(new)
     (tmp_path / "state").write_text("active")
     roll_play = next(
-        candidate for candidate in load_yaml("playbooks", "site.yml") if candidate.get("hosts") == "rocinante_roll"
+        candidate for candidate in load_yaml("playbooks", "site.yml") if "rocinante_roll" in candidate.get("hosts", "")
     )
     variables = {"configure_staged": True, "configure_staged_files": [str(file)]}
     status, output = run_plays(tmp_path, [{"hosts": "a", "roles": ["facts"]}, roll_play | {"hosts": "a"}], variables)

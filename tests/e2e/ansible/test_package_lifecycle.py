@@ -10,7 +10,8 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.ansible.overlay_host import OverlayHost, build_package, overlay_host
+from tests.e2e.ansible.commands import COLLECTION, load_yaml
+from tests.e2e.ansible.overlay_host import INVENTORY, OverlayHost, build_package, overlay_host
 from tests.support.tools import requires
 
 pytestmark = [
@@ -25,6 +26,7 @@ NEW_VERSION: Final = "0.5.0"
 CACHE_DIR: Final = "/var/cache/rocinante"
 SERVER_URL: Final = "http://127.0.0.1:8000"
 """The URL of the package server, inside the host's network namespace."""
+PROXY_GROUP: Final = {"rocinante_sticky_sessions": {"hosts": {"agent": {}}}}
 INSTALL_PLAYS: Final[list[dict[str, object]]] = [{"hosts": "a", "roles": ["install"]}]
 
 
@@ -140,6 +142,37 @@ def test_agent_role_installs_package_only_if_missing(host: OverlayHost) -> None:
         status, output = host.run_playbook([play], rocinante_package=package)
         assert (status != 0, host.package_status()) == (version == NEW_VERSION, f"installed {OLD_VERSION}"), output
         assert ("playbooks/upgrade.yml replaces it" in output) == (version == NEW_VERSION)
+
+
+def test_upgrade_names_the_playbook_for_an_agent_host_that_it_left_out(node: OverlayHost) -> None:
+    node.write_file("/run/test/hosts.yml", json.dumps(INVENTORY | PROXY_GROUP))
+    status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION))
+    assert status == 0, output
+    assert "Left out: b, c, agent Next: " in output
+    assert "When they are back, run upgrade.yml with the same package" in output
+
+
+def test_site_playbook_leaves_an_agent_host_with_another_version_unchanged(node: OverlayHost) -> None:
+    """Runs the plays of the agents and the final checks, which must also report the node's tokens."""
+    node.write_file("/run/test/hosts.yml", json.dumps(INVENTORY | PROXY_GROUP))
+    node.write_file("/etc/rocinante/tokens", "anonymous\n")
+    plays = load_yaml("playbooks", "site.yml")
+    plays = plays[[play["name"] for play in plays].index("Prepare the hosts of the agents") :]
+    for play in plays:
+        play["vars_files"] = [str(COLLECTION / "roles/facts/vars/main.yml")]
+    status, output = node.run_playbook(
+        [{"hosts": "a", "roles": ["facts"]}, *plays],
+        "--limit=a,agent",
+        rocinante_package=str(build_package(node.directory, NEW_VERSION)),
+        rocinante_tokens=["new-0123456789abcdef"],
+        rocinante_agent_token="new-0123456789abcdef",
+    )
+    assert status != 0
+    assert f"The agents of agent were not changed: the host has {OLD_VERSION}" in output, output
+    assert "playbooks/upgrade.yml replaces it" in output
+    assert "differ from rocinante_tokens, so it still accepts any client" in output
+    assert output.count("changed=0") == 2
+    assert node.sh("cat /run/test/log") == ""
 
 
 @pytest.mark.parametrize("entry_point", ["programs", "main"])

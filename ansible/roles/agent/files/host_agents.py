@@ -76,6 +76,12 @@ def read_text(path: str) -> str:
         return ""
 
 
+def is_public(path: Path) -> bool:
+    """Returns whether a file has the owner and the mode that the role gives the cluster's configuration."""
+    status = path.stat()
+    return (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (0, 0, 0o644)
+
+
 def changed_at_s(*paths: str | Path) -> float:
     """Returns the time of the last change to any of the files. Uses ctime, because a copy may preserve its mtime."""
     times = [(ROOT / path).stat().st_ctime for path in paths if (ROOT / path).exists()]
@@ -165,6 +171,7 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "has_package": (ROOT / PACKAGE).exists(),
         "config": read_text(CONFIG),
         "authority": read_text(AUTHORITY),
+        "files_are_public": all(is_public(ROOT / path) for path in (CONFIG, AUTHORITY) if (ROOT / path).exists()),
         "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),
         "presented_tokens": digests([token for unit in units for token in presented_tokens(unit)]),
     }

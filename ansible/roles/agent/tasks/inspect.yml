@@ -20,3 +20,4 @@
   ansible.builtin.set_fact:
     agent_state: "{{ agent_inspection.stdout | from_json }}"
     agent_due: false
+    agent_roles: []

@@ -5,7 +5,7 @@
 
 - name: Write the cluster configuration and the CA
   ansible.builtin.include_tasks: cluster.yml
-  when: not agent_has_node and agent_source | length > 0
+  when: not agent_has_node and agent_source | length > 0 and not agent_follows_source
 
 - name: Install the access token
   ansible.builtin.include_tasks: token.yml

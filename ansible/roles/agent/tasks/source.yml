@@ -1,10 +1,18 @@
 ---
+- name: Find the nodes outside this play that are down
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: probe
+  vars:
+    facts_probe_hosts: "{{ agent_peers }}"
+  when: agent_peer_states | length == 0 and agent_peers | difference(hostvars['localhost'].facts_probed | default([])) | length > 0
+
 # Only the nodes show how far a migration or a rotation has progressed. The inventory has its goal.
 - name: Inspect the nodes outside this play
   ansible.builtin.command:
     argv: [python3, -I, "-", inspect]
     stdin: "{{ agent_script }}"
-  loop: "{{ [] if agent_peer_states else agent_peers }}"
+  loop: "{{ [] if agent_peer_states else agent_peers | reject('in', hostvars['localhost'].facts_down | default([])) | list }}"
   delegate_to: "{{ item }}"
   register: agent_outside
   changed_when: false

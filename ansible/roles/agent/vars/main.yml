@@ -3,6 +3,8 @@ agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
 agent_has_node: "{{ 'rocinante' in group_names }}"
+agent_has_config: "{{ agent_state.config | length > 0 or agent_cluster.stat.exists | default(false) }}"
+agent_version_matches: "{{ install_mismatch | default('') | length == 0 }}"
 agent_nodes: "{{ groups['rocinante'] | default([]) | reject('equalto', agent_removed_host) | list }}"
 agent_node_datacenters: "{{ agent_nodes | map('extract', hostvars, 'rocinante_datacenter') | map('string') | list }}"
 agent_installed_cluster: "{{ (agent_state.config | default('{}', true) | from_yaml).artifact.cluster | default({}) }}"
@@ -19,6 +21,10 @@ agent_peers: "{{ agent_nodes | zip(agent_node_datacenters) | selectattr(1, 'equa
 agent_peer_states: >-
   {{ agent_peers | select('in', ansible_play_batch) | map('extract', hostvars) | selectattr('agent_state', 'defined')
      | map(attribute='agent_state') | selectattr('has_node') | list }}
+# Whether tasks/cluster.yml would change nothing.
+agent_follows_source: >-
+  {{ agent_state.files_are_public and agent_state.authority == agent_source.authority
+     and (not agent_owns_config or agent_state.config == lookup('ansible.builtin.template', 'rocinante.yaml.j2')) }}
 agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].rocinante_tokens | default(['anonymous']) }}"
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
@@ -31,5 +37,14 @@ agent_kinds:
   - {group: sticky_sessions, role: affinity, unit: rocinante-affinity}
 agent_host_kinds: >-
   {{ agent_kinds | selectattr('group', 'in', group_names | intersect(facts_agent_groups) | map('regex_replace', '^rocinante_', '') | list) | list }}
+# A group with the prefix certainly means Rocinante's hosts, so site.yml runs their roles. In another group, the agent
+# must be deployed already, and the inventory must set an option of its role: otherwise it may be maintained by hand.
+agent_selected_roles: >-
+  {%- set roles = [] -%}
+  {%- for kind in agent_host_kinds
+        if facts_group_prefix or kind.unit in agent_state.units and agent_inventory_options | select('match', kind.role ~ '_') | list -%}
+  {%- set _ = roles.append(kind.role) -%}
+  {%- endfor -%}
+  {{ roles }}
 # The options of the agents' roles that are set for this host, without the prefix.
 agent_inventory_options: "{{ facts_prefixed | map('regex_replace', '^rocinante_', '') | select('in', hostvars[inventory_hostname]) | list }}"

@@ -1,165 +1,24 @@
 ---
-- name: Create the configuration directory
-  ansible.builtin.file:
-    path: /etc/rocinante
-    state: directory
-    owner: root
-    group: root
-    mode: "0755"
-
-- name: Read the installed access tokens
-  ansible.builtin.import_tasks: tokens.yml
-
-- name: Check for an existing configuration, which may predate access tokens
-  ansible.builtin.stat:
-    path: /etc/rocinante/rocinante.yaml
-    get_checksum: false
-  register: configure_before
-  check_mode: false
-
-- name: Read the tokens and the configuration of the peers if this host is new
-  ansible.builtin.include_tasks: peers.yml
-  when: configure_is_new
-
-- name: Write the initial access tokens
-  ansible.builtin.copy:
-    # In an existing cluster without tokens, the other nodes present none until the rotation.
-    content: "{{ configure_first_tokens if configure_is_new else 'anonymous\n' }}"
-    dest: /etc/rocinante/tokens
-    owner: root
-    group: rocinante
-    mode: "0640"
-  no_log: true
-  vars:
-    configure_first_tokens: "{{ configure_peer_tokens | b64decode or configure_tokens | join('\n') ~ '\n' }}"
-  # Skipped in check mode, because the group does not exist until the package is installed.
-  when: (configure_join | bool or not configure_tokens_file.stat.exists) and not ansible_check_mode
-
-- name: Catch up with a token rotation that left this host out
-  ansible.builtin.include_tasks: catch_up.yml
-  when: facts_identity.token_source | default('') | length > 0 and not configure_is_new
-
-- name: Validate the access file in check mode
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: valid
-  vars:
-    facts_valid_command: [rocinante, access, check]
-    facts_valid_text: "{{ {'callers': configure_access} | to_yaml }}"
-  when: configure_access | length > 0 and ansible_check_mode
-
-- name: Write the access file
-  ansible.builtin.copy:
-    content: |
-      # Written by Ansible from the inventory: it will be replaced.
-      {{ {'callers': configure_access} | to_nice_yaml(indent=2, sort_keys=false, width=120) }}
-    dest: /etc/rocinante/access.yaml
-    owner: root
-    group: rocinante
-    mode: "0640"
-    validate: rocinante access check %s
-  register: configure_access_written
-  # Until the package is installed, the host has neither the group nor the command.
-  when: configure_access | length > 0 and (configure_tokens_file.stat.exists or not ansible_check_mode)
-
-- name: Configure TLS
-  ansible.builtin.import_tasks: tls.yml
-
-- name: Validate the cluster configuration in check mode
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: valid
-  vars:
-    facts_valid_command: [rocinante, config, check]
-    facts_valid_text: "{{ configure_yaml_checked | to_yaml }}"
-  when: ansible_check_mode
-
-- name: Read the settings of the running node
+- name: Read the state of the node and its files
   ansible.builtin.command:
-    argv: [sh, -c, "{{ configure_running_script }}", running, "{{ facts_node.name }}"]
-  register: configure_running
-  changed_when: false
-  failed_when: false
-  when: configure_stage | bool and not ansible_check_mode
-  vars:
-    configure_running_script: |
-      systemctl show --property=ActiveState --value "rocinante@$1"
-      cat "/etc/rocinante/$1.settings"
-      ls /etc/rocinante
-
-- name: Decide whether the configuration is staged until the node's restart
-  ansible.builtin.set_fact:
-    configure_staged: >-
-      {{ configure_before.stat.exists
-         and configure_running.stdout_lines | default([]) | first | default('') in ['active', 'reloading']
-         and lookup('ansible.builtin.template', 'node.settings.j2').splitlines() | last not in configure_running.stdout_lines }}
-
-- name: Write the cluster configuration
-  ansible.builtin.template:
-    src: rocinante.yaml.j2
-    dest: "/etc/rocinante/rocinante.yaml{{ configure_suffix }}"
-    owner: root
-    group: root
-    mode: "0644"
-    validate: rocinante config check %s
-  register: configure_written
-
-- name: Write the node's environment file
-  ansible.builtin.template:
-    src: node.env.j2
-    dest: "/etc/rocinante/{{ facts_node.name }}.env"
-    owner: root
-    group: root
-    mode: "0644"
-
-- name: Write the checksum of the settings that require a restart
-  ansible.builtin.template:
-    src: node.settings.j2
-    dest: "/etc/rocinante/{{ facts_node.name }}.settings{{ configure_suffix }}"
-    owner: root
-    group: root
-    mode: "0644"
-
-# A new disk is owned by root, and a disk from another host by another UID. The mount point of a disk that is not
-# mounted yet is left unchanged, because the node must not write there.
-- name: Set the owner of the data directory
-  ansible.builtin.command:
-    argv: [sh, -c, "{{ configure_owner_script }}", owner, "/var/lib/rocinante/{{ facts_node.name }}"]
-  register: configure_owned
-  changed_when: configure_owned.stdout | length > 0
-  when: configure_running.stdout_lines | default([]) | first | default('') != 'active' and not ansible_check_mode
-  vars:
-    configure_owner_script: |
-      [ -d "$1" ] || exit 0
-      mountpoint --quiet "$1" || ! findmnt --fstab --mountpoint "$1" >/dev/null || exit 0
-      find "$1/" -xdev -ignore_readdir_race -name lost+found -prune -o \
-          ! -user rocinante -print -exec chown --no-dereference rocinante:rocinante {} +
-
-- name: Enable and start the node
-  ansible.builtin.systemd_service:
-    name: "rocinante@{{ facts_node.name }}"
-    enabled: true
-    state: started
-    # A new cluster becomes ready only once a majority is up. The health check then waits for all nodes.
-    no_block: true
-  when: configure_start and not ansible_check_mode
-
-- name: Get the start time of the node # noqa: command-instead-of-module  (the module has no such output)
-  ansible.builtin.command:
-    cmd: systemctl show --property=ExecMainStartTimestamp --timestamp=unix --value rocinante@{{ facts_node.name }}
-  register: configure_since
+    argv: [python3, -I, "-", "{{ facts_node.name }}", /etc/rocinante]
+    stdin: "{{ lookup('ansible.builtin.file', 'node_state.py') }}"
+  register: configure_state_read
   changed_when: false
   check_mode: false
 
-- name: Get the modification time of the settings
-  ansible.builtin.stat:
-    path: "/etc/rocinante/{{ facts_node.name }}.settings"
-    get_checksum: false
-  register: configure_settings_file
-  check_mode: false
-
-- name: Determine whether the node needs a restart
+# write.yml corrects these facts if it runs.
+- name: Record the state of the node
   ansible.builtin.set_fact:
-    configure_restart_needed: >-
-      {{ configure_staged or configure_settings_file.stat.exists and configure_since.stdout | length > 1
-         and configure_settings_file.stat.mtime > configure_since.stdout[1:] | float + 1 }}
+    configure_tls_plain: "{{ configure_tls_mode == 'both' or configure_state.accepts_plaintext }}"
+    configure_unit_state: "{{ configure_state.unit_state }}"
+    configure_has_leftovers: "{{ configure_state.has_leftovers }}"
+    configure_is_current: "{{ configure_state.has_loaded_files }}"
+    configure_staged: false
+    configure_restart_needed: false
+    configure_written: {}
+    configure_access_written: {}
+
+- name: Write the files and start the node, unless the host matches the inventory
+  ansible.builtin.include_tasks: write.yml
+  when: ansible_check_mode or not (configure_is_settled and configure_files_match)

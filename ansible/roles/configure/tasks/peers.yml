@@ -3,7 +3,9 @@
 - name: Read the tokens and the configuration of the peers
   ansible.builtin.slurp:
     src: "/etc/rocinante/{{ item[1] }}"
-  loop: "{{ facts_peers | map(attribute='host') | difference([inventory_hostname]) | product(['tokens', 'rocinante.yaml']) | list }}"
+  loop: >-
+    {{ facts_peers | map(attribute='host') | difference([inventory_hostname] + hostvars['localhost'].facts_down | default([]))
+       | product(['tokens', 'rocinante.yaml']) | list }}
   delegate_to: "{{ item[0] }}"
   register: configure_peers
   failed_when: false

@@ -6,7 +6,7 @@
   when: configure_tls_mode not in ['true', 'false', 'both']
 
 - name: Validate the CA and the certificates
-  ansible.builtin.include_tasks: tls_compare.yml
+  ansible.builtin.import_tasks: tls_compare.yml
   vars:
     configure_tls_action: check
   when: configure_tls_mode != 'false'

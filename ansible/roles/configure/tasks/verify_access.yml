@@ -1,23 +1,15 @@
 ---
-- name: Read the installed access tokens
-  ansible.builtin.import_tasks: tokens.yml
+- name: Read the token file
+  ansible.builtin.slurp:
+    src: /etc/rocinante/tokens
+  register: configure_tokens_read
+  failed_when: false
+  no_log: true
+  check_mode: false
 
-# If the inventory sets no tokens, the operator may maintain the file.
-- name: Verify that the node has the tokens of the inventory
-  ansible.builtin.fail:
-    msg: >-
-      The access tokens of {{ inventory_hostname }} differ from rocinante_tokens{{ ', so it still accepts any client' if configure_is_open else '' }}.
-      Everything else was applied. To change them, run: ansible-playbook playbooks/rotate_secrets.yml
-  when:
-    - rocinante_tokens is defined or configure_tokens != ['anonymous']
-    - configure_tokens_file.stat.exists and configure_tokens_found != configure_tokens
-
-- name: Warn that the permissions restrict nobody
-  ansible.builtin.debug:
-    msg: >-
-      WARNING: {{ inventory_hostname }} gives full access to any client without a token, whatever rocinante_access says. Set
-      rocinante_tokens without `anonymous`, and run playbooks/rotate_secrets.yml.
-  when: configure_is_open and configure_access | length > 0
+- name: Report tokens that need a rotation
+  ansible.builtin.include_tasks: report_tokens.yml
+  when: configure_tokens_differ or configure_is_open and configure_access | length > 0
 
 - name: Verify that the node rejects a missing or revoked token
   when: not configure_is_open and not ansible_check_mode and inventory_hostname not in gate_down | default([])

@@ -35,6 +35,7 @@ configure_tls_default_directory: >-
 configure_tls_host_names: >-
   {{ [] if configure_tls_mode == 'false' else configure_tls_names | reject('search', '^[0-9.]+$|[:*]') | map('lower')
      | map('regex_replace', '[.]$', '') | unique | list }}
+configure_outside: "{{ facts_nodes | map(attribute='host') | reject('in', ansible_play_batch) | list }}"
 configure_tls_host_script: "{{ lookup('ansible.builtin.file', 'node_files.py') }}"
 # The input and the output of files/tls_plan.py.
 configure_tls_request:
@@ -70,7 +71,7 @@ configure_tls_request:
           'directory': hostvars[node.host].rocinante_tls_directory | default(''),
           'authority': hostvars[node.host].rocinante_tls_authority | default(''),
           'files': own_files if node.host == inventory_hostname else files,
-          'unreachable': outside | length > 0 and not files}}) -%}
+          'unreachable': node.host not in ansible_play_batch and not files}}) -%}
     {%- endfor -%}
     {{ hosts }}
 configure_tls_result: "{{ configure_tls_planned.stdout | default('{}', true) | from_json }}"
@@ -93,6 +94,33 @@ configure_yaml_cluster: >-
      | combine({'tls': configure_tls_files | combine({'plain': configure_tls_plain})} if configure_tls_mode != 'false' else {})
      | combine({'rest': {'allowedHosts': configure_tls_host_names}} if configure_tls_host_names else {})
      | combine({'datacenters': configure_datacenters} if configure_datacenters else {}) }}
+configure_access_text: |
+  # Written by Ansible from the inventory: it will be replaced.
+  {{ {'callers': configure_access} | to_nice_yaml(indent=2, sort_keys=false, width=120) }}
+# The output of files/node_state.py.
+configure_state: "{{ configure_state_read.stdout | from_json }}"
+# Whether the node runs with its settings, and has no pending step. Only the entry point `check` lists pending TLS files.
+configure_is_settled: >-
+  {%- set state = configure_state -%}
+  {{ state.unit_state == 'active' and state.is_enabled and state.runs_with_settings and state.has_tokens
+     and not configure_join | bool and not facts_identity.token_source | default('')
+     and (not state.files['authority.crt'] if configure_tls_mode == 'false' else configure_tls_result.pending | default(['unknown']) == []) }}
+# What tasks/write.yml leaves in /etc/rocinante, in the format of files/node_state.py.
+configure_files: >-
+  {%- set public = 'root:root 0644' -%}
+  {%- set files = {'.': {'access': 'root:root 0755', 'sha256': ''} } -%}
+  {%- for name, source in [('rocinante.yaml', 'rocinante.yaml.j2'), (facts_node.name ~ '.env', 'node.env.j2'),
+                           (facts_node.name ~ '.settings', 'node.settings.j2')] -%}
+  {%- set _ = files.update({name: {'access': public, 'sha256': lookup('ansible.builtin.template', source) | hash('sha256')} }) -%}
+  {%- endfor -%}
+  {%- if configure_access -%}
+  {%- set _ = files.update({'access.yaml': {'access': 'root:rocinante 0640', 'sha256': configure_access_text | hash('sha256')} }) -%}
+  {%- endif -%}
+  {%- if configure_tls_mode == 'true' and not configure_tls_plain -%}
+  {%- set _ = files.update({'authority.crt': {'access': public, 'sha256': configure_state.files['tls/authority.crt'].sha256 | default('')} }) -%}
+  {%- endif -%}
+  {{ files }}
+configure_files_match: "{{ configure_state.files | combine(configure_files) == configure_state.files }}"
 # For check mode: omits the sections that refer to files which only a real run writes.
 configure_yaml_checked:
   artifact:
@@ -100,7 +128,13 @@ configure_yaml_checked:
       {{ configure_yaml_cluster | dict2items | rejectattr('key', 'in', ['auth', 'tls']) | items2dict
          | combine(configure_settings, recursive=true) }}
 # For tasks/verify_access.yml. A request may be accepted if rocinante_access lists its caller, with no more than those rights.
-configure_is_open: "{{ 'anonymous' in configure_tokens_found }}"
+configure_tokens_installed: >-
+  {{ (configure_tokens_read.content | default('') | b64decode).splitlines() | map('trim') | select | reject('match', '#') | list }}
+configure_is_open: "{{ 'anonymous' in configure_tokens_installed }}"
+# If the inventory sets no tokens, the operator may maintain the file.
+configure_tokens_differ: >-
+  {{ (rocinante_tokens is defined or configure_tokens != ['anonymous'])
+     and configure_tokens_read.content is defined and configure_tokens_installed != configure_tokens }}
 configure_rest_address: "{{ facts_node.endpoint.rpartition(':')[0] }}:{{ facts_node.rest }}"
 configure_login_callers: "{{ configure_access | selectattr('name', 'equalto', configure_login.json.name | default('')) | list }}"
 configure_login_is_listed: >-

@@ -6,3 +6,4 @@ facts_all_hosts: false
 facts_joining: ""
 facts_writes_config: "{{ facts_all_hosts }}"
 facts_may_start_over: false
+facts_probe_timeout_s: 10

@@ -11,6 +11,9 @@ from pathlib import Path
 from typing import Any
 
 LEFT_OUT_PREFIX = "# left out: "
+ENABLED_UNITS = Path("/etc/systemd/system/multi-user.target.wants")
+RUNNING_UNITS = Path("/run/systemd/units")
+BACKUP_SCHEDULE = Path("/etc/systemd/system/rocinante-backup.timer.d/ansible.conf")
 
 
 def read_text(path: Path) -> str:
@@ -57,11 +60,9 @@ def read_token_file(path: Path) -> dict[str, Any]:
     }
 
 
-def list_units() -> list[str]:
-    """Returns the names of the nodes whose unit is enabled or running."""
-    links = list_directory(Path("/etc/systemd/system/multi-user.target.wants"))
-    links += list_directory(Path("/run/systemd/units"))
-    units = (link.name.removeprefix("invocation:") for link in links)
+def list_units(*directories: Path) -> list[str]:
+    """Returns the names of the nodes whose unit has a link in one of systemd's directories."""
+    units = (link.name.removeprefix("invocation:") for path in directories for link in list_directory(path))
     return sorted({unit[len("rocinante@") : -len(".service")] for unit in units if unit.startswith("rocinante@")})
 
 
@@ -70,7 +71,9 @@ def main() -> None:
     report = {
         "yaml": read_text(configuration / "rocinante.yaml"),
         "directories": [found for path in list_directory(data) if (found := read_directory(path))],
-        "units": list_units(),
+        "units": list_units(ENABLED_UNITS, RUNNING_UNITS),
+        "enabled_units": list_units(ENABLED_UNITS),
+        "has_backup_schedule": BACKUP_SCHEDULE.exists(),
         "tokens": read_token_file(configuration / "tokens"),
     }
     print(json.dumps(report))

@@ -99,5 +99,18 @@ argument_specs:
         description: The playbook to name in the error message.
   left_out:
     short_description: Names the nodes and the hosts of agents that the run has left out
-    description: Run after C(main), at the end of a playbook.
+    description: For your own playbooks, after C(main). Those of the collection name these hosts in their summary.
     options: {}
+  probe:
+    short_description: Finds the hosts that do not respond, without an error message
+    description: Sets C(facts_down) of localhost to them. A host is probed once in a run.
+    options:
+      facts_probe_hosts:
+        type: list
+        elements: str
+        required: true
+        description: The hosts that may be down.
+      facts_probe_timeout_s:
+        type: int
+        default: 10
+        description: How long to wait for an SSH connection, in seconds.

@@ -1,12 +1,13 @@
 ---
 # A new host has neither the CA certificate nor an access token. A removed node's unit is disabled.
-- name: Check whether the node is enabled # noqa: command-instead-of-module  (read-only)
+- name: Check whether the node is enabled, unless that is known # noqa: command-instead-of-module  (read-only)
   ansible.builtin.command:
     argv: [systemctl, is-enabled, "rocinante@{{ facts_node.name }}"]
   register: facts_enabled
   changed_when: false
   failed_when: false
   check_mode: false
+  when: facts_node.name not in (facts_stored.stdout | default('{}') | from_json).enabled_units | default([])
 
 - name: Select the host that runs commands against the cluster of its datacenter
   ansible.builtin.set_fact:
@@ -14,5 +15,5 @@
   vars:
     facts_present: "{{ facts_peers | map(attribute='host') | select('in', ansible_play_hosts) | list }}"
     facts_enabled_hosts: >-
-      {{ facts_present | map('extract', hostvars) | selectattr('facts_enabled', 'defined')
-         | selectattr('facts_enabled.rc', 'equalto', 0) | map(attribute='inventory_hostname') | list }}
+      {{ facts_present | zip(facts_present | map('extract', hostvars) | map(attribute='facts_enabled', default={'rc': 1})
+                             | map(attribute='rc', default=0)) | selectattr(1, 'equalto', 0) | map('first') | list }}

@@ -25,8 +25,3 @@
   run_once: true
   vars:
     preflight_agent_problems: "{{ query('rocinante.cluster.agent_problems', *facts_agent_roles | default([])) }}"
-
-- name: Record that the inventory was checked
-  ansible.builtin.set_fact:
-    facts_inventory_checked: true
-  run_once: true

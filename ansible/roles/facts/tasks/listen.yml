@@ -11,10 +11,15 @@
 - name: Listen on the addresses under which the other nodes know this one
   when: facts_own_addresses | length > 0 and facts_own_addresses | reject('match', facts_loopback) | list | length == 0
   block:
+    - name: Find the nodes outside this run that are down
+      ansible.builtin.include_tasks: probe.yml
+      vars:
+        facts_probe_hosts: "{{ facts_nodes | map(attribute='host') | reject('in', ansible_play_hosts_all) | list }}"
+
     - name: Resolve the node's name on the other nodes
       ansible.builtin.command:
         argv: [getent, ahosts, "{{ facts_node.address }}"]
-      loop: "{{ (facts_peers + facts_nodes) | map(attribute='host') | unique | reject('equalto', inventory_hostname) | list }}"
+      loop: "{{ (facts_peers + facts_nodes) | map(attribute='host') | unique | reject('in', [inventory_hostname] + facts_probe_known.facts_down) | list }}"
       delegate_to: "{{ item }}"
       register: facts_resolved_elsewhere
       changed_when: false

@@ -1,32 +1,14 @@
 ---
-- name: Verify that every node has a datacenter
-  ansible.builtin.assert:
-    that:
-      - item in hostvars
-      - hostvars[item].rocinante_datacenter is defined
-    fail_msg: "{{ item }} is in {{ facts_group }}, but has no group or host variable rocinante_datacenter"
-    quiet: true
+- name: Verify that every node has a datacenter and valid ports
+  ansible.builtin.fail:
+    msg: "{{ facts_invalid_nodes | join('. ') }}"
+  when: facts_invalid_nodes | length > 0
   run_once: true
-  loop: "{{ groups[facts_group] }}"
 
 - name: Check for misspelled variables
   ansible.builtin.include_tasks: unknown.yml
   when: facts_unknown | length > 0
   run_once: true
-
-- name: Validate the port numbers
-  ansible.builtin.assert:
-    that:
-      - hostvars[item].rocinante_port | default(7400) | string is match('[0-9]{1,5}$')
-      - hostvars[item].rocinante_rest_port | default(7401) | string is match('[0-9]{1,5}$')
-      - hostvars[item].rocinante_port | default(7400) | int in range(1, 65536)
-      - hostvars[item].rocinante_rest_port | default(7401) | int in range(1, 65536)
-    fail_msg: >-
-      {{ item }}: rocinante_port is {{ hostvars[item].rocinante_port | default(7400) }} and rocinante_rest_port
-      {{ hostvars[item].rocinante_rest_port | default(7401) }}; expected numbers from 1 to 65535
-    quiet: true
-  run_once: true
-  loop: "{{ groups[facts_group] }}"
 
 - name: Collect the inventory values of each node
   ansible.builtin.set_fact:
@@ -52,30 +34,28 @@
 
 - name: Select this node and its peers
   ansible.builtin.set_fact:
-    facts_node: "{{ facts_nodes | selectattr('host', 'equalto', inventory_hostname) | first }}"
-    facts_peers: "{{ facts_nodes | selectattr('datacenter', 'equalto', rocinante_datacenter) | list }}"
+    facts_node: "{{ facts_own_node }}"
+    facts_peers: "{{ facts_own_peers }}"
     facts_nodes_found: []
-
-- name: Derive the cluster name, the datacenter and the endpoints
-  ansible.builtin.set_fact:
     # The same values that the configure role writes.
     facts_cluster: "{{ facts_settings.name | default(configure_cluster) | default(rocinante_cluster) | default('') }}"
     facts_datacenter: "{{ facts_settings.datacenter | default(rocinante_datacenter) }}"
-    facts_agents_left_out: "{{ facts_agent_hosts | reject('in', facts_limit_hosts) | list }}"
-    facts_has_name: "{{ facts_node.address is not regex('^[0-9.]+$|:') }}"
-    facts_endpoints: "{{ facts_peers | map(attribute='endpoint') | join(',') }}"
+    facts_agents_left_out: "{{ facts_agent_hosts | reject('in', facts_limit_hosts) | list if ansible_limit is defined else [] }}"
+    facts_has_name: "{{ facts_own_node.address is not regex('^[0-9.]+$|:') }}"
+    facts_endpoints: "{{ facts_own_peers | map(attribute='endpoint') | join(',') }}"
   vars:
+    facts_own_node: "{{ facts_nodes | selectattr('host', 'equalto', inventory_hostname) | first }}"
+    facts_own_peers: "{{ facts_nodes | selectattr('datacenter', 'equalto', rocinante_datacenter) | list }}"
     facts_settings: "{{ rocinante_settings | default({}) }}"
 
 - name: Verify that names and addresses are unique
-  ansible.builtin.assert:
-    that:
-      - facts_peers | map(attribute='name') | unique | length == facts_peers | length
-      - facts_nodes | map(attribute='address') | unique | length == facts_nodes | length
-    fail_msg: >-
+  ansible.builtin.fail:
+    msg: >-
       Two nodes of a datacenter have the same name, or two nodes the same address:
       {{ facts_nodes | map(attribute='name') | zip(facts_nodes | map(attribute='address')) | map('join', ' ') | join(', ') }}
-    quiet: true
+  when: >-
+    facts_peers | map(attribute='name') | unique | length < facts_peers | length
+    or facts_nodes | map(attribute='address') | unique | length < facts_nodes | length
 
 - name: Compare the inventory with the hosts
   ansible.builtin.import_tasks: identity.yml

@@ -1,20 +1,14 @@
 ---
-- name: Check whether the excluded hosts respond
-  ansible.builtin.ping:
-  loop: "{{ facts_left_out }}"
-  delegate_to: "{{ item }}"
-  register: facts_pinged
-  run_once: true
-  ignore_unreachable: true
-  # Otherwise any_errors_fatal and run_once still abort the play on an unreachable host.
-  ignore_errors: true
+- name: Find the excluded hosts that are down
+  ansible.builtin.include_tasks: probe.yml
   vars:
-    ansible_ssh_timeout: 10
+    facts_probe_hosts: "{{ facts_left_out }}"
+  when: facts_left_out | length > 0
+  run_once: true
 
 - name: Record the excluded hosts that are down
   ansible.builtin.set_fact:
-    facts_absent: >-
-      {{ facts_pinged.results | default([]) | selectattr('unreachable', 'defined') | selectattr('unreachable') | map(attribute='item') | list }}
+    facts_absent: "{{ facts_left_out | select('in', facts_probe_known.facts_down | default([])) | list }}"
 
 - name: Verify that the run includes all nodes that must change together
   ansible.builtin.assert:

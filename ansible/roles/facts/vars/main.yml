@@ -107,6 +107,7 @@ facts_limited_out: "{{ groups[facts_group] | reject('in', ansible_play_hosts_all
 # The input of files/compare_identity.py.
 facts_reports: >-
   {%- set found = [] -%}
+  {%- set limited_out = facts_limited_out -%}
   {%- for node in facts_nodes -%}
   {%- set read = hostvars[node.host].facts_stored | default({}) if node.host in ansible_play_hosts_all
                  else facts_stored_elsewhere.results | default([]) | selectattr('item', 'equalto', node.host) | first | default({}) -%}
@@ -114,7 +115,7 @@ facts_reports: >-
         'cluster': hostvars[node.host].facts_cluster | default(hostvars[node.host].rocinante_cluster) | default(''),
         'datacenter': hostvars[node.host].facts_datacenter | default(node.datacenter),
         'report': read.stdout if read.rc | default(1) == 0 else '',
-        'unreachable': read | length > 0 and read.rc | default(1) != 0,
+        'unreachable': node.host in limited_out and read.rc | default(1) != 0,
         'joins': node.host == facts_joining,
         'may_start_over': facts_may_start_over | bool,
         'limited_out': node.host not in ansible_play_hosts_all})) -%}
@@ -137,4 +138,22 @@ facts_public_addresses: >-
 # The comparison's result for this host, and the nodes outside this run that did not respond.
 facts_identity: "{{ (facts_compared.stdout | default('{}') | from_json)[inventory_hostname] | default({}) }}"
 facts_unreachable: >-
-  {{ facts_stored_elsewhere.results | default([]) | selectattr('unreachable', 'defined') | selectattr('unreachable') | map(attribute='item') | list }}
+  {{ facts_nodes | map(attribute='host') | reject('in', ansible_play_hosts_all) | select('in', hostvars['localhost'].facts_down | default([])) | list }}
+# For tasks/probe.yml. The control machine keeps the results, so that a run waits only once for a host that is down.
+facts_probe_known: "{{ {'facts_probed': hostvars['localhost'].facts_probed | default([]), 'facts_down': hostvars['localhost'].facts_down | default([])} }}"
+# If the host responds and only Python fails there, the message ends with the name of the missing result.
+facts_probe_error: "^timed out waiting for (?!.*: 'ping'$)"
+facts_probe_failures: >-
+  {{ facts_probe.results | selectattr('msg', 'defined') | selectattr('msg', 'search', facts_probe_error) | map(attribute='facts_probe_host') | list }}
+facts_invalid_nodes: >-
+  {%- set found = [] -%}
+  {%- for host in groups[facts_group] -%}
+  {%- set node = hostvars[host] -%}
+  {%- set ports = [node.rocinante_port | default(7400), node.rocinante_rest_port | default(7401)] | map('string') | list -%}
+  {%- if node.rocinante_datacenter is undefined -%}
+  {%- set _ = found.append('%s is in %s, but has no group or host variable rocinante_datacenter' | format(host, facts_group)) -%}
+  {%- elif ports | select('match', '[0-9]{1,5}$') | map('int') | select('ge', 1) | select('le', 65535) | list | length < 2 -%}
+  {%- set _ = found.append('%s: rocinante_port is %s and rocinante_rest_port %s; expected numbers from 1 to 65535' | format(host, *ports)) -%}
+  {%- endif -%}
+  {%- endfor -%}
+  {{ found }}

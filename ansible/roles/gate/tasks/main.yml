@@ -16,11 +16,9 @@
   check_mode: false
 
 - name: Verify that the datacenter is healthy
-  ansible.builtin.assert:
-    that:
-      - gate_problems | length == 0
-    fail_msg: "{{ rocinante_datacenter }} is not healthy after {{ gate_patience_s }} s: {{ gate_problems | join('; ') }}"
-    quiet: true
+  ansible.builtin.fail:
+    msg: "{{ rocinante_datacenter }} is not healthy after {{ gate_patience_s }} s: {{ gate_problems | join('; ') }}"
+  when: gate_problems | length > 0
 
 - name: Record the leader and the cluster version
   ansible.builtin.set_fact:

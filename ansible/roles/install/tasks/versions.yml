@@ -1,19 +1,7 @@
 ---
-- name: Find a signing key with a relative path
-  ansible.builtin.include_tasks: locate.yml
-  vars:
-    install_locate: {variable: rocinante_apt_key, path: "{{ install_apt_key }}"}
-  when: install_source == 'apt' and install_apt_key | length > 0 and install_apt_key is not abs
-
-- name: Obtain the package from a URL or an apt repository
-  ansible.builtin.include_tasks: download.yml
-  when: install_source != 'file'
-
-- name: Find a package with a relative path
-  ansible.builtin.include_tasks: locate.yml
-  vars:
-    install_locate: {variable: rocinante_package, path: "{{ install_package }}"}
-  when: install_source == 'file' and install_package is not abs
+- name: Find or download the package
+  ansible.builtin.include_tasks: obtain.yml
+  when: install_source != 'file' or install_package is not abs
 
 - name: Query the installed version
   ansible.builtin.command:
@@ -23,28 +11,27 @@
   failed_when: install_found.rc not in [0, 1]
   check_mode: false
 
+# A lookup, because a module would start Python on the control machine once for each host.
 - name: Read the version of the package
-  ansible.builtin.command:
-    argv: [dpkg-deb, --show, "--showformat=${Package}/${Version}", "{{ install_local_file }}"]
-    expand_argument_vars: false
-  register: install_package_info
-  changed_when: false
-  check_mode: false
-  delegate_to: localhost
-  become: false
-  vars:
-    ansible_become: false # an inventory's variable would override the keyword
+  ansible.builtin.set_fact:
+    install_package_info: >-
+      {{ lookup('ansible.builtin.pipe', "dpkg-deb --show '--showformat=${Package}/${Version}' " ~ install_local_file | quote ~ ' 2>&1 || true')
+         .splitlines() | last | default('') }}
 
 - name: Verify that the package is rocinante
   ansible.builtin.fail:
-    msg: "Nothing was done. {{ install_label }} is the package {{ install_package_info.stdout.split('/') | first }}, not rocinante"
-  when: install_package_info.stdout is not match('rocinante/')
+    msg: >-
+      Nothing was done. {{ install_label }}
+      {{ 'is the package %s, not rocinante' | format(install_package_info.split('/') | first) if install_package_info is match('[a-z0-9+.-]+/')
+         else 'cannot be read: ' ~ install_package_info }}
+  when: install_package_info is not match('rocinante/')
 
 # Uses Debian's version ordering, in which ~ sorts a development build before its release.
 - name: Check whether the package is older than the installed version
   ansible.builtin.command:
-    argv: [dpkg, --compare-versions, "{{ install_new_version }}", lt, "{{ install_version if install_is_present else '' }}"]
+    argv: [dpkg, --compare-versions, "{{ install_new_version }}", lt, "{{ install_version }}"]
   register: install_compared
   changed_when: false
   failed_when: install_compared.rc not in [0, 1]
   check_mode: false
+  when: install_is_present and install_version != install_new_version

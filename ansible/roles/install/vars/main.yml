@@ -14,11 +14,11 @@ install_label: "{{ install_package | basename }}"
 # dpkg-query prints STATE/VERSION of the installed package.
 install_state: "{{ install_found.stdout.split('/') | first if install_found.rc == 0 else 'not-installed' }}"
 install_version: "{{ install_found.stdout.split('/') | last if install_found.rc == 0 else '' }}"
-install_new_version: "{{ install_package_info.stdout.split('/') | last }}"
+install_new_version: "{{ install_package_info.split('/') | last }}"
 install_is_present: "{{ install_state not in ['not-installed', 'config-files'] }}"
 install_is_complete: "{{ install_state in ['installed', 'triggers-pending', 'triggers-awaited'] }}"
 install_is_other: "{{ not install_is_complete or install_version != install_new_version }}"
-install_is_older: "{{ install_compared.rc == 0 }}"
+install_is_older: "{{ install_compared.rc | default(1) == 0 }}"
 # Named by version, so that the previous package remains available for a rollback.
 install_file: "{{ install_directory }}/rocinante_{{ install_new_version }}.deb"
 install_previous_file: "{{ install_directory }}/rocinante_{{ install_before }}.deb"

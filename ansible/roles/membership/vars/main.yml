@@ -11,5 +11,5 @@ membership_identity: "{{ facts_identity | default({}) }}"
 # The node would also find its data under an earlier name.
 membership_directories: "{{ (['/var/lib/rocinante/' ~ facts_node.name] + membership_identity.directories | default([])) | unique }}"
 membership_lists: >-
-  {{ membership_responses.results | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0) | map(attribute='stdout')
-     | map('from_json') | list }}
+  {{ hostvars[facts_asker].membership_responses.results | selectattr('rc', 'defined') | selectattr('rc', 'equalto', 0)
+     | map(attribute='stdout') | map('from_json') | list }}

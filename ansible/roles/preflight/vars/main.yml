@@ -23,6 +23,26 @@ preflight_unreserved: >-
   {%- endfor -%}
   {%- endfor -%}
   {{ found }}
+preflight_platform_problems:
+  - >-
+    {{ '' if ansible_facts.distribution ~ ' ' ~ ansible_facts.distribution_major_version in preflight_supported and ansible_facts.service_mgr == 'systemd'
+       else '%s %s with %s: the supported systems are %s, with systemd'
+            | format(ansible_facts.distribution, ansible_facts.distribution_version, ansible_facts.service_mgr, preflight_supported | join(', ')) }}
+  - >-
+    {{ '' if ansible_facts.architecture in preflight_architectures
+       else '%s has the architecture %s, but the package supports only %s. Install the wheel there instead'
+            | format(inventory_hostname, ansible_facts.architecture, preflight_architectures | join(', ')) }}
+preflight_addresses: "{{ ansible_facts.all_ipv4_addresses + ansible_facts.all_ipv6_addresses }}"
+preflight_problems:
+  - >-
+    {{ '' if facts_has_name or facts_node.address in preflight_addresses
+       else '%s is not an address of this host (%s): set rocinante_address' | format(facts_node.address, preflight_addresses | join(', ')) }}
+  - >-
+    {{ '' if ansible_facts.memtotal_mb >= preflight_memory_mib_min
+       else '%s MiB of memory, at least %s are needed' | format(ansible_facts.memtotal_mb, preflight_memory_mib_min) }}
+  - >-
+    {{ '' if preflight_host.free_mib | int >= preflight_disk_mib_min
+       else '%s MiB free in %s, at least %s are needed' | format(preflight_host.free_mib | int, preflight_host.directory, preflight_disk_mib_min) }}
 preflight_warnings:
   - "{{ preflight_warning_clock if preflight_host.synchronized != 'yes' else '' }}"
   - "{{ preflight_warning_ports if preflight_unreserved | length > 0 else '' }}"

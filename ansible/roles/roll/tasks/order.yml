@@ -19,7 +19,7 @@
   vars:
     roll_datacenter_hosts: >-
       {{ ansible_play_hosts | map('extract', hostvars) | selectattr('rocinante_datacenter', 'equalto', item)
-         | selectattr('roll_selected') | list }}
+         | selectattr('roll_selected', 'defined') | selectattr('roll_selected') | list }}
 
 - name: Queue the nodes in this order
   ansible.builtin.add_host:

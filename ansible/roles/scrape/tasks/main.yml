@@ -16,11 +16,19 @@
       `rocinante access token prometheus --may metrics`, add its hash to rocinante_access, and run site.yml.
   when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
 
+- name: Find the nodes that are down
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: probe
+  vars:
+    facts_probe_hosts: "{{ scrape_tls_hosts }}"
+  run_once: true
+
 # The nodes have the right CAs in every case: the collection's, the operator's, or both during a rotation.
 - name: Read the CAs that the nodes trust
   ansible.builtin.slurp:
     src: "{{ scrape_node_authority }}"
-  loop: "{{ scrape_tls_hosts }}"
+  loop: "{{ scrape_tls_hosts | reject('in', facts_probe_known.facts_down) | list }}"
   delegate_to: "{{ item }}"
   register: scrape_trusted
   run_once: true
@@ -66,8 +74,8 @@
   register: scrape_written
 
 - name: Report that Prometheus must load the jobs # noqa: no-handler  (only a message)
-  ansible.builtin.debug:
-    msg: >-
+  ansible.builtin.set_fact:
+    facts_next_step: >-
       {{ scrape_directory }}/scrape.yml changed. Name it in scrape_config_files of prometheus.yml (before Prometheus 2.43,
       copy its jobs there), and reload Prometheus.
   when: scrape_written.results | last is changed

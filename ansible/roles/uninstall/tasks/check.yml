@@ -14,13 +14,20 @@
   changed_when: false
   check_mode: false
 
+- name: Find the nodes that are down
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: probe
+  vars:
+    facts_probe_hosts: "{{ uninstall_witnesses }}"
+
 - name: List the members of the host's datacenter, unless it is uninstalled too
   ansible.builtin.command:
     argv: [rocinante, members, list, --timeout, "5", --output, json]
     removes: /etc/rocinante/rocinante.yaml
   register: uninstall_responses
   delegate_to: "{{ item }}"
-  loop: "{{ uninstall_witnesses }}"
+  loop: "{{ uninstall_witnesses | reject('in', facts_probe_failures + facts_probe_known.facts_down) | list }}"
   changed_when: false
   failed_when: false
   ignore_unreachable: true
