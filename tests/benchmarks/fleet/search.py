@@ -19,8 +19,8 @@ PROBES_MAX: Final = 30
 _FIRST_RATE: Final = 8_000
 _STEP_RATIO_MAX: Final = 2.0
 _FAILURES: Final = 3
-"""A search ends once this many probes have failed just above its result."""
-_NEAR_LEVELS: Final = 2
+"""A search ends once the rate above its result has failed this often, each time directly after a pass. One long stall
+therefore counts only once."""
 
 
 def find_highest_rate(probe: Callable[[int], bool], previous: float = 0, precision: float = PRECISION) -> int:
@@ -33,11 +33,13 @@ def find_highest_rate(probe: Callable[[int], bool], previous: float = 0, precisi
     outcomes: list[bool] = []
     while len(outcomes) < PROBES_MAX:
         has_passed = probe(round(RATE_MIN * precision**level))
-        (passes if has_passed else failures).append(level)
+        if has_passed:
+            passes.append(level)
+        elif outcomes[-1:] == [True]:
+            failures.append(level)
         outcomes.append(has_passed)
         result = sorted(passes)[-2]
-        near_failures = sum(result < failed <= result + _NEAR_LEVELS for failed in failures)
-        if len(outcomes) >= PROBES_MIN and near_failures >= _FAILURES and result + 1 in failures:
+        if len(outcomes) >= PROBES_MIN and failures.count(result + 1) >= _FAILURES:
             break
         if outcomes[-2:] == [not has_passed, has_passed]:
             step = max(1, step // 2)
