@@ -224,6 +224,8 @@ class Fleet:
             raise SystemExit(f"{self.stored_flows} unreleased flows were confirmed, but {stored} are stored")
         if counters.delivered != counters.expected and not counters.reloads:
             raise SystemExit(f"the sampled watches received {counters.delivered} flows instead of {counters.expected}")
+        if self._verifier:
+            self.generator.run_until(self._verifier.release_shared_flow(), "the real affinities have seen a release")
 
 
 def meets_limits(probe: Metrics) -> bool:

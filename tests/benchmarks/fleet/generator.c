@@ -2,7 +2,7 @@
  *
  * generator.py is its only caller. Python opens the sockets and encodes the requests; this loop fills in the flows,
  * frames the requests for HTTP/2 or Redis, and takes the times. It finds flows in events by the first bytes of their
- * key, so it does the same work per flow for every system. */
+ * key, which it must first restore from the columns of a packed batch. */
 
 #define _GNU_SOURCE
 #include <endian.h>
@@ -39,6 +39,8 @@ enum {
     FRAME_BYTES_MAX = 16384,
     MESSAGE_HEADER_BYTES = 5,
     STATE_BYTES = 2, /* the first field of a WatchFlowsResponse */
+    BATCH_HEADER_BYTES = 12,
+    KEY_COLUMNS_MAX = 6,
 };
 enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, SETTINGS = 4, PING = 6, GOAWAY = 7, WINDOW_UPDATE = 8 };
 enum { END_STREAM = 1, ACK = 1, END_HEADERS = 4 };
@@ -46,6 +48,10 @@ enum { FIXED_FIELD_BYTES = 9, SEQ_TAG = 0x09, UPDATE_TAG = 0x12, DELETE_TAG = 0x
 typedef enum { RELEASE, CLAIM, OPERATIONS } Operation; /* in the order in which a batch sends them */
 static const char WAIT_COMMAND[] = "*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
 static const uint8_t SNAPSHOT_DONE[STATE_BYTES] = {0x08, 0x02};
+static const char BATCH_START[] = "RFB1\1";
+enum { PACKED_V4 = 4, PACKED_V6 = 5 };
+/* The sizes of a key's fields, up to the one with the client's address (docs/internals/flow-format.md). */
+static const int KEY_FIELD_BYTES[][KEY_COLUMNS_MAX] = {{2, 1, 1, 4, 4}, {2, 1, 1, 8, 8, 8}};
 
 typedef struct {
     const uint8_t *data; /* owned by Python */
@@ -99,7 +105,9 @@ typedef struct {
     uint8_t *seen; /* one bit per flow: a key's first event is its claim, and the second its release */
     uint8_t tail[2 * (NUMBER_END - 1)]; /* the end of the previous chunk, for a key that spans two */
     uint8_t message_start[MESSAGE_HEADER_BYTES + STATE_BYTES];
-    size_t message_offset;
+    size_t message_offset, message_capacity;
+    bool is_scanned; /* whether the current gRPC message is collected in `message` */
+    uint8_t *message;
 } Connection;
 
 typedef struct {
@@ -130,13 +138,13 @@ static double monotonic_s(void) {
     return now.tv_sec + 1e-9 * now.tv_nsec;
 }
 
-static uint32_t read_number(const uint8_t *at, int size) {
-    uint32_t number = 0;
+static uint64_t read_number(const uint8_t *at, int size) {
+    uint64_t number = 0;
     while (size--) number = number << 8 | *at++;
     return number;
 }
 
-static void write_number(uint8_t *at, int size, uint32_t number) {
+static void write_number(uint8_t *at, int size, uint64_t number) {
     for (; size--; number >>= 8) at[size] = number;
 }
 
@@ -464,33 +472,69 @@ static void scan_keys(Fleet *fleet, Connection *watch, const uint8_t *key, const
     }
 }
 
-/* Follows the gRPC messages of a watch, and returns whether the one that ends the snapshot has begun. */
-static bool find_snapshot_end(Connection *watch, const uint8_t *data, const uint8_t *end) {
-    uint8_t *start = watch->message_start;
-    while (data < end) {
-        if (watch->message_offset < sizeof watch->message_start) {
-            start[watch->message_offset++] = *data++;
-            if (watch->message_offset == sizeof watch->message_start &&
-                !memcmp(start + MESSAGE_HEADER_BYTES, SNAPSHOT_DONE, STATE_BYTES))
-                return true;
-        } else {
-            size_t missing = MESSAGE_HEADER_BYTES + read_number(start + 1, 4) - watch->message_offset;
-            size_t skipped = MIN(missing, (size_t)(end - data));
-            watch->message_offset += skipped;
-            data += skipped;
-        }
-        if (watch->message_offset == MESSAGE_HEADER_BYTES + read_number(start + 1, 4)) watch->message_offset = 0;
+/* Scans the keys of a batch, if it is packed. */
+static void scan_columns(Fleet *fleet, Connection *watch, const uint8_t *batch, const uint8_t *end) {
+    if (end - batch < BATCH_HEADER_BYTES || (batch[5] != PACKED_V4 && batch[5] != PACKED_V6)) return;
+    const int *sizes = KEY_FIELD_BYTES[batch[5] - PACKED_V4];
+    size_t records = read_number(batch + 8, 4);
+    const uint8_t *columns[KEY_COLUMNS_MAX], *at = batch + BATCH_HEADER_BYTES;
+    int count = 0;
+    for (; count < KEY_COLUMNS_MAX && sizes[count]; count++) { /* a column is a width, a base and the differences */
+        if (at == end || 1 + sizes[count] + records * *at > (size_t)(end - at))
+            return fail(fleet, "a watch received a truncated batch");
+        columns[count] = at;
+        at += 1 + sizes[count] + records * *at;
     }
-    return false;
+    for (size_t record = 0; record < records; record++) {
+        uint8_t key[8 * KEY_COLUMNS_MAX], *key_end = key;
+        for (int column = 0; column < count; key_end += sizes[column++]) {
+            int width = *columns[column], size = sizes[column];
+            const uint8_t *base = columns[column] + 1;
+            write_number(key_end, size, read_number(base, size) + read_number(base + size + record * width, width));
+        }
+        scan_keys(fleet, watch, key, key_end);
+    }
+}
+
+static void finish_message(Fleet *fleet, Connection *watch, size_t size) {
+    watch->message_offset = 0;
+    if (!watch->is_loaded && size >= STATE_BYTES &&
+        !memcmp(watch->message_start + MESSAGE_HEADER_BYTES, SNAPSHOT_DONE, STATE_BYTES)) {
+        watch->is_loaded = true;
+        fleet->counters->loaded++;
+    }
+    if (!watch->is_scanned) return;
+    const uint8_t *at = watch->message, *end = at + size;
+    scan_keys(fleet, watch, at, end);
+    for (; (at = memmem(at, end - at, BATCH_START, strlen(BATCH_START))); at++) scan_columns(fleet, watch, at, end);
+}
+
+/* Follows the gRPC messages of a Rocinante mirror. */
+static void receive_messages(Fleet *fleet, Connection *watch, const uint8_t *data, const uint8_t *end) {
+    while (data < end) {
+        size_t offset = watch->message_offset;
+        if (offset < sizeof watch->message_start) watch->message_start[offset] = *data;
+        size_t size = read_number(watch->message_start + 1, 4), length = 1;
+        if (offset >= sizeof watch->message_start) length = MIN(MESSAGE_HEADER_BYTES + size - offset, (size_t)(end - data));
+        if (offset == MESSAGE_HEADER_BYTES - 1) {
+            watch->is_scanned = size && watch->is_loaded && (watch->is_sampled || watch->awaits_sentinel);
+            if (watch->is_scanned && size > watch->message_capacity &&
+                !(watch->message = realloc(watch->message, watch->message_capacity = 2 * size)))
+                abort();
+        } else if (offset >= MESSAGE_HEADER_BYTES && watch->is_scanned) {
+            memcpy(watch->message + offset - MESSAGE_HEADER_BYTES, data, length);
+        }
+        data += length;
+        watch->message_offset += length;
+        if (watch->message_offset == MESSAGE_HEADER_BYTES + size) finish_message(fleet, watch, size);
+    }
 }
 
 static void receive_events(Fleet *fleet, Connection *watch, const uint8_t *data, size_t size) {
     fleet->counters->received_bytes += size;
-    if (!watch->is_loaded) {
-        if (watch->awaits_snapshot && !find_snapshot_end(watch, data, data + size)) return;
-        watch->is_loaded = true;
-        fleet->counters->loaded++;
-    }
+    if (watch->awaits_snapshot) return receive_messages(fleet, watch, data, data + size);
+    fleet->counters->loaded += !watch->is_loaded;
+    watch->is_loaded = true;
     if (!watch->is_sampled && !watch->awaits_sentinel) {
         memset(watch->tail, 0xff, sizeof watch->tail); /* a partial key must not be joined with much later data */
         return;
@@ -519,7 +563,6 @@ static void acknowledge_data(Fleet *fleet, Connection *connection, size_t size) 
 static void reload_watch(Fleet *fleet, Connection *watch) {
     watch->is_loaded = false;
     watch->message_offset = 0;
-    memset(watch->tail, 0xff, sizeof watch->tail);
     fleet->counters->loaded--;
     fleet->counters->reloads++;
     watch->stream = send_call(fleet, watch, watch->watch_headers, watch->watch_body, true);
@@ -607,7 +650,10 @@ Fleet *fleet_create(Counters *counters, Bytes marker, const Templates *templates
 }
 
 void fleet_free(Fleet *fleet) {
-    for (int at = 0; at < fleet->connection_count; at++) free(fleet->connections[at].seen);
+    for (int at = 0; at < fleet->connection_count; at++) {
+        free(fleet->connections[at].seen);
+        free(fleet->connections[at].message);
+    }
     free(fleet);
 }
 

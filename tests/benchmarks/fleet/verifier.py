@@ -46,6 +46,13 @@ class Verifier:
     def has_mirrored(self, number: int) -> bool:
         return all(affinity.get(self._make_claimed(number)) == make_backend(number) for affinity in self._affinities)
 
+    def release_shared_flow(self) -> Callable[[], bool]:
+        """Releases a flow that all affinities use, and returns a test of whether all have forgotten it."""
+        flow = make_flow(next(self._numbers), _RACE_SERVICE)
+        self._race(flow)
+        self._affinities[0].release(flow)
+        return lambda: all(affinity.get(flow) is None for affinity in self._affinities)
+
     @contextmanager
     def checking(self) -> Iterator[None]:
         """Checks in the background. Raises SystemExit afterwards if balancers disagreed, or FleetFailure if one had
