@@ -51,6 +51,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import resource
 import sys
 from collections.abc import Callable
@@ -59,6 +60,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from rocinante import native
+from rocinante.errors import RocinanteError
 from rocinante.tools.bench.stats import describe_host
 from rocinante.version import __version__
 from tests.benchmarks.fleet.balancers import FleetShape, Watches
@@ -84,6 +87,7 @@ from tests.benchmarks.fleet.search import PRECISION
 from tests.benchmarks.fleet.setups import Setup, parse_setups
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
 from tests.benchmarks.harness import comma_separated, create_parser
+from tests.support.cluster import ClusterFailure
 
 _FIXED_RATE: Final = 4_000
 _ROUNDS: Final = 5
@@ -272,7 +276,7 @@ def run_scenarios(options: argparse.Namespace, results: dict[str, Comparison]) -
                 comparisons = run_costs(name, scenario, options)
             else:
                 comparisons = run_in_sequence(name, scenario, options, rates)
-        except (FleetFailure, ConnectionError) as failure:
+        except (FleetFailure, ClusterFailure, RocinanteError, ConnectionError) as failure:
             failures.append(f"{name} failed: {failure}")
             print(failures[-1], file=sys.stderr, flush=True)
             continue
@@ -284,6 +288,7 @@ def run_scenarios(options: argparse.Namespace, results: dict[str, Comparison]) -
 
 def main() -> None:
     options = parse_options()
+    os.environ.setdefault(native.ENV_VAR, "yes")  # a node with a stale C extension would be much slower
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     results: dict[str, Comparison] = {}
