@@ -33,7 +33,7 @@ _IDLE_RUN_S: Final = 0.02
 
 
 class ClientProcess:
-    """A program of this package that answers each line of JSON with another. It imports `rocinante` from `path`."""
+    """A program of this package that responds to each line of JSON with another. It imports `rocinante` from `path`."""
 
     def __init__(self, stack: ExitStack, script: str, path: Path, *arguments: str) -> None:
         self._script = script
@@ -79,11 +79,11 @@ class SimulatedBalancers(Workload):
         self._fleet = Fleet(stack, target, shape)
         self._fleet.start()
         self._lock = threading.Lock()
-        stack.enter_context(self._answering_pings())
+        stack.enter_context(self._serving_between_turns())
 
     @contextmanager
-    def _answering_pings(self) -> Iterator[None]:
-        """Serves the connections between turns, because a node closes them if a ping remains unanswered."""
+    def _serving_between_turns(self) -> Iterator[None]:
+        """Serves the connections in the background, because a node closes them if a ping gets no response."""
         stopped = threading.Event()
 
         def serve() -> None:

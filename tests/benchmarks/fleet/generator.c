@@ -515,7 +515,8 @@ static void receive_messages(Fleet *fleet, Connection *watch, const uint8_t *dat
         size_t offset = watch->message_offset;
         if (offset < sizeof watch->message_start) watch->message_start[offset] = *data;
         size_t size = read_number(watch->message_start + 1, 4), length = 1;
-        if (offset >= sizeof watch->message_start) length = MIN(MESSAGE_HEADER_BYTES + size - offset, (size_t)(end - data));
+        if (offset >= sizeof watch->message_start)
+            length = MIN(MESSAGE_HEADER_BYTES + size - offset, (size_t)(end - data));
         if (offset == MESSAGE_HEADER_BYTES - 1) {
             watch->is_scanned = size && watch->is_loaded && (watch->is_sampled || watch->awaits_sentinel);
             if (watch->is_scanned && size > watch->message_capacity &&
