@@ -204,7 +204,7 @@ TIME: Final = (
         "the reported lag does not grow while a link is stalled",
         "milvus #46116, cloudnative-pg #2003",
         ("server/datacenter_links/progress.py", "(idle_ms if is_late else 0)", "0"),
-        script="tests/integration/links/test_lag.py::test_lag_grows_for_unresponsive_source_but_not_for_idle_source",
+        script="tests/unit/server/datacenter_links/test_lag.py::test_lag_grows_for_unresponsive_source_but_not_for_idle_source",
     ),
 )
 
