@@ -25,7 +25,6 @@ from rocinante.flows.batch import (
     BatchKind,
     Buffer,
     RawArray,
-    peek_header,
     split_batch,
     validate_batch,
     view_key_fields,
@@ -176,14 +175,6 @@ class TimeoutTable:
                 _TIMES.pack_into(result, offset, deadline_ms, updated_ms or now_ms + ahead_ms)
             offset += value_bytes
         return batch if result is None else bytes(result)
-
-
-def fill_update_times(fixed_batch: bytes, updated_ms: int) -> Buffer:
-    """Fills in the missing update times of a valid batch of a fixed kind, and leaves its deadlines unchanged."""
-    if filled := native.compiled.fill_times(fixed_batch, 0, updated_ms, b"", b""):
-        return filled
-    kind, count = peek_header(fixed_batch)
-    return TimeoutTable(None).fill_times(fixed_batch, BatchInfo(BatchKind(kind), count), updated_ms)
 
 
 def _compute_deadlines(updated: NDArray[np.uint64], timeouts: NDArray[np.uint64], now_ms: int) -> NDArray[np.uint64]:

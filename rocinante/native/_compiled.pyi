@@ -10,13 +10,14 @@ of records release the GIL, so no other thread may use a buffer that a call writ
 A *position* identifies a change of a key: its main revision, and its sub revision within that.
 """
 
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from numpy.typing import NDArray
 
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
-from rocinante.state.command import LogCommand
+from rocinante.state.command import CommandOutcome, LogCommand, SessionCommand
 from rocinante.state.kv.single_key import SingleWrite
 from rocinante.state.kv.versions import Version, VersionChange
 
@@ -195,6 +196,21 @@ def evaluate_flow_writes(
     `stores` is sorted by origin. Returns the fields of a `FlowWriteRun`, with b"" for a batch without records.
     Returns None if there is no run, and always in the Python fallback."""
 
+def evaluate_flow_deletions(
+    commands: list[LogCommand],
+    first: int,
+    kind: int,
+    prefix: bytes,
+    key_bytes: int,
+    stores: tuple[tuple[Index, NDArray[Any], NDArray[Any]], ...],
+    /,
+) -> tuple[list[bytes], list[bytes]]:
+    """Evaluate the run of deletions at the start of `commands[first:]` (`state/flow_deletion_runs.py`).
+
+    Its commands have this kind, and bodies with `prefix` and keys of this length, 8,192 at most in total. A store is
+    `RowStore.lookup_arrays`. Returns the encoded outcome and the length-prefixed keys of each command. A repeated key
+    counts at its first position."""
+
 def unpack(batch: Buffer, /) -> bytes:
     """Convert a packed batch to the fixed-kind batch with the same records."""
 
@@ -206,6 +222,65 @@ def unpack_values(batch: Buffer, values: Buffer, /) -> None:
 
 def pack(batch: Buffer, /) -> bytes | None:
     """Pack a fixed-kind batch. Returns None if that saves nothing or exceeds the maximum ratio (`flows.packed`)."""
+
+# --- rounds of flow writes. After an exception, these functions may have done part of their work.
+
+def take_flow_requests(
+    ready: deque[Any],
+    passes: tuple[list[Any], ...],
+    templates: Mapping[tuple[int, bytes], Any],
+    get_guard: Callable[[Any], Callable[[Any, Any], bool] | None] | None,
+    size_limits: tuple[int, int, int],
+    default_timeout_s: float,
+    deadline_s_min: float,
+    /,
+) -> tuple[list[Any], list[Any], float, float]:
+    """Move the leading requests of the `ready` sources into `passes` (`server/api/grpc/flow_writes/rounds.py`).
+
+    The position of a pass modulo 4 is its lane, and its members are (source, request, command). A source stops at a
+    request that is unusual, has no template, expires before `deadline_s_min`, or that `get_guard(source)` rejects when
+    called with the request and its template. `size_limits` has the sizes at which the round and a source stop, and the
+    overhead of a request. Returns the sources with members, those without, and the earliest arrival and deadline."""
+
+def append_flow_responses(
+    members: list[Any],
+    outcomes: list[Any],
+    first: int,
+    update_fields: bytes,
+    deletion_fields: bytes,
+    leader_field: bytes,
+    /,
+) -> int:
+    """Append a WriteFlowsResponse to the `responses` of each member's source, and return where that stopped.
+
+    Starts at the position `first`. Stops at a source whose `responses` is None, and at an outcome that is not the
+    encoded result of the request's method. The Python fallback also stops at an update with objects."""
+
+# --- log commands
+
+def frame_commands(commands: Sequence[SessionCommand], /) -> list[bytes]:
+    """Encode each command with its length prefix (`state/command.py`)."""
+
+def unframe_commands(entry: bytes, offset: int, command: type[LogCommand], /) -> list[LogCommand] | None:
+    """Decode the commands from `offset` on. Returns None for a malformed entry, and always in the Python fallback."""
+
+def cache_new_outcomes(
+    commands: Sequence[LogCommand],
+    outcomes: Sequence[bytes],
+    cached: list[CommandOutcome],
+    sessions: OrderedDict[int, Any],
+    stored: dict[tuple[int, int], bytes],
+    now_ms: int,
+    window_max: int,
+    overhead_bytes: int,
+    outcome: type[CommandOutcome],
+    /,
+) -> int:
+    """Cache outcomes in the dictionaries of a `SessionTable`, and return by how many bytes its size has changed.
+
+    Starts at the position `len(cached)`, and appends to `cached`. Stops at a command that its session rejects, that is
+    not the latest of its session, or whose session has `window_max` outcomes. After an exception, the table may be
+    inconsistent."""
 
 # --- checksums
 

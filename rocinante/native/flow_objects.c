@@ -524,8 +524,8 @@ static int append_result(byte_buffer *output, packed_flows *packed, uint8_t mark
     return 1;
 }
 
-static int expand_response(byte_span response, byte_buffer *output) {
-    byte_span applied = {0}, packed_message = {0};
+int expand_update_response(const uint8_t *message, size_t size, byte_buffer *output) {
+    byte_span response = {message, size}, applied = {0}, packed_message = {0};
     while (response.size) {
         const uint8_t *start = response.data;
         uint64_t number;
@@ -554,7 +554,7 @@ static PyObject *expand_flow_results(PyObject *Py_UNUSED(module), PyObject *obje
     byte_span response;
     if (!(response.data = acquire_buffer(&bufs, object, 0, &response.size))) return NULL;
     byte_buffer output = {0};
-    int is_expanded = expand_response(response, &output);
+    int is_expanded = expand_update_response(response.data, response.size, &output);
     PyObject *expanded = bytes_or_none(is_expanded ? output.data : NULL, output.used);
     free(output.data);
     return release_buffers(&bufs, expanded);

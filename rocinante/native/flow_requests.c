@@ -4,13 +4,13 @@
 
 #include "bytes.h"
 #include "flow_objects.h"
+#include "flow_requests.h"
 #include "packed.h"
 #include "protobuf.h"
 
 /* Protobuf tags */
 enum { SESSION_TAG = 0x09, SEQ_TAG = 0x11, ACK_TAG = 0x19, TIMEOUT_TAG = 0x20, UPDATE_TAG = 0x2A, DELETE_TAG = 0x32 };
 enum { BATCH_TAG = 0x0A, FLOWS_TAG = 0x12, TUPLES_TAG = 0x0A, KEYS_TAG = 0x12, RESPONSE_SEQ_TAG = 0x09 };
-enum { DELETE_V4, DELETE_V6, UPDATE_V4, UPDATE_V6 }; /* lanes */
 enum { MESSAGE_BYTES_MAX = 32768, OPTIONS_BYTES_MAX = 512 };
 enum { PROTOCOL_ICMP = 1, PROTOCOL_ICMPV6 = 58 };
 
@@ -171,24 +171,28 @@ static PyObject *parse_flow_request(PyObject *module, PyObject *message) {
     return release_buffers(&bufs, parsed || PyErr_Occurred() ? parsed : Py_NewRef(Py_None));
 }
 
-static PyObject *wrap_flow_response(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
-    (void)module;
-    if (!check_arg_count(nargs, 4)) return NULL;
-    char *response, *suffix;
-    Py_ssize_t response_bytes, suffix_bytes;
-    uint64_t seq = PyLong_AsUnsignedLongLong(args[0]);
-    long tag = PyErr_Occurred() ? 0 : PyLong_AsLong(args[1]);
-    if (PyErr_Occurred() || PyBytes_AsStringAndSize(args[2], &response, &response_bytes) < 0 ||
-        PyBytes_AsStringAndSize(args[3], &suffix, &suffix_bytes) < 0)
-        return NULL;
-    Py_ssize_t size = 9 + (Py_ssize_t)delimited_bytes((size_t)response_bytes) + suffix_bytes;
-    PyObject *message = PyBytes_FromStringAndSize(NULL, size);
+PyObject *wrap_response(uint64_t seq, int field, const uint8_t *response, size_t size, PyObject *suffix) {
+    char *suffix_data;
+    Py_ssize_t suffix_bytes;
+    if (PyBytes_AsStringAndSize(suffix, &suffix_data, &suffix_bytes) < 0) return NULL;
+    PyObject *message = PyBytes_FromStringAndSize(NULL, 9 + (Py_ssize_t)delimited_bytes(size) + suffix_bytes);
     if (!message) return NULL;
     uint8_t *dst = (uint8_t *)PyBytes_AsString(message);
     *dst = RESPONSE_SEQ_TAG;
     store_be64(dst + 1, __builtin_bswap64(seq));
-    memcpy(put_delimited(dst + 9, (uint8_t)tag >> 3, response, (size_t)response_bytes), suffix, (size_t)suffix_bytes);
+    memcpy(put_delimited(dst + 9, field, response, size), suffix_data, (size_t)suffix_bytes);
     return message;
+}
+
+static PyObject *wrap_flow_response(PyObject *module, PyObject *const *args, Py_ssize_t nargs) {
+    (void)module;
+    if (!check_arg_count(nargs, 4)) return NULL;
+    char *response;
+    Py_ssize_t size;
+    uint64_t seq = PyLong_AsUnsignedLongLong(args[0]);
+    long tag = PyErr_Occurred() ? 0 : PyLong_AsLong(args[1]);
+    if (PyErr_Occurred() || PyBytes_AsStringAndSize(args[2], &response, &size) < 0) return NULL;
+    return wrap_response(seq, (uint8_t)tag >> 3, (const uint8_t *)response, (size_t)size, args[3]);
 }
 
 PyMethodDef flow_request_methods[] = {

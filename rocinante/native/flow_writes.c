@@ -8,12 +8,11 @@
 #include "bytes.h"
 #include "flow_record.h"
 #include "index_type.h"
+#include "log_commands.h"
 #include "packed.h"
 #include "protobuf.h"
 
 enum { FLOW_PUT = 16, FLOW_UPDATE = 21 };                  /* CommandKind */
-enum { COMMAND_KIND_ITEM = 0, COMMAND_BODY_ITEM = 4 };     /* LogCommand */
-enum { COUNT_OUTCOME = 1, UPDATE_OUTCOME = 6 };            /* tags of `encode_outcome` */
 enum { IF_ABSENT = 1, IF_PRESENT = 2, IF_UNASSIGNED = 4 }; /* ExistenceCondition */
 enum { ROW_INLINE = 1, ROW_SUPERSEDED = 3 };               /* tables/rows.py */
 enum { DEADLINE_FIELD = 1, ALL_FIELDS = 0x1FFFF };         /* FieldMask */
@@ -472,8 +471,8 @@ static int acquire_store(flow_store *store, PyObject *fields) {
 
 /* Returns the encoded outcome of a `LogCommand`. Returns NULL if the run ends before it, or with an exception set. */
 static PyObject *evaluate_log_command(write_run *run, PyObject *log_command) {
-    PyObject *body_object = PyTuple_GetItem(log_command, COMMAND_BODY_ITEM);
-    long kind = body_object ? PyLong_AsLong(PyTuple_GetItem(log_command, COMMAND_KIND_ITEM)) : -1;
+    PyObject *body_object = PyTuple_GetItem(log_command, COMMAND_BODY);
+    long kind = body_object ? PyLong_AsLong(PyTuple_GetItem(log_command, COMMAND_KIND)) : -1;
     if (kind < 0) return NULL;
     buffer_set bufs = {.count = 0};
     flow_command command;

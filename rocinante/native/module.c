@@ -79,6 +79,9 @@ static int module_exec(PyObject *module) {
     if (PyModule_AddFunctions(module, write_methods) < 0 || PyModule_AddFunctions(module, flow_key_methods) < 0)
         return -1;
     if (PyModule_AddFunctions(module, stick_update_methods) < 0) return -1;
+    if (PyModule_AddFunctions(module, log_command_methods) < 0) return -1;
+    if (PyModule_AddFunctions(module, flow_deletion_methods) < 0) return -1;
+    if (PyModule_AddFunctions(module, flow_round_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, flow_write_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, flow_object_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, flow_request_methods) < 0) return -1;

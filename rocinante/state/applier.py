@@ -190,7 +190,7 @@ class CommandApplier:
         runs, offset = ([], 0) if self._state.alarms else native.compiled.parse_writes(data)
         try:
             # Parse all frames before executing the first command, so that a truncated entry changes nothing.
-            commands = list(unpack_commands(data, offset))
+            commands = native.compiled.unframe_commands(data, offset, LogCommand) or list(unpack_commands(data, offset))
         except CommandError as error:
             return [CommandOutcome(0, 0, InvalidArgument("entry", str(error)))]
         outcomes: list[CommandOutcome] = []

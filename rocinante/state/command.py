@@ -200,13 +200,6 @@ def encode_framed_command(kind: CommandKind, session: int, seq: int, ack: int, b
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
 
 
-def encode_framed_commands(commands: Iterable[SessionCommand]) -> list[bytes]:
-    pack = _FRAME_HEADER.pack
-    return [
-        pack(HEADER_BYTES + len(body), kind, session, seq, ack) + body for kind, session, seq, ack, body in commands
-    ]
-
-
 def strip_length_prefix(frame: bytes) -> memoryview:
     """Returns the encoded command in a frame, without the length prefix."""
     return memoryview(frame)[_LENGTH.size :]

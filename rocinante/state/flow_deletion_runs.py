@@ -6,22 +6,17 @@ order of free rows, tombstones and events can differ, which is why runs depend o
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Final, NamedTuple
 
-import numpy as np
-
+from rocinante import native
 from rocinante.errors import InvalidArgument
-from rocinante.state.command import CommandKind, LogCommand, encode_outcome
+from rocinante.state.command import CommandKind, LogCommand
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin
-from rocinante.tables.flow_rows import find_live_rows
 from rocinante.tables.flows import FlowTables
 
 _ORIGIN_OFFSETS: Final = {int(CommandKind.FLOW_DELETE): 0, int(CommandKind.FLOW_END): 8}
 DELETION_KINDS: Final = frozenset(_ORIGIN_OFFSETS)
-_RUN_KEYS_MAX: Final = 8192
 _COUNT_BYTES: Final = 4
-_encode_count: Final = lru_cache(_RUN_KEYS_MAX)(encode_outcome)
 
 
 class FlowDeletionRun(NamedTuple):
@@ -54,26 +49,7 @@ def evaluate_deletions(tables: FlowTables, commands: list[LogCommand], first: in
     if len(body) <= start or (key_bytes := body[start]) not in KEY_LENGTHS:
         return None
     prefix = bytes(body[:prefix_bytes])
-    length, stride = bytes((key_bytes,)), 1 + key_bytes
-    key_lists, offsets = [], []
-    total = 0
-    for position in range(first, len(commands)):
-        other_kind, _, _, _, view = commands[position]
-        count, excess = divmod(len(view) - start, stride)
-        if other_kind != kind or excess or not 0 < count <= _RUN_KEYS_MAX - total:
-            break
-        other = view.tobytes()
-        if other[:start] != prefix + count.to_bytes(_COUNT_BYTES) or other[start::stride] != length * count:
-            break
-        key_lists.append(other[start:])
-        offsets.append(total)
-        total += count
-    if len(key_lists) <= 1:
-        return None
-    keys = np.frombuffer(b"".join(key_lists), [("length", "u1"), ("key", f"V{key_bytes}")])["key"].copy()
-    is_deleted = np.zeros(total, np.int64)
-    for table in tables.select_tables(origin):
-        positions, rows = find_live_rows(table.stores.get(key_bytes), keys)
-        is_deleted[positions[np.unique(rows, return_index=True)[1]]] = 1  # a repeated key counts at its first position
-    counts = np.add.reduceat(is_deleted, offsets).tolist()
-    return FlowDeletionRun(list(map(_encode_count, counts)), prefix, key_lists)
+    stores = [table.stores.get(key_bytes) for table in tables.select_tables(origin)]
+    arrays = tuple([store.lookup_arrays for store in stores if store is not None])
+    outcomes, key_lists = native.compiled.evaluate_flow_deletions(commands, first, kind, prefix, key_bytes, arrays)
+    return FlowDeletionRun(outcomes, prefix, key_lists) if len(key_lists) > 1 else None

@@ -18,13 +18,15 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from itertools import repeat
-from typing import NamedTuple
+from itertools import islice, repeat
+from typing import Final, NamedTuple
 
-from rocinante import limits
+from rocinante import limits, native
 from rocinante.errors import InvalidArgument, SessionExpired
 from rocinante.state import constants
 from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome, new_tuple
+
+_OLDEST_KEYS_MAX: Final = 256
 
 
 class SavedSession(NamedTuple):
@@ -59,7 +61,10 @@ class SessionTable:
 
     def __init__(self) -> None:
         self._sessions: OrderedDict[int, _SessionEntry] = OrderedDict()
-        self._outcomes: OrderedDict[tuple[int, int], bytes] = OrderedDict()
+        self._outcomes: dict[tuple[int, int], bytes] = {}
+        self._oldest: list[tuple[int, int]] = []
+        """The first keys of `_outcomes` in reverse order, some of which may have been removed since. Finding the first
+        key of a dict takes a time proportional to the removed ones, and an OrderedDict would slow every command."""
         self._cached_bytes = 0
 
     def __len__(self) -> int:
@@ -95,6 +100,7 @@ class SessionTable:
         entry = self._sessions.pop(session, None)
         if entry is not None:
             self._discard_outcomes(session, entry.seqs)
+            self._oldest.clear()  # a reopened session could store the same keys again
 
     def begin_command(self, session: int, seq: int, ack: int, now_ms: int) -> bytes | None:
         """Checks a command against its session before execution. Returns the cached outcome (see `decode_outcome`) for
@@ -130,7 +136,7 @@ class SessionTable:
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
             self._discard_outcomes_below(session, entry, entry.seqs[0] + 1)
         while self._cached_bytes > constants.SESSION_RESULT_BYTES_MAX:
-            oldest, oldest_seq = next(iter(self._outcomes))
+            oldest, oldest_seq = self._pop_oldest_key()
             self._discard_outcomes_below(oldest, self._sessions[oldest], oldest_seq + 1)
 
     def are_commands_new(self, session: int, seq: int, ack: int) -> bool:
@@ -168,37 +174,31 @@ class SessionTable:
     ) -> list[CommandOutcome]:
         """Caches the outcomes of commands of any sessions, as `begin_command` and `cache_outcome` would, and returns
         them. Stops before the first command that is a retry or that its session rejects."""
-        # Every node runs this loop for every claim, so it inlines the usual case of those methods.
-        sessions, stored = self._sessions, self._outcomes
         overhead_bytes = constants.SESSION_OUTCOME_OVERHEAD_BYTES
         added_bytes = sum(map(len, outcomes)) + len(outcomes) * overhead_bytes
         has_capacity = added_bytes <= min(
             constants.SESSION_SINGLE_RESULT_BYTES_MAX, constants.SESSION_RESULT_BYTES_MAX - self._cached_bytes
         )
+        window_max = limits.SESSION_WINDOW_MAX
+        sessions, stored = self._sessions, self._outcomes
         cached: list[CommandOutcome] = []
-        for (_, session, seq, ack, _), outcome in zip(commands, outcomes, strict=True):
+        while True:
+            if has_capacity:  # every node does this for every claim
+                self._cached_bytes += native.compiled.cache_new_outcomes(
+                    commands, outcomes, cached, sessions, stored, now_ms, window_max, overhead_bytes, CommandOutcome
+                )
+            if len(cached) == len(commands):
+                return cached
+            _, session, seq, ack, _ = commands[len(cached)]
+            outcome = outcomes[len(cached)]
             if session:
                 entry = sessions.get(session)
-                if entry is None or seq < entry.floor or seq < ack:
-                    break
-                seqs = entry.seqs
-                is_latest = not seqs or seq > seqs[-1]
-                if not is_latest and (session, seq) in stored:
-                    break
-                entry.used_ms = now_ms
-                sessions.move_to_end(session)
-                if ack > entry.floor:
-                    entry.floor = ack
-                    while seqs and seqs[0] < ack:
-                        self._cached_bytes -= len(stored.pop((session, seqs.pop(0)))) + overhead_bytes
-                if has_capacity and is_latest and len(seqs) < limits.SESSION_WINDOW_MAX:
-                    stored[session, seq] = outcome
-                    seqs.append(seq)
-                    self._cached_bytes += len(outcome) + overhead_bytes
-                else:
-                    self.cache_outcome(session, seq, outcome)
+                if entry is None or seq < entry.floor or seq < ack or (session, seq) in stored:
+                    return cached
+                self._mark_used(session, entry, now_ms)
+                self._discard_outcomes_below(session, entry, ack)
+                self.cache_outcome(session, seq, outcome)
             cached.append(new_tuple(CommandOutcome, (session, seq, outcome)))
-        return cached
 
     def expire(self, before_ms: int, now_ms: int) -> int:
         """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call
@@ -246,6 +246,14 @@ class SessionTable:
             insort(entry.seqs, seq)
             table._cached_bytes += len(outcome) + constants.SESSION_OUTCOME_OVERHEAD_BYTES
         return table
+
+    def _pop_oldest_key(self) -> tuple[int, int]:
+        """Returns the key of the earliest applied outcome, which the caller must discard."""
+        while True:
+            if not self._oldest:
+                self._oldest = list(islice(self._outcomes, _OLDEST_KEYS_MAX))[::-1]
+            if (key := self._oldest.pop()) in self._outcomes:
+                return key
 
     def _mark_used(self, session: int, entry: _SessionEntry, now_ms: int) -> None:
         entry.used_ms = now_ms

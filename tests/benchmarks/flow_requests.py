@@ -3,7 +3,7 @@
 One three-node cluster serves all variants, in short blocks and in random order, so that changes in the host's speed
 affect them alike. Each result is the median, over all rounds, of a variant's CPU time divided by that of its baseline.
 
-    objects      claims and releases with `flows` and `tuples` in DATA frames, against batches from the Python client
+    objects      claims and releases on the write stream with `flows` and `tuples`, against `batch` and `keys`
     audit-file   claims and releases with `auditFile`, against none
     audit-log    the same with `audit: log`
     stream       separate Update and Delete calls in the general handlers, against the write stream
@@ -36,7 +36,6 @@ from rocinante.flows import Backend, FlowRecord, FlowTuple
 from rocinante.flows.batch import encode_single_batch
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.dial import dial
-from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -113,20 +112,17 @@ class Writer:
         self._session = session
         self._number = number
         self._seqs = count(1)
-        self._streams = {
-            "stream": connection.call("/rocinante.v1.Flow/Write", [ALLOWED_METADATA]),
-            "objects": connection.call("/rocinante.v1.Flow/Write"),
-        }
+        self._stream = connection.call("/rocinante.v1.Flow/Write")
 
     async def run(self, load: str, repeats: int) -> None:
         steps = list(build_requests(load, self._number))
         for method, request in steps * repeats:
             seq = next(self._seqs)
-            if stream := self._streams.get(load):
+            if load in ("stream", "objects"):
                 field: dict[str, Any] = {method.rpartition("/")[2].lower(): request}
                 message = pb.WriteFlowsRequest(session=self._session, seq=seq, ack=seq, timeout_ms=30_000, **field)
-                stream.write_nowait(message.SerializeToString())
-                if (response := pb.WriteFlowsResponse.FromString(await stream.read())).error.code:
+                self._stream.write_nowait(message.SerializeToString())
+                if (response := pb.WriteFlowsResponse.FromString(await self._stream.read())).error.code:
                     raise RuntimeError(f"{method} failed: {response.error.message}")
                 continue
             request_id = {"session": f"{self._session:x}", "seq": str(seq), "ack": str(seq)}

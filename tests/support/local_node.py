@@ -223,6 +223,9 @@ class LocalNode:
         def on_done(_last):
             index = max(0 if future.exception() else future.result().index for future in proposed)
             results = [future.exception() or future.result().result for future in proposed]
+            for position, (result, (_, _, seq, _, _)) in enumerate(zip(results, commands, strict=True)):
+                if seq % 4 and not isinstance(result, Exception):  # a real node returns most of them encoded
+                    results[position] = command.encode_outcome(result)
             combined.set_result(ProposalOutcome(index, 1, results))
 
         proposed[-1].add_done_callback(on_done)

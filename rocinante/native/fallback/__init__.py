@@ -35,6 +35,7 @@ from rocinante.native.fallback.checksums_and_stubs import (
 )
 from rocinante.native.fallback.direct_frames import decode_direct_frames, encode_direct_frames
 from rocinante.native.fallback.flow_requests import parse_flow_request, wrap_flow_response
+from rocinante.native.fallback.flow_rounds import append_flow_responses, take_flow_requests
 from rocinante.native.fallback.index import Index
 from rocinante.native.fallback.keys import (
     NativeVersionCache,
@@ -43,6 +44,12 @@ from rocinante.native.fallback.keys import (
     encode_headers,
     encode_pairs,
     gc_untrack_changes,
+)
+from rocinante.native.fallback.log_commands import (
+    cache_new_outcomes,
+    evaluate_flow_deletions,
+    frame_commands,
+    unframe_commands,
 )
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
 from rocinante.native.fallback.stick_updates import (
@@ -56,6 +63,8 @@ __all__ = [
     "Index",
     "NativeVersionCache",
     "NativeWalWriter",
+    "append_flow_responses",
+    "cache_new_outcomes",
     "count_writes",
     "crc32",
     "crc32c",
@@ -71,12 +80,14 @@ __all__ = [
     "encode_message",
     "encode_pairs",
     "encode_stick_updates",
+    "evaluate_flow_deletions",
     "evaluate_flow_writes",
     "expand_flow_results",
     "fill_times",
     "find_invalid_record",
     "find_invalid_stick_data",
     "flow_key",
+    "frame_commands",
     "gc_untrack_changes",
     "has_duplicates",
     "has_invalid_records",
@@ -91,6 +102,8 @@ __all__ = [
     "save_rows",
     "search",
     "supports_crc32",
+    "take_flow_requests",
+    "unframe_commands",
     "unpack",
     "unpack_keys",
     "unpack_values",

@@ -15,10 +15,13 @@ def parse_flow_request(_message: Buffer) -> None:
 
 
 def wrap_flow_response(seq: int, tag: int, response: bytes, suffix: bytes) -> bytes:
-    header = bytearray(struct.pack("<BQB", _RESPONSE_SEQ_TAG, seq, tag))
-    length = len(response)
-    while length >> 7:
-        header.append(length & 0x7F | 0x80)
-        length >>= 7
-    header.append(length)
-    return b"".join((header, response, suffix))
+    return b"".join((struct.pack("<BQB", _RESPONSE_SEQ_TAG, seq, tag), encode_varint(len(response)), response, suffix))
+
+
+def encode_varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number >> 7:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)

@@ -13,8 +13,9 @@ import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
+from collections import OrderedDict, defaultdict, deque
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -26,7 +27,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, MessageType, RaftEntry
 from rocinante.server.peers.codec import _NATIVE_DECODER_TYPES
-from rocinante.state.command import CommandKind, LogCommand, encode_framed_command
+from rocinante.state.command import CommandKind, CommandOutcome, LogCommand, encode_framed_command
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.storage.leveldb import _resolve_symbol
 from rocinante.storage.wal_format import WalState
@@ -93,6 +94,9 @@ def call_flow_functions() -> None:
     commands = [LogCommand(CommandKind.FLOW_PUT, 0, 0, 0, memoryview(b"\x03dc1" + batch))]
     for stores in ([], [("dc1", (index, values, np.ones(ROWS, np.uint8)), False, 0, 0)]):
         record_call(EXTENSION, "evaluate_flow_writes", commands, 0, 1, stores, 1, 0, 0, False, False, True)
+    deletion = LogCommand(CommandKind.FLOW_DELETE, 0, 0, 0, memoryview(b"\0\0\0\0\1\x10" + keys[0].tobytes()))
+    arrays = ((index, values, np.ones(ROWS, np.uint8)),)
+    record_call(EXTENSION, "evaluate_flow_deletions", [deletion] * 2, 0, deletion.kind, b"\0", 16, arrays)
     record_call(index, "remove", rows[:4])
     index.counts = index.counts
     RESULT_DIGESTS["Index.counts"].update(repr(index.counts).encode())
@@ -115,6 +119,33 @@ def call_write_stream_functions() -> None:
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1024) == [(1, request) for request in requests]
     assert record_call(EXTENSION, "encode_direct_frames", 1, requests, 1) is None
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1) is None
+
+
+def call_round_functions() -> None:
+    message = flow_pb2.WriteFlowsRequest(session=1, seq=2, ack=2, delete={"keys": [b"\0\0\4" + bytes(13)]})
+    request = (EXTENSION.parse_flow_request(message.SerializeToString()), b"", 1.0)
+    source = SimpleNamespace(queue=deque([request, (None, b"", 1.0)]), responses=[])
+    passes: tuple[list[Any], ...] = ([], [], [], [])
+    templates = {(0, b""): (CommandKind.FLOW_DELETE.value, b"\0", 0, None, True)}
+    record_call(
+        EXTENSION,
+        "take_flow_requests",
+        deque([source]),
+        passes,
+        templates,
+        lambda _: lambda *_: True,
+        (99, 99, 1),
+        5,
+        0,
+    )
+    record_call(EXTENSION, "append_flow_responses", passes[0], [b"\1" + bytes(8)], 0, b"\x08\1", b"\x08\1", b"")
+    (frame,) = record_call(EXTENSION, "frame_commands", [passes[0][0][2]])
+    commands = record_call(EXTENSION, "unframe_commands", frame, 0, LogCommand, varies=True)
+    assert record_call(EXTENSION, "unframe_commands", frame[1:], 0, LogCommand) is None
+    sessions = OrderedDict({1: SimpleNamespace(floor=1, seqs=[1], used_ms=0)})
+    stored = {(1, 1): b"old"}
+    record_call(EXTENSION, "cache_new_outcomes", commands, [b"new"], [], sessions, stored, 5, 9, 1, CommandOutcome)
+    assert stored == {(1, 2): b"new"}
 
 
 def call_log_functions() -> None:
@@ -220,6 +251,7 @@ def call_all() -> None:
     with tempfile.TemporaryDirectory(prefix="rocinante-calls-") as directory:
         call_flow_functions()
         call_write_stream_functions()
+        call_round_functions()
         call_log_functions()
         call_stick_functions()
         call_wal_writer_methods(Path(directory))

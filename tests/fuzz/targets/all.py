@@ -9,6 +9,7 @@ from tests.fuzz.targets import (
     agents,
     config,
     flow_requests,
+    flow_rounds,
     flows,
     haproxy,
     ipvs,
@@ -22,6 +23,20 @@ from tests.fuzz.targets import (
 
 TARGETS: Final[dict[str, FuzzTarget]] = {
     target.name: target
-    for module in (peers, storage, flows, flow_requests, native, config, rest, agents, haproxy, ipvs, texts, wire)
+    for module in (
+        peers,
+        storage,
+        flows,
+        flow_requests,
+        flow_rounds,
+        native,
+        config,
+        rest,
+        agents,
+        haproxy,
+        ipvs,
+        texts,
+        wire,
+    )
     for target in module.TARGETS
 }

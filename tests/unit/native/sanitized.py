@@ -23,6 +23,7 @@ TESTS: Final = (
     "tests/unit/native/test_wal_writer.py",
     "tests/unit/native/test_flow_objects.py",
     "tests/unit/native/test_flow_requests.py",
+    "tests/unit/native/test_flow_rounds.py",
     "tests/unit/native/test_index.py",
     "tests/unit/native/test_stick_updates.py",
     "tests/unit/agents/haproxy",

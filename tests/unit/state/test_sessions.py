@@ -13,8 +13,9 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, RocinanteError, SessionExpired
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
-from rocinante.state.command import CommandKind
+from rocinante.state.command import CommandKind, LogCommand
 from rocinante.state.sessions import SessionTable
+from tests.support.native_backends import require_c_extension, use_backend
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 
 SESSION = 0x51
@@ -268,6 +269,40 @@ def test_batched_outcomes_are_cached_like_single_ones(seed: int, monkeypatch: py
         assert batched.export() == single.export()
         assert batched.outcome_bytes == single.outcome_bytes
     assert paths_taken == {False, True}
+
+
+@pytest.mark.parametrize("backend", ["compiled", "fallback"])
+@pytest.mark.parametrize("outcomes_max", [6, 1000])
+def test_runs_are_cached_like_single_commands_after_a_restore(
+    backend: str, outcomes_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if backend == "compiled":
+        require_c_extension()
+    monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 4)
+    monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", outcomes_max * constants.SESSION_OUTCOME_OVERHEAD_BYTES)
+    rng, batched, single = Random(1), SessionTable(), SessionTable()
+    cached_count = 0
+    for now_ms in range(1000):
+        if rng.random() < 0.5:
+            session = rng.randrange(1, 5)
+            for table in (batched, single):
+                table.close(session)
+                table.open(session, now_ms)
+        commands = [
+            LogCommand(0, rng.randrange(1, 5), rng.randrange(1, 12), rng.choice([0, 0, 0, 2, 5]), memoryview(b""))
+            for _ in range(4)
+        ]
+        outcome = b"%d" % now_ms
+        with use_backend(backend):
+            cached = batched.cache_while_new(commands, [outcome] * len(commands), now_ms)
+        cached_count += len(cached)
+        for _, session, seq, ack, _ in commands[: len(cached)]:
+            single = SessionTable.load(*single.export())
+            assert single.begin_command(session, seq, ack, now_ms) is None
+            single.cache_outcome(session, seq, outcome)
+        assert batched.export() == single.export()
+        assert batched.outcome_bytes == single.outcome_bytes
+    assert cached_count > 500
 
 
 def cache_individually(

@@ -12,7 +12,6 @@ from rocinante.flows import FlowError, FlowRecord, iter_pairs, validate_batch
 from rocinante.flows.batch import Buffer, peek_header
 from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
-from rocinante.flows.timeouts import fill_update_times
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
 from rocinante.server.api.handlers.flow_decisions import date_decisions
@@ -84,14 +83,10 @@ class UpdateEncoder:
         rules = self._rules if update is self._update else encode_update_rules(update)
         return b"".join((self._encode_times(node), rules, put_body))
 
-    def bind(self, node: NodeInterface, encoded_origin: bytes) -> Callable[[bytes], bytes]:
-        """Returns a faster form of `encode`, for the fixed-kind batches of many requests that are proposed now."""
-        if not self._ttl_ms:
-            return partial(self.encode, node, encoded_origin)
-        prefix = self._encode_times(node) + self._rules + encode_put_prefix(node, encoded_origin)
-        # With a TTL, the records need no deadline from the configured timeouts.
-        updated_ms = node.now_ms() + node.state.links.max_skew_ms
-        return lambda batch: prefix + fill_update_times(batch, updated_ms)
+    def encode_prefix(self, node: NodeInterface, encoded_origin: bytes) -> bytes:
+        """Returns the result of `encode` up to the batch, or b"" if that depends on the batch. With a prefix, a batch
+        lacks only its update times, because the TTL provides the deadlines."""
+        return self._encode_times(node) + self._rules + encode_put_prefix(node, encoded_origin) if self._ttl_ms else b""
 
     def _encode_times(self, node: NodeInterface) -> bytes:
         now_ms = node.now_ms()

@@ -15,7 +15,7 @@ from random import Random
 from threading import Condition, RLock
 from typing import Any, Final, Protocol, TypeVar
 
-from rocinante import error_fragments, limits
+from rocinante import error_fragments, limits, native
 from rocinante.config import ClusterConfig
 from rocinante.errors import Reason, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -29,7 +29,6 @@ from rocinante.state.command import (
     CommandKind,
     SessionCommand,
     encode_framed_command,
-    encode_framed_commands,
 )
 
 T = TypeVar("T")
@@ -184,8 +183,8 @@ class Proposal:
     """The commands framed with their request IDs, as they will appear in a log entry."""
     request_id: tuple[int, int] = (0, 0)
     """Session ID and sequence number of the first command. Those of a batch have consecutive sequence numbers."""
-    group_ids: Sequence[tuple[int, int]] = ()
-    """For a *group*, whose commands belong to different sessions: the request ID of each."""
+    group_ids: tuple[tuple[int, ...], ...] = ()
+    """For a *group*, whose commands belong to different sessions: their sessions, and their sequence numbers."""
     attempts: int = 0
     """Number of times the command was proposed or forwarded. If it is 0, the command was definitely not applied."""
     rejection_reason: str = ""
@@ -200,9 +199,9 @@ class Proposal:
     def for_group(cls, commands: Sequence[SessionCommand], deadline: float) -> Proposal:
         """Creates the proposal for flow writes that have their request IDs."""
         group = cls(CommandKind.FLOW_UPDATE, (), deadline, uses_node_session=False)
-        group.frames = encode_framed_commands(commands)
-        group.group_ids = [command[1:3] for command in commands]
-        group.request_id = group.group_ids[0]
+        group.frames = native.compiled.frame_commands(commands)
+        group.group_ids = tuple(zip(*commands, strict=True))[1:3]
+        group.request_id = commands[0][1:3]
         group.command_count = len(commands)
         group.size_bytes = sum(map(len, group.frames))
         return group

@@ -214,14 +214,15 @@ class Proposer:
             while position < len(outcomes):
                 proposal = self._by_request_id.get(outcomes[position][:2])
                 own = outcomes[position : position + proposal.command_count] if proposal else ()
+                columns = tuple(zip(*own, strict=False)) if own else ()
                 # The first command of a group can also occur without the others, if its client has retried it.
-                if proposal is None or (proposal.group_ids and proposal.group_ids != [each[:2] for each in own]):
+                if proposal is None or (proposal.group_ids and proposal.group_ids != columns[:2]):
                     position += 1
                     continue
                 position += len(own)
                 self._untrack_proposal(proposal)
                 self.resolved_count += proposal.command_count
-                done.append((proposal, _build_result(proposal, [result for _, _, result in own])))
+                done.append((proposal, _build_result(proposal, list(columns[2]))))
         for proposal, result in done:
             if isinstance(result, SessionExpired) and (proposal.uses_node_session or proposal.attempts > 1):
                 self._retry_or_fail(proposal)

@@ -19,6 +19,8 @@ from rocinante.server.auth.principal import Principal
 from rocinante.state.command import CommandResult, decode_outcome_if_encoded, new_tuple
 
 _CACHED_DESCRIPTIONS_MAX: Final = 1024
+Caller = tuple[Principal, str, str]
+"""A principal with its address and the permission that it uses."""
 PendingRecord = tuple[Principal, str, str, str, str]
 """The fields of an `AuditRecord` that are known before the outcome."""
 
@@ -33,10 +35,12 @@ class RoundAuditor:
         self.stream_addresses: dict[TransportCall, str] = {}
         """The address of each open stream. Formatting it would cost more than the rest of a record."""
 
-    def begin(self, request: QueuedRequest, call: TransportCall, principal: Principal, key: tuple[int, bytes]) -> None:
-        """Starts the record of a request. `key` has its lane and its valid options."""
-        address = self.stream_addresses.get(call) or call.address
-        self._pending[id(request)] = (principal, address, *_describe(principal, key))
+    def describe_caller(self, call: TransportCall, principal: Principal) -> Caller:
+        return principal, self.stream_addresses.get(call) or call.address, _format_permission(principal)
+
+    def begin(self, request: QueuedRequest, caller: Caller, lane: int, valid_options: bytes) -> None:
+        """Starts the record of a request."""
+        self._pending[id(request)] = caller + _describe_request(lane, valid_options)
 
     def remove(self, request: QueuedRequest) -> PendingRecord | None:
         """Removes and returns the record of a request, if it has one."""
@@ -64,9 +68,13 @@ class RoundAuditor:
 
 
 @lru_cache(_CACHED_DESCRIPTIONS_MAX)
-def _describe(principal: Principal, key: tuple[int, bytes]) -> tuple[str, str, str]:
-    """Returns the permission, the operation and the subject of a record."""
-    lane, options = key
+def _format_permission(principal: Principal) -> str:
+    return principal.format_granting_permissions(WRITE_SESSIONS)
+
+
+@lru_cache(_CACHED_DESCRIPTIONS_MAX)
+def _describe_request(lane: int, options: bytes) -> tuple[str, str]:
+    """Returns the operation and the subject of a record."""
     path = LANE_PATHS[lane]
     request = (pb.UpdateFlowsRequest if path is UPDATE_PATH else pb.DeleteFlowsRequest).FromString(options)
-    return principal.format_granting_permissions(WRITE_SESSIONS), path[1:], describe_change(request, None) or ""
+    return path[1:], describe_change(request, None) or ""

@@ -32,8 +32,12 @@ _AWAIT_LINKS_OPTION: Final = pb.DeleteFlowsRequest(await_links=True).SerializeTo
 
 class CommandTemplate(NamedTuple):
     kind: int
-    encode_body: Callable[[bytes], bytes]
-    """Takes the flows of a request."""
+    prefix: bytes = b""
+    """The body up to the flows."""
+    updated_ms: int = 0
+    """The update time for records that have none."""
+    encode_body: Callable[[bytes], bytes] | None = None
+    """Converts the flows to the body, if that needs more than the previous fields."""
     is_local: bool = True
     """Whether the request names no other origin than this datacenter."""
 
@@ -62,8 +66,10 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
             return None
         if parsed.awaits_links:
             node.links.check_caught_up()
-        encode_body = parsed.encoder.bind(node, parsed.encoded_origin)
-        return CommandTemplate(CommandKind.FLOW_UPDATE, encode_body, parsed.is_local)
+        prefix = parsed.encoder.encode_prefix(node, parsed.encoded_origin)
+        encode_body = None if prefix else partial(parsed.encoder.encode, node, parsed.encoded_origin)
+        updated_ms = node.now_ms() + node.state.links.max_skew_ms
+        return CommandTemplate(CommandKind.FLOW_UPDATE, prefix, updated_ms, encode_body, parsed.is_local)
 
     def _build_deletion(self, options: bytes) -> CommandTemplate | None:
         if options == _AWAIT_LINKS_OPTION:
@@ -73,9 +79,10 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
         state = self._node.state
         kind, prefix, origin = flows.plan_deletion(self._node, "", self._datacenter)
         if not state.has_ipv6_flows():
-            return CommandTemplate(kind, prefix.__add__)
+            return CommandTemplate(kind, prefix)
         return CommandTemplate(
-            kind, lambda keys: prefix + encode_keys(state.resolve_stored_flow_keys(decode_keys(keys), origin))
+            kind,
+            encode_body=lambda keys: prefix + encode_keys(state.resolve_stored_flow_keys(decode_keys(keys), origin)),
         )
 
 
@@ -112,15 +119,16 @@ class ResponseEncoder:
     """Serializes the responses to the commands of one log entry."""
 
     def __init__(self, index: int, leader: int, history: bytes) -> None:
-        self._update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
+        self.update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
         self._new_deletion = partial(pb.DeleteFlowsResponse, index=index, leader=leader, history=history)
+        self.deletion_fields = self._new_deletion().SerializeToString()
         self._deletions: dict[bytes, bytes] = {}
 
-    def encode(self, path: str, outcome: CommandResult, has_objects: bool) -> bytes:
+    def encode(self, path: str, outcome: CommandResult, *, has_objects: bool) -> bytes:
         """Returns the response of the method `path`, in the form of the request. Raises the command's error."""
         if isinstance(outcome, bytes):
             if path is UPDATE_PATH and outcome[0] == UPDATE_OUTCOME_TAG:
-                response = outcome[1:] + self._update_fields
+                response = outcome[1:] + self.update_fields
                 return expand_results(response) if has_objects else response
             if path is DELETE_PATH:
                 if outcome not in self._deletions:
@@ -134,7 +142,7 @@ class ResponseEncoder:
         if isinstance(value, RocinanteError):
             raise value
         if path is UPDATE_PATH and isinstance(value, pb.UpdateFlowsResponse):
-            return value.SerializeToString() + self._update_fields
+            return value.SerializeToString() + self.update_fields
         if path is DELETE_PATH and isinstance(value, int):
             return self._new_deletion(deleted=value).SerializeToString()
         raise InvalidArgument(*flows.REUSED_SEQ_ERROR)

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from itertools import cycle, islice
 from math import ceil
-from typing import Any, Final
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
 from rocinante import limits, native
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
@@ -24,7 +26,13 @@ from rocinante.net.server_call import IncomingCall
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, TransportCall, session_from_metadata
 from rocinante.server.api.grpc.flow_writes.audit import RoundAuditor
-from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS, CommandTemplates, ResponseEncoder, is_permitted
+from rocinante.server.api.grpc.flow_writes.commands import (
+    LANE_PATHS,
+    CommandTemplate,
+    CommandTemplates,
+    ResponseEncoder,
+    is_permitted,
+)
 from rocinante.server.api.grpc.flow_writes.messages import WrappedRequest
 from rocinante.server.api.grpc.flow_writes.sources import (
     QueuedRequest,
@@ -36,67 +44,25 @@ from rocinante.server.api.grpc.flow_writes.sources import (
 from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.handlers.context import SESSION_KEYS
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
-from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.state.command import SessionCommand
+from rocinante.state.command import CommandResult, SessionCommand
 
-_LANE_COUNT: Final = len(LANE_PATHS)
-_Member = tuple[WriteSource, QueuedRequest, SessionCommand, bool]
-"""A request of a round: its source, the request, its command, and whether it has protobuf objects."""
+_PASS_PATHS: Final = tuple(islice(cycle(LANE_PATHS), constants.FLOW_ROUND_PASSES + len(LANE_PATHS) - 1))
+"""The method of each *pass*, a group of consecutive commands of one lane."""
+_Member = tuple[WriteSource, QueuedRequest, SessionCommand]
+_get_request: Final = itemgetter(1)
+_get_command: Final = itemgetter(2)
 
 
-class _Round:
+class _Round(NamedTuple):
     """The requests of one proposal. They are sorted by lane, as far as the order within each source allows."""
 
-    def __init__(self, shared: GrpcSharedResources, auditor: RoundAuditor | None) -> None:
-        self.auditor = auditor
-        self._templates = CommandTemplates(shared.node, shared.leader.status().datacenter)
-        self._authenticate = None if shared.policy_store.policy.is_open else shared.authenticate
-        self._default_timeout_s = shared.node.request_timeout_s
-        self._passes: defaultdict[int, list[_Member]] = defaultdict(list)
-        """The members by position. The position modulo the number of lanes is their lane."""
-        self.sources: list[WriteSource] = []
-        self.size_bytes = 0
-        self.first_arrival_s = now_s = shared.now_s()
-        self.deadline_s = now_s + limits.REQUEST_TIMEOUT_S_MAX
-        self._deadline_s_min = now_s + constants.FLOW_ROUND_TIMEOUT_S_MIN
-
-    def take_requests(self, source: WriteSource) -> bool:
-        """Moves the leading requests of a source into the round. Returns False if the first must run alone."""
-        queue = source.queue
-        principal = self._authenticate(source.call) if self._authenticate else None
-        position = size_bytes = 0
-        while queue and size_bytes < constants.FLOW_ROUND_SOURCE_BYTES and position < constants.FLOW_ROUND_PASSES:
-            parsed, message, arrival_s = request = queue[0]
-            if parsed is None:
-                break
-            lane, session, seq, ack, timeout_ms, flows, options, has_objects = parsed
-            deadline_s = arrival_s + (timeout_ms / 1000 or self._default_timeout_s)
-            template = self._templates[lane, options]
-            if template is None or deadline_s < self._deadline_s_min:
-                break
-            kind, encode_body, is_local = template
-            if principal is not None and not is_permitted(principal, lane, flows, is_local=is_local):
-                break
-            if deadline_s < self.deadline_s:
-                self.deadline_s = deadline_s
-            if arrival_s < self.first_arrival_s:
-                self.first_arrival_s = arrival_s
-            position += (lane - position) % _LANE_COUNT
-            command = kind, session, seq, ack, encode_body(flows)
-            self._passes[position].append((source, queue.popleft(), command, has_objects))
-            if self.auditor is not None:
-                self.auditor.begin(request, source.call, principal or UNRESTRICTED_PRINCIPAL, (lane, options))
-            size_bytes += len(flows if has_objects else message) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES
-        if not size_bytes:
-            return False
-        self.size_bytes += size_bytes
-        self.sources.append(source)
-        return True
-
-    def list_passes(self) -> list[tuple[str, list[_Member]]]:
-        """Returns the members in log order, in groups with their method."""
-        return [(LANE_PATHS[position % _LANE_COUNT], self._passes[position]) for position in sorted(self._passes)]
+    members: list[_Member]
+    counts: dict[str, int]
+    """The number of members for each method."""
+    sources: list[WriteSource]
+    first_arrival_s: float
+    is_audited: bool
 
 
 class _EmbeddedCall(RecordingCall):
@@ -181,35 +147,84 @@ class FlowWriteScheduler:
         if self._wait_timer is not None:
             self._wait_timer.cancel()
             self._wait_timer = None
-        ready = self._ready
         try:
-            audit = self._shared.policy_store.audit
-            new_round = _Round(self._shared, self._auditor if audit.is_enabled else None)
             # Rounds can produce records faster than the node's log takes them, and none may be dropped for that reason.
-            is_throttled = audit.is_backlogged
-            while ready and new_round.size_bytes < constants.FLOW_ROUND_BYTES:
-                source = ready.popleft()
-                if not source.queue:
-                    source.resume()
-                elif is_throttled or not new_round.take_requests(source):
+            if self._shared.policy_store.audit.is_backlogged:
+                skipped = [self._ready.popleft() for _ in range(len(self._ready))]
+            else:
+                skipped = self._propose_ready_requests()
+            for source in skipped:
+                if source.queue:
                     self._run_alone(source, [source.queue.popleft()])
-            if new_round.sources:
-                self._propose(new_round)
+                else:
+                    source.resume()
         finally:
             self._is_round_scheduled = False
             self._schedule_round()
 
-    def _propose(self, new_round: _Round) -> None:
+    def _propose_ready_requests(self) -> list[WriteSource]:
+        """Proposes the leading requests of the ready sources. Returns the sources that have none for a round."""
         shared = self._shared
-        passes = new_round.list_passes()
-        commands = [command for _, members in passes for _, _, command, _ in members]
+        is_audited = shared.policy_store.audit.is_enabled
+        needs_guards = is_audited or not shared.policy_store.policy.is_open
+        passes: tuple[list[_Member], ...] = tuple([[] for _ in _PASS_PATHS])
+        now_s = shared.now_s()
+        sources, skipped, first_arrival_s, deadline_s = native.compiled.take_flow_requests(
+            self._ready,
+            passes,
+            CommandTemplates(shared.node, shared.leader.status().datacenter),
+            partial(self._get_guard, is_audited) if needs_guards else None,
+            (
+                constants.FLOW_ROUND_BYTES,
+                constants.FLOW_ROUND_SOURCE_BYTES,
+                constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES,
+            ),
+            shared.node.request_timeout_s,
+            now_s + constants.FLOW_ROUND_TIMEOUT_S_MIN,
+        )
+        if sources:
+            members: list[_Member] = []
+            counts: dict[str, int] = {}
+            for path, own in zip(_PASS_PATHS, passes, strict=True):
+                if own:
+                    members += own
+                    counts[path] = counts.get(path, 0) + len(own)
+            timeout_s = min(deadline_s - now_s, limits.REQUEST_TIMEOUT_S_MAX)
+            self._propose(_Round(members, counts, sources, first_arrival_s, is_audited), timeout_s)
+        return skipped
+
+    def _get_guard(
+        self,
+        is_audited: bool,
+        source: WriteSource,
+    ) -> Callable[[QueuedRequest, CommandTemplate], bool] | None:
+        """Returns the function that admits each request of a source to a round, or None if they need none."""
+        principal = self._shared.authenticate(source.call)
+        is_restricted = not principal.has_zone(None, write=True)
+        if not (is_restricted or is_audited):
+            return None
+        caller = self._auditor.describe_caller(source.call, principal) if is_audited else None
+
+        def admit(request: QueuedRequest, template: CommandTemplate) -> bool:
+            parsed: Any = request[0]
+            lane, _, _, _, _, flows, options, _ = parsed
+            if is_restricted and not is_permitted(principal, lane, flows, is_local=template.is_local):
+                return False
+            if caller is not None:
+                self._auditor.begin(request, caller, lane, options)
+            return True
+
+        return admit
+
+    def _propose(self, new_round: _Round, timeout_s: float) -> None:
+        shared = self._shared
         try:
-            future = shared.node.propose_flow_writes(commands, timeout_s=new_round.deadline_s - shared.now_s())
+            future = shared.node.propose_flow_writes(list(map(_get_command, new_round.members)), timeout_s=timeout_s)
         except RocinanteError as error:
             self._dissolve(new_round, error)
             return
-        for path, members in passes:
-            self._stats[path].started += len(members)
+        for path, count in new_round.counts.items():
+            self._stats[path].started += count
         self._rounds_in_flight += 1
         shared.bridge.call_when_done(future, partial(self._finish_round, new_round))
 
@@ -220,8 +235,8 @@ class FlowWriteScheduler:
         try:
             outcome = future.result()
         except RocinanteError as error:
-            for path, members in finished.list_passes():
-                self._stats[path].record_completion(error.code.value, latency_s, len(members))
+            for path, count in finished.counts.items():
+                self._stats[path].record_completion(error.code.value, latency_s, count)
             self._dissolve(finished, error)
         else:
             self._respond(finished, outcome, latency_s)
@@ -230,29 +245,40 @@ class FlowWriteScheduler:
         shared = self._shared
         if (metadata := shared.leader.leader_metadata()) != self._trailer.metadata:
             self._trailer = ResponseTrailer.from_metadata(metadata)
-        trailer = self._trailer
         history = shared.node.state.history_token(outcome.index)
-        encode = ResponseEncoder(outcome.index, shared.leader.status().leader, history).encode
+        encoder = ResponseEncoder(outcome.index, shared.leader.status().leader, history)
+        fields = encoder.update_fields, encoder.deletion_fields, self._trailer.leader_field
         results: Any = outcome.result
-        remaining = iter(results)
-        passes = finished.list_passes()
-        for path, members in passes:
-            succeeded = len(members)
-            for (source, request, (_, _, seq, _, _), has_objects), result in zip(members, remaining, strict=False):
-                try:
-                    source.respond(seq, path, encode(path, result, has_objects), trailer)
-                except RocinanteError as error:
-                    if (pending := self._auditor.remove(request)) and error.may_have_happened:
-                        self._auditor.record_unknown_outcome(pending)
-                    succeeded -= 1
-                    self._stats[path].record_completion(error.code.value, latency_s)
-                    self._fail(source, seq, error)
-            self._stats[path].record_completion(GrpcStatus.OK.name, latency_s, succeeded)
-        if finished.auditor is not None:
-            requests = [member[1] for _, members in passes for member in members]
-            finished.auditor.record_outcomes(zip(requests, results, strict=True))
+        members, succeeded = finished.members, finished.counts.copy()
+        position = 0
+        while (position := native.compiled.append_flow_responses(members, results, position, *fields)) < len(members):
+            if failed_path := self._respond_to_member(members[position], results[position], encoder, latency_s):
+                succeeded[failed_path] -= 1
+            position += 1
+        for path, count in succeeded.items():
+            self._stats[path].record_completion(GrpcStatus.OK.name, latency_s, count)
+        if finished.is_audited:
+            self._auditor.record_outcomes(zip(map(_get_request, members), results, strict=True))
         for source in finished.sources:
             source.resume()
+
+    def _respond_to_member(
+        self, member: _Member, result: CommandResult, encoder: ResponseEncoder, latency_s: float
+    ) -> str | None:
+        """Completes a unary call, or a request with an unusual outcome. Returns its method if it has failed."""
+        source, request, _ = member
+        parsed: Any = request[0]
+        lane, _, seq, _, _, _, _, has_objects = parsed
+        path = LANE_PATHS[lane]
+        try:
+            source.respond(seq, path, encoder.encode(path, result, has_objects=has_objects), self._trailer)
+        except RocinanteError as error:
+            if (pending := self._auditor.remove(request)) and error.may_have_happened:
+                self._auditor.record_unknown_outcome(pending)
+            self._stats[path].record_completion(error.code.value, latency_s)
+            self._fail(source, seq, error)
+            return path
+        return None
 
     def _fail(self, source: WriteSource, seq: int, error: RocinanteError) -> None:
         trailer = ResponseTrailer.from_metadata(self._shared.leader.leader_metadata() + reason_metadata(error.reason))
@@ -262,11 +288,10 @@ class FlowWriteScheduler:
 
     def _dissolve(self, failed: _Round, error: RocinanteError) -> None:
         requests: defaultdict[WriteSource, list[QueuedRequest]] = defaultdict(list)
-        for _, members in failed.list_passes():
-            for source, request, _, _ in members:
-                requests[source].append(request)
-                if not error.may_have_happened:
-                    self._auditor.remove(request)
+        for source, request, _ in failed.members:
+            requests[source].append(request)
+            if not error.may_have_happened:
+                self._auditor.remove(request)
         for source, own in requests.items():
             self._run_alone(source, own, error)
 

@@ -44,6 +44,8 @@ class WriteSource(ABC):
     """A call with requests to apply in order. Used on the event loop only."""
 
     __slots__ = ("call", "queue")
+    responses: list[bytes] | None = None
+    """For a stream, the list to which `respond` appends. A round appends its responses directly."""
 
     def __init__(self, call: TransportCall) -> None:
         self.call = call
@@ -89,11 +91,11 @@ class WriteStream(WriteSource):
         "_is_busy",
         "_is_half_closed",
         "_now_s",
-        "_responses",
         "_schedule",
         "_try_send_direct",
         "_unsent",
         "_wake",
+        "responses",
     )
 
     def __init__(
@@ -103,7 +105,7 @@ class WriteStream(WriteSource):
         self._schedule = schedule
         self._now_s = now_s
         self._try_send_direct: Callable[[list[bytes]], bool] = lambda _messages: False
-        self._responses: list[bytes] = []
+        self.responses: list[bytes] = []
         """The responses since the last `flush`, which share one socket write."""
         self._is_busy = False
         """Whether the scheduler has this stream, and will call `resume`."""
@@ -176,15 +178,15 @@ class WriteStream(WriteSource):
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
         message = native.compiled.wrap_flow_response(seq, RESPONSE_TAGS[path], response, trailer.leader_field)
-        self._responses.append(message)
+        self.responses.append(message)
 
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
-        self._responses.append(
+        self.responses.append(
             wrap_error(seq, status, text, reason_from_metadata(trailer.metadata), trailer.leader_field)
         )
 
     def flush(self) -> None:
-        responses = self._responses
+        responses = self.responses
         if responses and (self._unsent or not self._try_send_direct(responses)):
             for message in responses:
                 if self._unsent or not self.call.try_write(message):
