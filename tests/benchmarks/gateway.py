@@ -158,7 +158,7 @@ class AgentLab(BenchLab):
         pids = run_command("ip", "netns", "pids", self._nodes[_DATACENTER].namespace).split()
         pids += [gateway.agent_pid for gateway in gateways]
         self.processes = [psutil.Process(int(pid)) for pid in pids]
-        self.rules = gateways[0].host.run("nft", "list", "table", "inet", "rocinante")
+        self.rules = gateways[0].host.run("nft", "list", "table", "inet", "rocinante_services")
         return gateways
 
     def _are_backends_in_service(self) -> bool:

@@ -20,7 +20,7 @@ from rocinante.agents.errors import AgentError
 
 log = logging.getLogger(__name__)
 
-HOOKS_TABLE_NAME: Final = f"{TABLE_NAME}_hooks"
+HOOKS_TABLE_NAME: Final = "rocinante_hooks"
 _NEW_TABLE: Final = 0xA00
 _GET_TABLE: Final = 0xA01
 _NEW_CHAIN: Final = 0xA03

@@ -25,7 +25,8 @@ from rocinante.agents.conntrack.constants import RESET_CONNECTIONS_MAX, RESET_RE
 from rocinante.agents.conntrack.tcp_reset import PROBE_SEQUENCE
 from rocinante.flows import Backend
 
-TABLE_NAME: Final = "rocinante"
+TABLE_NAME: Final = "rocinante_services"
+"""Not `rocinante`, which is the firewall table in the manual: the agent replaces all rules of its table."""
 _TABLE: Final = f"inet {TABLE_NAME}"
 _HOOKS: Final = {
     "balance": "type nat hook prerouting priority dstnat - 1",

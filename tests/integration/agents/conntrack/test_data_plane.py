@@ -175,16 +175,18 @@ def test_flush_ruleset_breaks_no_flow_and_pins_no_early_client(
 @pytest.mark.parametrize(
     "edit",
     [
-        "flush chain inet rocinante ipv4_tcp",
-        "insert rule inet rocinante balance accept",
-        "add table inet rocinante { flags dormant; }",
+        "flush chain inet rocinante_services ipv4_tcp",
+        "insert rule inet rocinante_services balance accept",
+        "add table inet rocinante_services { flags dormant; }",
     ],
 )
 def test_foreign_edit_is_undone_and_other_tables_are_ignored(
     lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, edit: str
 ) -> None:
+    gateway.run("nft", "add table inet rocinante; add chain inet rocinante firewall")  # as in docs/operations.md
     plane.apply(plan := IPV4.plan({IPV4.first: 1}))
-    gateway.run("nft", "add table inet firewall; add chain inet firewall rules; add table ip rocinante")
+    assert "chain firewall" in gateway.run("nft", "list", "ruleset")
+    gateway.run("nft", "add chain inet rocinante rules; add table ip rocinante_services")
     assert plane.is_intact()
     before = sorted(gateway.run("nft", "list", "ruleset").splitlines())
     gateway.run("nft", edit)
@@ -198,10 +200,10 @@ def test_partial_updates_give_the_same_table_as_a_replacement(gateway: Namespace
     plane.apply(IPV4.plan({IPV4.first: 1}, extra_ports=(4500,)))
     plan = {"a.b-c": plan_service("tcp", [IPV4.frontend, IPV6.frontend], {IPV4.second: 1, IPV6.first: 1})}
     plane.apply(plan)
-    updated = sorted(gateway.run("nft", "list", "table", "inet", "rocinante").splitlines())
+    updated = sorted(gateway.run("nft", "list", "table", "inet", "rocinante_services").splitlines())
     gateway.run("nft", "flush", "ruleset")
     plane.apply(plan)
-    assert sorted(gateway.run("nft", "list", "table", "inet", "rocinante").splitlines()) == updated
+    assert sorted(gateway.run("nft", "list", "table", "inet", "rocinante_services").splitlines()) == updated
 
 
 def test_packet_that_precedes_its_entry_does_not_break_the_connection(
@@ -227,7 +229,7 @@ def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
         previous.apply(plan := IPV4.plan({IPV4.first: 1}))
         with pytest.raises(DataPlaneError, match="run only one agent with --services"):
             plane.apply(plan)
-    assert gateway.run("nft", "list", "tables") == "table inet rocinante\n"
+    assert gateway.run("nft", "list", "tables") == "table inet rocinante_services\n"
     connection = lab.connect(CLIENTS_V4[0], IPV4.frontend)
     assert plane.has_rules()
     plane.apply(plan)

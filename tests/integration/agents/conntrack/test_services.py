@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 import subprocess
@@ -15,6 +16,8 @@ import pytest
 
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
+from rocinante.flows.key import zone_for_group
+from rocinante.server.auth.policy import hash_token
 from rocinante.tools.netns.network import NamespaceHost
 from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, BalancingLab
 from tests.support.polling import TIMEOUT_S, wait_until
@@ -114,7 +117,7 @@ def test_gateways_cut_disabled_backend_also_when_they_take_over(
     assert "rocinante_balancing_" in active.request("/metrics")[1]
 
     active.host.run("nft", "flush", "ruleset")
-    wait_until(lambda: "table inet rocinante\n" in active.list_tables())
+    wait_until(lambda: "table inet rocinante_services\n" in active.list_tables())
     agent.send_signal(signal.SIGTERM)
     assert agent.wait(TIMEOUT_S) == 0, active.log.read_text()
     lab.connect(CLIENTS_V4[0], FRONTEND).assert_works()
@@ -136,6 +139,58 @@ def test_gateways_cut_disabled_backend_also_when_they_take_over(
         if connection.backend == SECOND:
             with pytest.raises(ConnectionResetError):
                 connection.client.recv(1)
+
+
+def test_gateway_follows_backend_states_with_a_token_for_its_group_and_services(
+    lab: BalancingLab, tmp_path: Path
+) -> None:
+    permissions = {
+        "gateway": [f"flows: write zone {zone_for_group('edge')}", "sessions: write db", "sessions: write voice"],
+        "deploy": ["backends: write db"],
+    }
+    for name in permissions:
+        (tmp_path / name).write_text(f"{name}-0123456789abcdef")
+        (tmp_path / name).chmod(0o600)
+    callers = [
+        {"name": name, "token": hash_token((tmp_path / name).read_text()), "may": may}
+        for name, may in permissions.items()
+    ]
+    (tmp_path / "access.yaml").write_text(json.dumps({"callers": callers}))
+    (tmp_path / "node.yaml").write_text(
+        NODE.format(directory=tmp_path / "data") + f"    auth: {{accessFile: {tmp_path}/access.yaml}}\n"
+    )
+    node = lab.network.add_host("node", eth0=("admin", "10.9.0.1/24"))
+    node.start(*ROCINANTE[:3], "node", "--config", str(tmp_path / "node.yaml"), log=tmp_path / "node.log")
+    (tmp_path / "services.yaml").write_text(SERVICES)
+    gateway = ServiceGateway(lab, 1, tmp_path)
+    gateway.host.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
+    gateway.take_addresses()
+    gateway.start_agent(
+        "--services", str(tmp_path / "services.yaml"), "--group=edge", f"--token-file={tmp_path}/gateway"
+    )
+    gateway.wait_ready()
+
+    def query(caller: str, *arguments: str) -> Any:
+        return json.loads(node.run(*ROCINANTE, f"--token-file={tmp_path}/{caller}", "--output=json", *arguments))
+
+    def list_reports() -> list[tuple[bool, str]]:
+        reports = query("gateway", "agent", "list")["agents"]
+        return [(report["ready"], report["problem"]) for report in reports if report["kind"] == "conntrack"]
+
+    wait_until(lambda: list_reports() == [(True, "")], gateway.log.read_text)
+    wait_until(lambda: len({lab.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]}) == 2)
+    wait_until(lambda: query("gateway", "flow", "list", f"--zone={zone_for_group('edge')}"))
+    connections = (lab.connect(source, FRONTEND) for source in CLIENTS_V4[:8])
+    connection = next(item for item in connections if item.backend == FIRST)
+    query("deploy", "backend", "disable", FIRST)
+    with pytest.raises(ConnectionResetError):
+        connection.client.recv(1)
+    assert {lab.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]} == {SECOND}
+    assert "permission" not in gateway.log.read_text()
+
+    # The Ansible collection tolerates this problem, which it recognizes by its text.
+    (tmp_path / "services.yaml").write_text(SERVICES.replace(":8000", ":9").replace("5s", "100ms"))
+    wait_until(lambda: list_reports() == [(False, "db: no backend accepts connections")], lambda: str(list_reports()))
 
 
 def test_agent_without_services_changes_no_rule(lab: BalancingLab, node: NamespaceHost, tmp_path: Path) -> None:
