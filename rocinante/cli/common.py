@@ -54,6 +54,8 @@ LOCAL_CONFIG_FILE: Final = Path("/etc/rocinante/rocinante.yaml")
 """Path of the cluster configuration file of the local node."""
 LOCAL_TOKEN_FILE: Final = Path("/etc/rocinante/tokens")
 """Path where Ansible installs the local node's access tokens."""
+LOCAL_AGENTS_FILE: Final = Path("/etc/rocinante/agents.env")
+"""Path of the environment file with the token of this host's agents. Only root can read it."""
 LOCAL_CA_FILE: Final = Path("/etc/rocinante/authority.crt")
 """Path where Ansible installs the CA certificate used to verify nodes, if all nodes use TLS."""
 LOCAL_LIMITS_FILE: Final = Path("/etc/rocinante/limits.yaml")
@@ -81,7 +83,7 @@ class CliSettings:
     command_name: str = ""
     """Name of the running subcommand."""
     uses_node_token: bool = False
-    """Whether `resolve_endpoints` exported the local node's token to the environment."""
+    """Whether `resolve_endpoints` exported the token of the local node or agents to the environment."""
 
     @property
     def is_json_or_yaml(self) -> bool:
@@ -127,6 +129,8 @@ class CliSettings:
             if config.tls.files is not None and not config.tls.plain:
                 os.environ.setdefault(CACERT_ENV_VAR, str(config.tls.authority))
                 _use_node_certificate_if_required(config)
+            if config_file == LOCAL_CONFIG_FILE:
+                self._load_agents_token()
             return tuple(format_endpoint(node.address, node.port) for node in config.controllers)
         return parse_endpoints(None)
 
@@ -194,6 +198,16 @@ class CliSettings:
 
         if TOKEN_ENV_VAR not in os.environ and file.is_file() and os.access(file, os.R_OK):
             os.environ[TOKEN_ENV_VAR] = read_client_token(file)
+            self.uses_node_token = True
+
+    def _load_agents_token(self) -> None:
+        """Exports the token of this host's agents, unless there are other credentials. A token would take precedence
+        over a certificate."""
+        from rocinante.net.tokens import TOKEN_ENV_VAR, read_environment_token
+
+        has_credentials = TOKEN_ENV_VAR in os.environ or os.environ.get(CERT_ENV_VAR)
+        if not has_credentials and (token := read_environment_token(LOCAL_AGENTS_FILE)):
+            os.environ[TOKEN_ENV_VAR] = token
             self.uses_node_token = True
 
 
@@ -268,7 +282,7 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--token-file FILE",
             "Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, "
-            f"then the token file of --config, then {LOCAL_TOKEN_FILE} if readable).",
+            f"then the token file of --config, then {LOCAL_TOKEN_FILE} or {LOCAL_AGENTS_FILE} if readable).",
             lambda run, value: run.load_token_file(value),
         ),
     ] = None,

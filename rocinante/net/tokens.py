@@ -105,6 +105,17 @@ def read_client_token(path: Path) -> str:
     return next(iter(read_tokens(path).accepted), "")
 
 
+def read_environment_token(path: Path) -> str:
+    """Returns the token that a systemd environment file sets, or "" if it is unreadable or has no valid one."""
+    try:
+        text = path.read_text(errors="replace")
+    except OSError:
+        return ""
+    values = re.findall(rf"(?m)^[ \t]*{TOKEN_ENV_VAR}[ \t]*=(.*)", text)
+    token = values[-1].strip().strip("\"'") if values else ""
+    return token if _TOKEN_PATTERN.fullmatch(token) else ""
+
+
 def check_token(token: str) -> str:
     """Validates a token's format and returns the token. Raises InvalidArgument, which does not include the token."""
     if token and not _TOKEN_PATTERN.fullmatch(token):
