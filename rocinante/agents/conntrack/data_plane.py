@@ -30,6 +30,14 @@ _NO_CLIENT_STATES: Final = CLOSED_STATES | HALF_OPEN_STATES
 """The client has closed the connection, or will repeat its SYN and so reach another backend."""
 
 
+def explain_unsupported(config: ServiceConfig) -> str:
+    """Returns why a gateway cannot serve a service, or "" if it can."""
+    for backend in config.backends:
+        if backend.address in config.listen:
+            return f"{backend.address} cannot be both a listen address and a backend"
+    return ""
+
+
 class GatewayView(Protocol):
     """The failover state of the gateway. It is read from another thread."""
 
@@ -63,10 +71,7 @@ class NftablesDataPlane:
         return not self._resets.is_permitted and any(frontend.protocol == _TCP for frontend in self._frontends)
 
     def explain_unsupported(self, config: ServiceConfig) -> str:
-        for backend in config.backends:
-            if backend.address in config.listen:
-                return f"{backend.address} cannot be both a listen address and a backend"
-        return ""
+        return explain_unsupported(config)
 
     def has_rules(self) -> bool:
         return self._table.exists()

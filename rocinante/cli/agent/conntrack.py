@@ -21,7 +21,7 @@ from rocinante.cli.agent.control import (
     call_agent,
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
-from rocinante.cli.help import option
+from rocinante.cli.help import argument, option
 from rocinante.cli.param_types import parse_ports
 from rocinante.errors import InvalidArgument
 
@@ -90,7 +90,7 @@ HoldOption = Annotated[
 ]
 ServicesOption = Annotated[
     Path | None,
-    option("--services FILE", "Also balance the TCP and UDP services of this file, in the nftables table rocinante."),
+    option("--services FILE", "Also balance the TCP and UDP services of this file, in an nftables table of its own."),
 ]
 StateOption = Annotated[
     Path | None,
@@ -151,6 +151,18 @@ def conntrack(
 
 def _flatten_ports(port_lists: list[Any] | None) -> list[int]:
     return [number for port_list in port_lists or () for number in port_list]
+
+
+@subcommand(app, "check", "rocinante agent conntrack check services.yaml", cls=OfflineCliCommand)
+def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
+    """Validate a file for --services, and list its TCP and UDP services. Exit with status 0 if a gateway can serve
+    them, or print one line per error and exit with status 2. `rocinante agent affinity check --help` lists the
+    settings."""
+    from rocinante.agents.balancer.config import load_balanced_services
+    from rocinante.agents.conntrack.data_plane import explain_unsupported
+
+    names = list(load_balanced_services(file, explain_unsupported))
+    print_result(ctx, {"valid": True, "services": names}, f"valid; TCP and UDP services: {', '.join(names) or 'none'}")
 
 
 @subcommand(app, "takeover", "rocinante agent conntrack takeover", cls=OfflineCliCommand)
