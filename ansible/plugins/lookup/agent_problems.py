@@ -120,20 +120,20 @@ class _AgentHost:
     def _explain_refusal(self, services: list[str]) -> str:
         """Without `rocinante_datacenter`, the host may use any datacenter, so all must refuse its token."""
         token = str(self._read_option("agent_token") or "").strip()
-        causes = [self._ask_node(node, token, services) for node in self._list_nodes()] if token else []
+        causes = [self._check_datacenter(node, token, services) for node in self._list_nodes()] if token else []
         return causes[0] if causes and all(causes) else ""
 
     def _list_nodes(self) -> Iterator[Mapping[str, Any]]:
         """Yields the variables of one node in each datacenter that the host may use."""
-        wanted, seen = read_variable(self._own, "rocinante_datacenter"), set()
+        expected, seen = read_variable(self._own, "rocinante_datacenter"), set()
         for name in self._inventory.groups.get("rocinante", ()):
             node = self._inventory.hostvars[name]
             datacenter = str(read_variable(node, "rocinante_datacenter"))
-            if datacenter not in seen and (wanted is None or datacenter == str(wanted)):
+            if datacenter not in seen and (expected is None or datacenter == str(expected)):
                 seen.add(datacenter)
                 yield node
 
-    def _ask_node(self, node: Mapping[str, Any], token: str, services: list[str]) -> str:
+    def _check_datacenter(self, node: Mapping[str, Any], token: str, services: list[str]) -> str:
         settings = read_variable(node, "rocinante_settings") or {}
         has_own_files = not {"tokenFile", "accessFile"}.isdisjoint(settings.get("auth") or ())
         if has_own_files or "configure_tokens" in node or "configure_access" in node:

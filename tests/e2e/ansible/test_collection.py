@@ -210,6 +210,7 @@ def test_known_variable_list_is_complete() -> None:
     used = {name for path in files for name in re.findall(r"\brocinante_[a-z_]+", path.read_text())}
     groups_and_files = {"rocinante_roll", "rocinante_restore_", "rocinante_restore_True", "rocinante_"}
     groups_and_files.add("rocinante_prometheus")
+    groups_and_files.add("rocinante_services")  # the gateway's nftables table
     prefixed = set(load_yaml("roles", "facts", "vars", "main.yml")["facts_prefixed"])
     assert used - groups_and_files - prefixed == known
     for role in ("agent", "affinity", "balancer", "director", "gateway", "ratelimit"):

@@ -150,3 +150,12 @@ def test_dead_backends_get_a_warning_with_the_service(host, capsys, problem, is_
     else:
         host.script.verify(0, 0)
         assert capsys.readouterr().out == f"service web: cannot use 192.0.2.5:80\nservice staging: {problem}\n"
+
+
+def test_dead_backends_of_a_director_get_a_warning(host, capsys):
+    host.report |= {"ready": False, "problem": "mqtt: no backend accepts connections"}
+    host.script.verify(0, 0)
+    assert capsys.readouterr().out == "service mqtt: no backend accepts connections\n"
+    host.report["problem"] = "mqtt: the token lacks a permission"
+    with pytest.raises(host.script.AgentProblem, match="not ready: mqtt: the token"):
+        host.script.verify(0, 0)

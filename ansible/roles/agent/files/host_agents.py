@@ -36,7 +36,7 @@ RELOAD_DELAY_S: Final = 1.0
 _BOOT_TIME_S: Final = -time.monotonic() + time.time()
 _AGENT_UNIT: Final = re.compile(r"rocinante-(affinity|conntrack|haproxy|ipvs|ratelimit|sniffer@.+)")
 _BACKEND_PROBLEM: Final = re.compile(r"no backend |no host name |cannot resolve ")
-"""The problems that an affinity agent reports if only its application has failed."""
+"""The problems that an agent reports if only its application has failed."""
 _CREDENTIAL_OPTION: Final = re.compile(r"\0(--(?:config|token-file|cacert|cert|key))[=\0]([^\0]+)")
 
 
@@ -224,8 +224,11 @@ def check_agent(unit: Unit, since_s: float, package_version: str) -> dict[str, s
         raise AgentProblem("the cluster has no recent report from it")
     dead_services = {}
     for report in reports:
+        name, _, cause = report.get("problem", "").partition(": ")  # a gateway or a director names the service
         if not report["ready"] and unit.kind == "affinity" and _BACKEND_PROBLEM.match(report["problem"]):
             dead_services[report["name"]] = report["problem"]
+        elif not report["ready"] and unit.kind in ("conntrack", "ipvs") and _BACKEND_PROBLEM.match(cause):
+            dead_services[name] = cause
         elif not report["ready"]:
             service = f" for the service {report['name']}" if unit.kind == "affinity" else ""
             raise AgentProblem(f"it is not ready{service}: {report['problem']}")
@@ -263,8 +266,9 @@ def verify(since_s: float, timeout_s: float) -> None:
                 verified.add(unit.name)
                 unit.marker("unverified").unlink(missing_ok=True)
                 if unit.kind == "affinity":
-                    for service, cause in (find_dead_backends() | dead_services).items():
-                        print(f"service {service}: {cause}")
+                    dead_services = find_dead_backends() | dead_services
+                for service, cause in dead_services.items():
+                    print(f"service {service}: {cause}")
         if not problems:
             return
         if time.monotonic() >= deadline_s:

@@ -1,5 +1,7 @@
 ---
 director_addresses: []
+director_services: ""
+director_method: nat
 director_virtual_servers: ""
 director_interface: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"
 director_priority: 100

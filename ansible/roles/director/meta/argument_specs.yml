@@ -22,10 +22,22 @@ argument_specs:
             type: str
             required: true
             description: The interface that carries the address.
+      director_services:
+        type: raw
+        default: ""
+        description: >-
+          The TCP and UDP services whose drains and health the director follows: a mapping from their names to their
+          settings, or the path of a services file on the control machine. The role generates their virtual servers.
+          Requires director_addresses.
+      director_method:
+        type: str
+        choices: [nat, dr, tun]
+        default: nat
+        description: The forwarding method of director_services, which is NAT, direct routing or IPIP tunnels.
       director_virtual_servers:
         type: str
         default: ""
-        description: The virtual_server blocks of keepalived's configuration. Required with director_addresses.
+        description: Your own virtual_server blocks for keepalived. director_addresses requires these or director_services.
       director_interface:
         type: str
         default: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"

@@ -6,8 +6,9 @@
 
 - name: Verify that the addresses and the virtual servers are set together
   ansible.builtin.assert:
-    that: (director_addresses | length > 0) == (director_virtual_servers | length > 0)
-    fail_msg: "set both director_addresses and director_virtual_servers, or neither if you manage keepalived yourself"
+    that: (director_addresses | length > 0) == (director_virtual_servers | length > 0 or director_services is truthy)
+    fail_msg: >-
+      set both director_addresses and director_services or director_virtual_servers, or none of them if you manage keepalived yourself
     quiet: true
 
 - name: Verify that only one role writes keepalived's configuration
@@ -28,6 +29,16 @@
     tasks_from: programs
   vars:
     install_apt_names: "{{ ['ipvsadm', 'iproute2', 'nftables', 'kmod'] + (['keepalived', 'curl'] if director_addresses | length > 0 else []) }}"
+
+- name: Install the services, and generate their virtual servers
+  ansible.builtin.include_role:
+    name: agent
+    tasks_from: services
+  vars:
+    agent_services_option: director_services
+    agent_services_command: [rocinante, agent, ipvs, config, --method, "{{ director_method }}", --services]
+    agent_services_file: "{{ director_services_file }}"
+  when: director_services is truthy
 
 - name: Write the sysctl settings
   ansible.builtin.template:

@@ -44,9 +44,11 @@ facts_prefixed:
   - rocinante_director_addresses
   - rocinante_director_group
   - rocinante_director_interface
+  - rocinante_director_method
   - rocinante_director_options
   - rocinante_director_priority
   - rocinante_director_router_id
+  - rocinante_director_services
   - rocinante_director_virtual_servers
   - rocinante_gateway_addresses
   - rocinante_gateway_advert_seconds
@@ -56,6 +58,7 @@ facts_prefixed:
   - rocinante_gateway_options
   - rocinante_gateway_priority
   - rocinante_gateway_router_id
+  - rocinante_gateway_services
   - rocinante_ratelimit_limits
   - rocinante_ratelimit_listen
   - rocinante_ratelimit_options

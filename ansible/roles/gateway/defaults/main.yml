@@ -3,6 +3,7 @@ gateway_interface: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}
 gateway_priority: 100
 gateway_router_id: 51
 gateway_advert_seconds: 0.1
-gateway_install: on-takeover
+gateway_services: ""
+gateway_install: "{{ 'always' if gateway_services else 'on-takeover' }}"
 gateway_group: ""
 gateway_options: ""

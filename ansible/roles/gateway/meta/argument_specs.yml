@@ -37,11 +37,17 @@ argument_specs:
         type: float
         default: 0.1
         description: The VRRP advertisement interval. Another gateway takes over after three intervals.
+      gateway_services:
+        type: raw
+        default: ""
+        description: >-
+          The TCP and UDP services that the gateway balances: a mapping from their names to their settings, or the path of
+          a services file on the control machine. Invalid services are rejected. If empty, the gateway balances nothing.
       gateway_install:
         type: str
         choices: [on-takeover, always]
-        default: on-takeover
-        description: When the flows of the other gateways are installed in the kernel.
+        default: "{{ 'always' if gateway_services else 'on-takeover' }}"
+        description: When the flows of the other gateways are installed in the kernel. The UDP clients of services need C(always).
       gateway_group:
         type: str
         default: ""

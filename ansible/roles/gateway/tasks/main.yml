@@ -12,7 +12,17 @@
     name: install
     tasks_from: programs
   vars:
-    install_apt_names: [keepalived, curl, iproute2, kmod]
+    install_apt_names: "{{ ['keepalived', 'curl', 'iproute2', 'kmod'] + (['nftables'] if gateway_services else []) }}"
+
+- name: Install the services
+  ansible.builtin.include_role:
+    name: agent
+    tasks_from: services
+  vars:
+    agent_services_option: gateway_services
+    agent_services_command: [rocinante, agent, conntrack, check]
+    agent_services_file: "{{ gateway_services_file }}"
+  when: gateway_services is truthy
 
 - name: Load nf_conntrack at boot, before the sysctl settings are applied
   ansible.builtin.copy:
@@ -75,6 +85,13 @@
     tasks_from: start
   vars:
     agent_unit: rocinante-conntrack
+
+# The rules outlast the agent. The file goes last, so that the next run completes an interrupted one.
+- name: Remove the rules and the file of the former services
+  ansible.builtin.shell:
+    cmd: nft 'add table inet rocinante_services; delete table inet rocinante_services' && rm {{ gateway_services_file }}
+    removes: "{{ gateway_services_file }}"
+  when: gateway_services is falsy
 
 - name: Validate keepalived's configuration in check mode
   ansible.builtin.include_role:

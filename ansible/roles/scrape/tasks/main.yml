@@ -13,7 +13,7 @@
   ansible.builtin.fail:
     msg: >-
       Nothing was done. scrape_token must be a token of 16 to 128 letters, digits and -._~+/. Create one with
-      `rocinante access token prometheus --may metrics`, add its hash to rocinante_access, and run site.yml.
+      `openssl rand -base64 32`, add it to rocinante_access as the secret of a caller with `may: metrics`, and run site.yml.
   when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
 
 - name: Find the nodes that are down

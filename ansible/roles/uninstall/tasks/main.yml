@@ -46,6 +46,14 @@
   register: uninstall_ipvs
   changed_when: uninstall_ipvs.stdout == 'removed'
 
+- name: Remove the rules of the gateway's services
+  ansible.builtin.shell:
+    cmd: |
+      nft list table inet rocinante_services >/dev/null 2>&1 || exit 0
+      nft delete table inet rocinante_services && echo removed
+  register: uninstall_services
+  changed_when: uninstall_services.stdout == 'removed'
+
 - name: Find the links, drop-ins and runtime files of the units
   ansible.builtin.shell:
     cmd: |
