@@ -75,18 +75,19 @@ def load_yaml(*parts: str) -> Any:
 
 
 def render_configs(
-    tmp_path: Path, *extra_args: str, inventory: str = "inventories/example"
+    tmp_path: Path, *extra_args: str, inventory: str = "inventories/example", collection: Path = COLLECTION
 ) -> subprocess.CompletedProcess[str]:
     """Renders each node's configuration from an inventory, using the templates of the configure role."""
-    variables = load_yaml("roles", "configure", "defaults", "main.yml") | load_yaml(
-        "roles", "configure", "vars", "main.yml"
-    )
+    role = collection / "roles" / "configure"
+    variables = load_yaml(str(role), "defaults", "main.yml") | load_yaml(str(role), "vars", "main.yml")
     playbook = tmp_path / "render.yml"
-    text = RENDER_PLAYBOOK.replace("ROLE", str(COLLECTION / "roles" / "configure")).replace("OUT", str(tmp_path))
+    text = RENDER_PLAYBOOK.replace("ROLE", str(role)).replace("OUT", str(tmp_path))
     text = text.replace("VARS", json.dumps(variables)).replace("PYTHON", sys.executable)
     playbook.write_text(text.replace("ALONE", json.dumps(variables | {"configure_datacenters": []})))
     return run_ansible(
         tmp_path,
+        "env",
+        f"ANSIBLE_ROLES_PATH={role.parent}",
         str(BIN / "ansible-playbook"),
         "-i",
         inventory,

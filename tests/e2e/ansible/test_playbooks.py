@@ -26,8 +26,8 @@ def test_first_deployment_inventory_configures_three_nodes(tmp_path: Path) -> No
     config, _ = load_config(tmp_path / "dc1a.yaml")
     assert (config.name, config.datacenter) == ("shop", "dc1")
     assert [(node.address, node.port, node.rest) for node in config.controllers] == [
-        (f"10.1.0.{host}", 35001, 8001) for host in (11, 12, 13)
-    ]
+        (f"10.1.0.{host}", 7400, 7401) for host in (11, 12, 13)
+    ], "the preflight warns about a port in the ephemeral range"
 
 
 def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:

@@ -1,0 +1,9 @@
+---
+rocinante_agent_token: "{{ vault_proxy_token }}"
+rocinante_affinity_services:
+  web:
+    cookie: route
+    issued: true
+    check: {path: /health}
+    backends:
+      - {group: app, port: 8000, weightVariable: app_weight}
