@@ -31,6 +31,8 @@ SNAPSHOT_TRANSFER_TIMEOUT_S: Final = 600.0
 """A snapshot transfer is aborted after this time without progress."""
 
 # --- client sessions (Raft dissertation, section 6.3)
+FLOW_HOLDER_SESSIONS_MAX: Final = 16
+"""Maximum number of client sessions that a flow watch names as its holder."""
 SESSION_WINDOW_MAX: Final = 4096
 """Maximum number of results that a client session keeps to deduplicate retries."""
 SESSION_IDLE_MS_MAX: Final = 3_600_000

@@ -23,7 +23,7 @@ from rocinante.client.flow_messages import FLOW_UPDATE, FLOW_WRITE
 from rocinante.client.methods import ClientMethod
 from rocinante.client.pipeline import PipelineChannel
 from rocinante.client.retry import AttemptFailed, AttemptParams, RetryingCall
-from rocinante.client.session import InFlightWrite
+from rocinante.client.session import InFlightWrite, SessionTracker
 from rocinante.client.transport import LEADER_METADATA, classify_grpc_status, invalid_response_error
 from rocinante.errors import Reason
 from rocinante.formats.protobuf_wire import encode_varint
@@ -86,11 +86,12 @@ class FlowWriteStream:
     """Sends `FlowWrite`s. It is thread-safe, and all instances of a client share one stream to each node. A forked
     child needs a new instance."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, sessions: SessionTracker | None = None) -> None:
+        """Creates the stream. Its writes use the client's session, unless `sessions` provides another."""
         self._connection = connection
         self._caller = connection.caller
         self._router = connection.router
-        self._sessions = connection._sessions
+        self._sessions = sessions or connection._sessions
         self._transport = connection.transport
         self._unary_until_s: dict[str, float] = {}
         """When to try the stream again, for each node that has refused it."""

@@ -92,6 +92,19 @@ class SessionTracker:
         self._condition = TaskAwareCondition(self._lock)
         self._current: _OpenSession | None = None
         self._is_opening = False
+        self._listeners: dict[Callable[[int], None], None] = {}
+
+    def add_listener(self, on_opened: Callable[[int], None]) -> None:
+        """Calls a function with the ID of the open session, and with that of each later one before its first write. The
+        function must not block."""
+        with self._lock:
+            self._listeners[on_opened] = None
+            if self._current is not None:
+                on_opened(self._current.id)
+
+    def remove_listener(self, on_opened: Callable[[int], None]) -> None:
+        with self._lock:
+            self._listeners.pop(on_opened, None)
 
     def begin_write(self, deadline: Deadline) -> InFlightWrite:
         """Allocates the request ID of a new write, opening a session if there is none.
@@ -137,6 +150,9 @@ class SessionTracker:
                 self._is_opening = False
                 self._current = opened
                 self._condition.notify_all()
+                if opened is not None:
+                    for on_opened in self._listeners:
+                        on_opened(opened.id)
 
     def end(self, ticket: InFlightWrite) -> None:
         """Marks a write as no longer in flight, because it completed or its caller abandoned it."""

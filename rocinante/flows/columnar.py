@@ -10,7 +10,7 @@ The format is big-endian and specified in docs/internals/flow-format.md:
 one packed encoding.
 
 Packing is used only for transport. `unpacked` restores the fixed-kind batch, whose size limits still apply. Tables,
-digests, snapshots and watchers use only the fixed kinds. Packing and unpacking each cost about 10 ns per record with
+digests and the nodes' snapshots use only the fixed kinds. Packing and unpacking each cost about 10 ns per record with
 the C extension (`rocinante/native`) and 30 to 50 ns with numpy; neither runs Python code per record. A caller that
 needs keys and values separately can use `ColumnarBatch` and avoid restoring the batch."""
 
@@ -26,10 +26,12 @@ from rocinante.flows.batch import (
     BYTES_MAX,
     HEADER_BYTES,
     MAGIC,
+    PAIRS,
     RECORDS_MAX,
     SLOT_BYTES,
     BatchKind,
     Buffer,
+    build_batch,
     check_header,
     peek_header,
 )
@@ -39,6 +41,8 @@ from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX, PackedColum
 
 PACKED_V4, PACKED_V6 = PACKED_KINDS
 _KIND_OFFSET: Final = 5
+_UNSPLIT_RECORDS_MAX: Final = 16
+"""Up to this many records stay within `COMPRESSION_RATIO_MAX` even if they are equal."""
 
 
 def is_columnar(batch: Buffer) -> bool:
@@ -52,6 +56,23 @@ def packed(batch: Buffer) -> Buffer:
     Returns the batch itself if it is of another kind, if packing would not make it smaller, or if the compression ratio
     would exceed `COMPRESSION_RATIO_MAX`."""
     return (native.compiled.pack(batch) or batch) if batch[_KIND_OFFSET] in FIXED_KINDS else batch
+
+
+def split_and_pack(batch: Buffer) -> list[Buffer]:
+    """Returns packed batches with the records of a valid batch, in order, or the batch itself if packing gains nothing.
+
+    Very similar records, such as the connections of one client, exceed `COMPRESSION_RATIO_MAX` in a large batch. That
+    batch is halved until its parts do not."""
+    result = packed(batch)
+    kind, count = peek_header(batch)
+    if result is not batch or kind not in FIXED_KINDS or count <= _UNSPLIT_RECORDS_MAX:
+        return [result]
+    middle = HEADER_BYTES + count // 2 * PAIRS[kind].size
+    parts = [
+        *split_and_pack(build_batch(kind, count // 2, (batch[HEADER_BYTES:middle],))),
+        *split_and_pack(build_batch(kind, count - count // 2, (batch[middle:],))),
+    ]
+    return parts if sum(map(len, parts)) < len(batch) else [batch]
 
 
 def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Buffer:

@@ -44,6 +44,7 @@ from rocinante.state.datacenter_links.commands import (
 )
 from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionRange
 from rocinante.state.flow_deletion_runs import DELETION_KINDS, evaluate_deletions
+from rocinante.state.flow_holders import record_holders
 from rocinante.state.flow_preconditions import apply_flow_put_if
 from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
 from rocinante.state.kv.single_key import SingleKeyBatch
@@ -213,6 +214,8 @@ class CommandApplier:
                 executed = self._execute_flow_deletion_run(commands, position)
             outcomes += executed or [self._execute_alone(command)]
             position += len(executed) or 1
+        if self._state.tables.holders is not None:
+            record_holders(self._state.tables, commands, outcomes, self._flow_changes)
         return outcomes
 
     def _execute_alone(self, command: LogCommand) -> CommandOutcome:
@@ -455,7 +458,7 @@ class CommandApplier:
         for change in expiries.flag_expiries(self._state.tables, changes):
             self._flow_changes.append(change)
             self._event_bytes += len(change.raw_batch) + len(change.keys.packed) + len(change.removal_times)
-            self._event_bytes += len(change.reassigned or b"")
+            self._event_bytes += len(change.reassigned or b"") + 2 * len(change.holders)
 
     def _make_flow_handler(
         self, apply_command: Callable[[FlowTables, bytes], tuple[int, list[FlowChangeEvent]]]

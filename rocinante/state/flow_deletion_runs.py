@@ -14,8 +14,8 @@ from rocinante.state.command import CommandKind, LogCommand
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin
 from rocinante.tables.flows import FlowTables
 
-_ORIGIN_OFFSETS: Final = {int(CommandKind.FLOW_DELETE): 0, int(CommandKind.FLOW_END): 8}
-DELETION_KINDS: Final = frozenset(_ORIGIN_OFFSETS)
+ORIGIN_OFFSETS: Final = {int(CommandKind.FLOW_DELETE): 0, int(CommandKind.FLOW_END): 8}
+DELETION_KINDS: Final = frozenset(ORIGIN_OFFSETS)
 _COUNT_BYTES: Final = 4
 
 
@@ -39,7 +39,7 @@ def evaluate_deletions(tables: FlowTables, commands: list[LogCommand], first: in
     """Evaluates the run that starts at `first`. Returns None unless it has at least two commands."""
     kind, _, _, _, body = commands[first]
     try:
-        origin, prefix_bytes = decode_origin(body, _ORIGIN_OFFSETS[kind])
+        origin, prefix_bytes = decode_origin(body, ORIGIN_OFFSETS[kind])
     except InvalidArgument:
         return None
     # The other forms count records instead of flows, or can fail.

@@ -135,6 +135,12 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             with self.lock:
                 self._tables.tracks_reassignments = True
 
+    def track_holders(self) -> None:
+        """Sets `FlowChangeEvent.holders` in all later DELETE events, which takes 8 bytes per flow."""
+        if self._tables.holders is None:
+            with self.lock:
+                self._tables.track_holders()
+
     # --- Values that are read without the lock
 
     @property
@@ -453,6 +459,8 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             links.hold_ms, links.started_ms = old_tables.links.hold_ms, old_tables.links.started_ms
             state.tables.retired_stores = [*old_tables.get_all_stores(), *self._state.sticks.all_row_stores()]
             state.tables.tracks_reassignments = old_tables.tracks_reassignments
+            if old_tables.holders is not None:
+                state.tables.track_holders()
             self._applier.close()
             self._install_state(state)
             self._position = AppliedPosition(state.index, state.term)

@@ -84,6 +84,11 @@ class FlowChangeEvent(NamedTuple):
     payload, as a u32 in host byte order."""
     is_expired: bool = False
     """For a DELETE, whether an expiry has caused it (`expiries.py`)."""
+    holders: bytes = b""
+    """For a DELETE, the mask of each flow (`holders.py`) as a u64 in host byte order, or b"" if they are unknown. Not
+    replicated."""
+    authors: bytes = b""
+    """With `holders`, in the same form: a session that has requested the deletion of each flow by its key, or 0."""
 
     def split_writes(self) -> list[FlowChangeEvent]:
         """Returns one change per command that wrote records. Nodes combine commands differently, but a client that

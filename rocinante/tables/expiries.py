@@ -76,4 +76,5 @@ def _select_flows(change: FlowChangeEvent, is_selected: Mask) -> FlowChangeEvent
         keys=FlowKeyBuffer(select(change.keys.packed), change.keys.key_bytes),
         removal_times=select(change.removal_times),
         superseded_times=select(change.superseded_times),
+        holders=select(change.holders),
     )

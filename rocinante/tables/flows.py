@@ -49,6 +49,7 @@ from rocinante.tables.flow_rows import (
     iter_batch_keys,
     parse_batch,
 )
+from rocinante.tables.holders import HolderMasks
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.record_copies import are_copies, mask_row_copies, read_deadline_ms
 from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
@@ -82,6 +83,8 @@ class FlowTables:
         """The cluster time at the start of the entry being applied."""
         self.tracks_reassignments = False
         """Whether every write reports the flows whose backend it changes (`reassignments.py`). Not replicated."""
+        self.holders: HolderMasks | None = None
+        """Set by `track_holders`. Not replicated."""
         self.duplicates: DuplicateFlowCounter | None = None
         """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
         self.retired_stores: list[RowStore] = []
@@ -91,6 +94,14 @@ class FlowTables:
         """Creates the flow table for a new origin (owning datacenter)."""
         table = self.tables[origin] = FlowTable(origin, self._store_factory)
         return table
+
+    def track_holders(self) -> None:
+        """Starts to keep the holders of flows (`holders.py`). Those of the existing flows are unknown."""
+        holders = HolderMasks()
+        for origin, table in self.tables.items():
+            for store in table.stores.values():
+                holders.mark_unknown(origin, store)
+        self.holders = holders
 
     def get_store(self, origin: str, key_bytes: int) -> FlowRowStore | None:
         """Returns the row store for an origin and key length, or None if there are no such flows."""
@@ -362,7 +373,7 @@ class FlowTables:
         if (live_rows := rows[is_live]).size:
             self._uncount_duplicates(store, live_rows)
             self._add_tombstones(origin, store, live_rows, updated_ms[is_live])
-            event = _make_removal_event(
+            event = self._make_removal_event(
                 FlowChangeKind.DELETE, origin, store, live_rows, store.get_updated_ms(live_rows)
             )
             changes.append(event._replace(superseded_times=updated_ms[is_live].astype(">u8").tobytes()))
@@ -423,13 +434,27 @@ class FlowTables:
                 self._add_tombstones(origin, store, shared)  # a lagging datacenter still has the expired records
             needs_timestamps = kind is not FlowChangeKind.EXPIRE or bool(self.links.imports)
             times = store.get_updated_ms(live_rows) if needs_timestamps and ended_ms is None else ended_ms
-            changes.append(_make_removal_event(kind, origin, store, live_rows, times))
+            changes.append(self._make_removal_event(kind, origin, store, live_rows, times))
         store.delete(rows)
         if not store.live:
             self.retired_stores.append(self.tables[origin].stores.pop(store.key_bytes))
+            if self.holders is not None:
+                self.holders.discard(origin, store.key_bytes)
         if not self.tables[origin].stores:
             del self.tables[origin]
         return len(live_rows)
+
+    def _make_removal_event(
+        self, kind: FlowChangeKind, origin: str, store: RowStore, rows: I64, times: RawArray | None
+    ) -> FlowChangeEvent:
+        holders = b"" if self.holders is None else self.holders.take(origin, store, rows)
+        return FlowChangeEvent(
+            kind,
+            origin,
+            keys=FlowKeyBuffer(store.keys[rows].tobytes(), store.key_bytes),
+            removal_times=b"" if times is None else times.astype(">u8").tobytes(),
+            holders=holders if kind is FlowChangeKind.DELETE else b"",
+        )
 
     # --- reads
 
@@ -573,15 +598,6 @@ class FlowTables:
         """Returns the cursor that follows a row range, or an empty cursor if no rows remain."""
         cursor = encode_cursor_after(row_range)
         return cursor if self.get_next_range(cursor, only_origin, 1, excluded_origins) is not None else b""
-
-
-def _make_removal_event(
-    kind: FlowChangeKind, origin: str, store: RowStore, rows: I64, times: RawArray | None
-) -> FlowChangeEvent:
-    keys = FlowKeyBuffer(store.keys[rows].tobytes(), store.key_bytes)
-    return FlowChangeEvent(
-        kind, origin, keys=keys, removal_times=b"" if times is None else times.astype(">u8").tobytes()
-    )
 
 
 def encode_cursor_after(rows: RowRange) -> bytes:

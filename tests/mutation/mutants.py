@@ -20,6 +20,7 @@ from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
 from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
 from tests.mutation.mutants_haproxy import BALANCERS
 from tests.mutation.mutants_haproxy_drains import HAPROXY_DRAINS
+from tests.mutation.mutants_holders import HOLDERS
 from tests.mutation.mutants_ipvs import IPVS
 from tests.mutation.mutants_kernel_balancer import KERNEL_BALANCER
 from tests.mutation.mutants_layer4_proxies import LAYER4_PROXIES
@@ -78,6 +79,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BALANCERS,
         *LOST_PROXIES,
         *PLACEMENT,
+        *HOLDERS,
         *HAPROXY_DRAINS,
         *IPVS,
         *AFFINITY,

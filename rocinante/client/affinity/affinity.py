@@ -34,6 +34,7 @@ from rocinante.client.affinity.arguments import (
     resolve_selection,
 )
 from rocinante.client.affinity.assignment import AffinityStats, FlowAssignment
+from rocinante.client.affinity.holder import HolderSessions
 from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.requests import AffinityRequests
@@ -140,7 +141,8 @@ class FlowAffinity(ClosingContext):
 
     def _reset_state(self) -> None:
         self._table: AssignmentTable = AssignmentTable(self._ttl_s, self._flows_max, self._env, self._state_store)
-        self._reconciler = AssignmentReconciler(self._table, self._env)
+        self._reconciler = AssignmentReconciler(self._table, self._env, is_holder=not self._wants_mirror)
+        self._holder: HolderSessions | None = None
         self._lifecycle_lock = threading.RLock()
         self._get_assignment = self._table.assignments.get
         self._choose_lock = threading.RLock()
@@ -158,6 +160,7 @@ class FlowAffinity(ClosingContext):
             if self._is_closed:
                 raise Closed("this affinity is closed: create a new one")
             if self._mirror_and_workers is None:
+                self._holder = holder = None if self._wants_mirror else self._create_holder()
                 mirror = AffinityMirror(
                     self._connection,
                     self._selection,
@@ -165,9 +168,10 @@ class FlowAffinity(ClosingContext):
                     self._reconciler,
                     is_mirroring=self._wants_mirror,
                     counts_sessions=self._counts_sessions,
+                    holder=holder,
                 )
                 workers = AffinityWorkers(
-                    AffinityRequests(self._connection, self._table, self._now_s),
+                    AffinityRequests(self._connection, self._table, self._now_s, holder.tracker if holder else None),
                     self._connection.caller,
                     self._reconciler,
                     timeout_s=self._timeout_s,
@@ -179,6 +183,9 @@ class FlowAffinity(ClosingContext):
                 if self._env is SYSTEM_ENV:  # a simulated process does not exit with the interpreter
                     self._exit_hook = _ExitHook(self._finish_at_exit)
                     register_exit_hook(self._exit_hook, handles_sigterm=False)
+
+    def _create_holder(self) -> HolderSessions:
+        return HolderSessions(self._connection, has_own_session=True)
 
     def _start_reporter(self) -> AffinityReporter:
         return AffinityReporter(self._connection, self)
@@ -335,7 +342,10 @@ class FlowAffinity(ClosingContext):
         try:
             self._flush_before_exit(workers)
         finally:
+            is_available = not self._table.is_degraded and mirror.problem is None
             self._stop(mirror, workers)
+            if self._holder is not None:
+                self._holder.close(is_cluster_available=is_available)
 
     def _flush_before_exit(self, workers: AffinityWorkers) -> None:
         workers.flush(self._timeout_s if self._table.is_degraded else constants.AFFINITY_CLOSE_TIMEOUT_S)

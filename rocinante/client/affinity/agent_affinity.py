@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rocinante.client import constants
 from rocinante.client.affinity.affinity import BackendChooser, FlowAffinity
 from rocinante.client.affinity.events import On
+from rocinante.client.affinity.holder import HolderSessions
 from rocinante.client.affinity.reporter import AffinityReporter
 from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.states import Confirmed, Pending, Released
@@ -204,6 +205,16 @@ class AgentAffinity(FlowAffinity):
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:
         saved = None if self.is_mirroring else self.recall(flow)
         return saved or super()._assign_backend(flow, choose)
+
+    def _create_holder(self) -> HolderSessions:
+        """Shares the client's session, because one for each service of a fleet could exceed the cluster's limit.
+
+        This process does not hold the records that a previous one has saved. It follows all releases until those
+        records have expired, so that it does not fall back on a released one during an outage."""
+        store = self._state_store
+        has_saved_records = store is not None and any(True for _ in store.iter_records())
+        delay_s = self._table.lifetimes.full_s if has_saved_records else 0.0
+        return HolderSessions(self._connection, has_own_session=False, starts_s=self._now_s() + delay_s)
 
     def _flush_before_exit(self, workers: AffinityWorkers) -> None:
         if self._state_store is None or not self._is_flushed:

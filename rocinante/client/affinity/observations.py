@@ -7,6 +7,7 @@ from typing import Final
 from rocinante.client.affinity.assignment import ChangeCause, FlowAssignment
 from rocinante.client.affinity.clock import ClusterTimeEstimate
 from rocinante.client.affinity.events import On
+from rocinante.client.affinity.lifetimes import DEADLINE_TOLERANCE_S
 from rocinante.client.affinity.states import Confirmed, Moving, Releasing, Restoring, State
 from rocinante.client.affinity.stored import StoredAssignment
 
@@ -46,6 +47,18 @@ def is_outdated(
             return index < max(assignment.index, notice.log_index)
     is_earlier = stored is not None and stored.updated_ms < state.known_ms and stored.backend != state.backend
     return index < assignment.index or (is_earlier and now_s < assignment.expires_s)
+
+
+def is_held(assignment: FlowAssignment, stored: StoredAssignment, now_s: float) -> bool:
+    """Returns whether a record that a read has found is certain to be one for which this process has sent a write. The
+    stream may omit the deletion of any other record (`holder.py`)."""
+    state = assignment.state
+    return (
+        isinstance(state, Confirmed)
+        and assignment.notice is None
+        and now_s < assignment.expires_s - DEADLINE_TOLERANCE_S  # another process may have written it back
+        and (state.known_ms, state.origin) == (stored.updated_ms, stored.origin)
+    )
 
 
 def is_ended_by(release: Releasing, stored: StoredAssignment, clock: ClusterTimeEstimate) -> bool:

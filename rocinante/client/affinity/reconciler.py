@@ -15,7 +15,13 @@ from rocinante.client import constants
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice, ConflictReason, FlowAssignment
 from rocinante.client.affinity.events import Event, On
 from rocinante.client.affinity.lifetimes import DEADLINE_TOLERANCE_S
-from rocinante.client.affinity.observations import classify_absence, classify_record, is_outdated, looks_revived
+from rocinante.client.affinity.observations import (
+    classify_absence,
+    classify_record,
+    is_held,
+    is_outdated,
+    looks_revived,
+)
 from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, QueuedWrite, ReleaseResponse, WriteKind
 from rocinante.client.affinity.response_history import ResponseHistory
 from rocinante.client.affinity.states import (
@@ -44,6 +50,8 @@ from rocinante.runtime_env import RuntimeEnv
 
 _Outcome = tuple[QueuedWrite, StoredAssignment | None, int]
 """A write, the flow's record after it, and whether it was applied."""
+PendingHolds = dict[FlowAssignment, ChangeNotice]
+"""Flows whose deletion the stream may omit, each with the notice that schedules its next read."""
 
 
 class StreamHistory(Enum):
@@ -57,8 +65,10 @@ class StreamHistory(Enum):
 
 
 class AssignmentReconciler:
-    def __init__(self, table: AssignmentTable, env: RuntimeEnv) -> None:
+    def __init__(self, table: AssignmentTable, env: RuntimeEnv, *, is_holder: bool = False) -> None:
+        """Creates the reconciler. With `is_holder`, the stream may omit deletions (`holder.py`)."""
         self.table = table
+        self._is_holder = is_holder
         self.response_history = ResponseHistory(table.store)
         self._now_s = env.monotonic
         self._rng = env.rng
@@ -226,16 +236,19 @@ class AssignmentReconciler:
         if assignment.notice is not None and self.table.is_current(assignment):
             self._process_notice(assignment)
 
-    def on_refreshed(self, response: BatchResponse, stream_index: int, *, is_read: bool) -> None:
+    def on_refreshed(self, response: BatchResponse, stream_index: int, *, is_read: bool) -> PendingHolds:
         """Applies the response to a linearizable read or a renewal that was sent when the stream was at
-        `stream_index`. A response with a lower index comes from another history."""
+        `stream_index`. A response with a lower index comes from another history.
+
+        Returns the flows for which this process must become a holder. Each is read again until `on_held`."""
         table = self.table
+        holds: PendingHolds = {}
         now_s = self._now_s()
         index = response.log_index
         with table.lock:
             table.counters["renewals"] += response.applied.count(1)
             if index < (stream_index if is_read else stream_index + 1):
-                return
+                return holds
             self.response_history.add(response.history)
             for assignment, stored, _ in response.outcomes():
                 is_readable = isinstance(assignment.state, Readable) and table.is_current(assignment)
@@ -245,12 +258,27 @@ class AssignmentReconciler:
                     assignment.notice = ChangeNotice(index, self._explain_gap(assignment, StreamHistory.LOST))
                     table.apply(assignment, Event(On.LOST, now_s))
                 event = self._classify(assignment, stored, now_s)
+                needs_hold = is_read and self._is_holder and not (stored is None or is_held(assignment, stored, now_s))
                 if is_read:  # a retried write returns its first result with a later index, so it proves less
                     assignment.notice = None
                 assignment.index = index
                 assignment.confirmed_s = now_s
                 self._save_response(assignment, stored)
                 table.apply(assignment, event)
+                if needs_hold and isinstance(assignment.state, Confirmed):  # any other state is followed by a write
+                    assignment.notice = holds[assignment] = ChangeNotice(index, ChangeCause.GAP)
+                    table.defer_read(assignment)
+        return holds
+
+    def on_held(self, holds: PendingHolds, response: BatchResponse, stream_index: int) -> None:
+        """Applies the response to a write by which this process holds flows. A flow that it has not found was deleted
+        or has expired since the read."""
+        self.on_refreshed(response, stream_index, is_read=False)
+        with self.table.lock:
+            for assignment, stored, _ in response.outcomes():
+                is_applied = stored is not None and assignment.index == response.log_index
+                if is_applied and assignment.notice is holds[assignment]:
+                    assignment.notice = None
 
     def collect_release_checks(self) -> list[FlowAssignment]:
         """Returns the released flows to read because other load balancers may have written them back."""
@@ -283,8 +311,16 @@ class AssignmentReconciler:
                         assignment.notice = notice
                         table.ahead_of_mirror[key] = assignment
                     elif stored is None or not self._is_known(assignment, stored):
-                        assignment.notice = notice
+                        assignment.notice = self._combine_notices(assignment, notice)
                         self._process_notice(assignment)
+
+    def _combine_notices(self, assignment: FlowAssignment, notice: ChangeNotice) -> ChangeNotice:
+        """Returns the notice that replaces a flow's current one. A write shows that the flow exists again, but not that
+        this process holds it, so an absence after it may still be an unreported deletion."""
+        lacks_hold = self._is_holder and _get_cause(assignment) in (ChangeCause.DELETION, ChangeCause.GAP)
+        return (
+            notice._replace(cause=ChangeCause.GAP) if lacks_hold and notice.cause is ChangeCause.UNSPECIFIED else notice
+        )
 
     def _is_confirmed_as(self, assignment: FlowAssignment, stored: StoredAssignment) -> bool:
         """Returns whether a written record is the very one that a response has already reported."""

@@ -20,6 +20,7 @@ from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
 from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WAIT_APPLIED
 from rocinante.client.flow_write_stream import FlowWrite, FlowWriteStream
+from rocinante.client.session import SessionTracker
 from rocinante.flows import Backend, FlowRecord, encode_batch
 from rocinante.pb.v1.flow_pb2 import (
     DeleteFlowsRequest,
@@ -90,9 +91,15 @@ class BatchResponse(NamedTuple):
 class AffinityRequests:
     """Encodes assignments as requests and decodes the responses. All methods raise RocinanteError."""
 
-    def __init__(self, connection: Connection, table: AssignmentTable, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        table: AssignmentTable,
+        clock: Callable[[], float],
+        sessions: SessionTracker | None = None,
+    ) -> None:
         self._connection = connection
-        self.stream = FlowWriteStream(connection)
+        self.stream = FlowWriteStream(connection, sessions)
         self._table = table
         self._cluster_time = table.cluster_time
         self._now_s = clock
@@ -183,9 +190,13 @@ class AffinityRequests:
         return self._connection.read(FLOW_WAIT_APPLIED, WaitAppliedRequest(history=token), timeout_s).history_changed
 
     def probe(self, assignment: FlowAssignment) -> None:
-        """Sends a write whose condition never holds."""
+        """Sends a write that changes nothing."""
+        self.hold([assignment])
+
+    def hold(self, group: Sequence[FlowAssignment]) -> BatchResponse:
+        """Becomes a holder of flows, with a write whose condition is never met."""
         request = UpdateFlowsRequest(if_backend=_IMPOSSIBLE_BACKEND, fields=["deadline_ms"])
-        self._update_deadlines(request, [assignment], self._table.lifetimes.ttl_s, AFFINITY_REQUEST_TIMEOUT_S)
+        return self._update_deadlines(request, group, self._table.lifetimes.ttl_s, AFFINITY_REQUEST_TIMEOUT_S)
 
     def _check_callers_wait(self) -> None:
         if self._table.is_degraded:

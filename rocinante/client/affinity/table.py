@@ -505,6 +505,10 @@ class AssignmentTable:
         if assignment.notice is not None or slack_s < constants.AFFINITY_TICK_S:
             self._request_maintenance()
 
+    def defer_read(self, assignment: FlowAssignment) -> None:
+        """Schedules a flow with a notice for the next tick, by which a request in flight has usually settled it."""
+        self._urgent_assignments[assignment.key] = assignment
+
     def wait_for_space(self, assignment: FlowAssignment) -> None:
         assignment.awaits_space = True
         self._wake_waiters(assignment)

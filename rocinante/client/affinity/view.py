@@ -7,8 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
+from rocinante.client import constants
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice
 from rocinante.client.affinity.counting_table import SessionCountingTable
+from rocinante.client.affinity.holder import HolderSessions
 from rocinante.client.affinity.mirror_saver import MirrorSaver
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
@@ -48,7 +50,9 @@ class AffinityMirror(LocalFlowMirror):
         *,
         is_mirroring: bool,
         counts_sessions: bool = False,
+        holder: HolderSessions | None = None,
     ) -> None:
+        self._holder = holder
         self._counts_sessions = counts_sessions
         self._reconciler = reconciler
         self._assignments = reconciler.table
@@ -68,6 +72,8 @@ class AffinityMirror(LocalFlowMirror):
             merges_changes=True,
             reassignments_only=not is_mirroring,
         )
+        if holder is not None:
+            holder.on_changed = self._reopen_stream
 
     @property
     def is_mirroring(self) -> bool:
@@ -105,14 +111,23 @@ class AffinityMirror(LocalFlowMirror):
     def _suspend_until_first_read(self) -> None:
         """Keeps the table of a forked child frozen, because the child's affinity starts a stream of its own."""
 
+    def _reopen_stream(self) -> None:
+        if (stream := self._stream) is not None:
+            stream.move_to_preferred_node()
+
     # --- `mirror` thread
 
     def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._request.await_links = True
+        if self._holder is not None and self._holder.update_request(self._request):
+            self._needs_full_load = True
         self._reconciler.response_history.on_stream_opened()
         return super()._open_stream(endpoint)
 
     def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        if self._holder is not None and self._holder.is_request_outdated():
+            self._reopen_stream()
+            return  # its index may be past a deletion that the node has omitted
         if response.index and self._reconciler.response_history.detect_loss(response.history, self._is_lost):
             self.history_changes += 1
             if self._loading_table is None:
@@ -173,6 +188,8 @@ class AffinityMirror(LocalFlowMirror):
         if self.history_changes != self._reported_history_changes or table.index < self._position:
             self._history_of_load = StreamHistory.LOST
             self._reconciler.retain_lost_records(self._iter_lost_records(table))
+            if self._holder is not None:
+                self._holder.suspend(constants.AFFINITY_REPAIR_S)
         self._reported_history_changes = self.history_changes
         self._had_history = bool(self._history)
         super()._publish_table(table)

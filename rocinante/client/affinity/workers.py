@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from rocinante.client import blocking_primitives, constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
-from rocinante.client.affinity.reconciler import AssignmentReconciler
+from rocinante.client.affinity.reconciler import AssignmentReconciler, PendingHolds
 from rocinante.client.affinity.requests import (
     AffinityRequests,
     PreparedUpdate,
@@ -413,7 +413,10 @@ class AffinityWorkers:
         shows that another process has renewed a flow, and it needs no log entry."""
         table = self._table
         if unknown := list(filter(table.needs_read, group)) if table.has_mirror else group:
-            self._read_flows(unknown, constants.AFFINITY_REQUEST_TIMEOUT_S)
+            holds = self._read_flows(unknown, constants.AFFINITY_REQUEST_TIMEOUT_S)
+            if holds:
+                stream_index = table.stream_index
+                self._reconciler.on_held(holds, self._requests.hold(list(holds)), stream_index)
         for lifetime_s, due in self._group_renewals(group).items():
             self._renew_flows(due, lifetime_s, constants.AFFINITY_REQUEST_TIMEOUT_S)
 
@@ -429,11 +432,11 @@ class AffinityWorkers:
     def _check_releases(self, group: list[FlowAssignment]) -> None:
         self._reconciler.on_releases_checked(self._requests.read(group))
 
-    def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> None:
+    def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> PendingHolds:
         if not self._table.is_ready:
             self._reconciler.response_history.verify_inherited(partial(self._requests.is_lost, timeout_s=timeout_s))
         stream_index = self._table.stream_index
-        self._reconciler.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
+        return self._reconciler.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
 
     def _renew_flows(self, group: list[FlowAssignment], lifetime_s: float, timeout_s: float) -> None:
         stream_index = self._table.stream_index

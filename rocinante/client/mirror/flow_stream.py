@@ -30,9 +30,10 @@ from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
-from rocinante.flows import PAIRS
+from rocinante.flows import PAIRS, columnar
 from rocinante.flows.batch import HEADER_BYTES, build_batch
 from rocinante.formats.flow_messages import filter_from_message
+from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
 
@@ -112,6 +113,7 @@ class StreamingFlowMirror(StreamingMirror[T]):
             batches=True,
             pieces=True,
             heartbeats=True,
+            packed=True,
             merged=merges_changes or on_change is None,
         )
         self._reassignments_only = reassignments_only
@@ -239,6 +241,9 @@ class StreamingFlowMirror(StreamingMirror[T]):
 
     def _handle_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         self._history = response.history or self._history
+        for event in response.events:
+            if columnar.is_columnar(batch := event.batch):
+                event.batch = bytes(columnar.unpacked(batch, bytes_max=GRPC_MESSAGE_BYTES_MAX))
         if (self._flow_filter.states or self._flow_filter.backend) and not self._request.reassignments:
             self._origins.update(event.origin for event in response.events)
             if len(self._origins) > 1 and self._newest_records is None:

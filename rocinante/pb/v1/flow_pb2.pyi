@@ -406,7 +406,7 @@ class DeleteFlowsResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ..., deleted: _Optional[int] = ..., leader: _Optional[int] = ..., cursor: _Optional[bytes] = ..., looked_at: _Optional[int] = ..., places: _Optional[int] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WatchFlowsRequest(_message.Message):
-    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links", "may_reload")
+    __slots__ = ("from_index", "filter", "snapshot", "batches", "pieces", "early", "reader", "reassignments", "heartbeats", "merged", "history", "await_links", "may_reload", "packed", "holder")
     FROM_INDEX_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -420,6 +420,8 @@ class WatchFlowsRequest(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     AWAIT_LINKS_FIELD_NUMBER: _ClassVar[int]
     MAY_RELOAD_FIELD_NUMBER: _ClassVar[int]
+    PACKED_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
     from_index: int
     filter: FlowFilter
     snapshot: bool
@@ -433,7 +435,17 @@ class WatchFlowsRequest(_message.Message):
     history: bytes
     await_links: bool
     may_reload: bool
-    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ..., may_reload: _Optional[bool] = ...) -> None: ...
+    packed: bool
+    holder: FlowHolder
+    def __init__(self, from_index: _Optional[int] = ..., filter: _Optional[_Union[FlowFilter, _Mapping]] = ..., snapshot: _Optional[bool] = ..., batches: _Optional[bool] = ..., pieces: _Optional[bool] = ..., early: _Optional[bool] = ..., reader: _Optional[str] = ..., reassignments: _Optional[bool] = ..., heartbeats: _Optional[bool] = ..., merged: _Optional[bool] = ..., history: _Optional[bytes] = ..., await_links: _Optional[bool] = ..., may_reload: _Optional[bool] = ..., packed: _Optional[bool] = ..., holder: _Optional[_Union[FlowHolder, _Mapping]] = ...) -> None: ...
+
+class FlowHolder(_message.Message):
+    __slots__ = ("sessions", "omits_own")
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    OMITS_OWN_FIELD_NUMBER: _ClassVar[int]
+    sessions: _containers.RepeatedScalarFieldContainer[int]
+    omits_own: bool
+    def __init__(self, sessions: _Optional[_Iterable[int]] = ..., omits_own: _Optional[bool] = ...) -> None: ...
 
 class FlowEvent(_message.Message):
     __slots__ = ("type", "index", "origin", "flows", "batch", "keys", "packed_keys", "key_bytes", "early", "expired")

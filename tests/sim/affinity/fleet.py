@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import copy
 from ipaddress import IPv4Address
+from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
@@ -18,6 +20,7 @@ from rocinante.client.mirror import base
 from rocinante.client.placement import StreamPlacement
 from rocinante.flows import FlowTuple
 from rocinante.runtime_env import RuntimeEnv
+from rocinante.server.api.handlers import cluster
 from tests.sim.affinity.process import Process, simulated_threads
 from tests.sim.affinity.site import ServingSite
 from tests.sim.affinity.state_store import MemoryStateStore
@@ -193,6 +196,9 @@ class Fleet:
         with simulated_threads(scheduler) as patch:
             patch.setattr(constants, "AFFINITY_BATCH_RECORDS", BATCH_RECORDS)
             patch.setattr(affinity, "AffinityReporter", lambda *_, **_options: mock.Mock())
+            # Session IDs decide which releases a balancer receives. The copy leaves the scheduler's sequence alone.
+            session_ids = Random(copy(scheduler.random).random())
+            patch.setattr(cluster, "secrets", SimpleNamespace(randbits=session_ids.getrandbits))
             for module in (workers, base):
                 patch.setattr(module.logger, "exception", fail)
             for site in self.sites:

@@ -53,7 +53,7 @@ def test_affinity_without_mirror_keeps_only_its_flows(fleet: Fleet, is_old_node:
     other = start(fleet)
     balancer = fleet.add_balancer(mirror=False)
     if is_old_node:
-        balancer.network.ignored_watch_fields = ("reassignments", "heartbeats", "merged", "history")
+        balancer.network.ignored_watch_fields = ("reassignments", "heartbeats", "merged", "history", "holder")
     assert balancer.start()
     for client in range(5):
         other.assign(client, A)

@@ -79,6 +79,8 @@ WATCH_UNPACED_SENDS: Final = 16
 WATCH_SENDS_PER_S: Final = 1_000
 """Rate of responses to any further watchers, which determines the pause."""
 WATCH_PAUSE_S_MAX: Final = 0.1
+WATCH_OMITTED_SENDS_MAX: Final = WATCH_UNPACED_SENDS + 20
+"""A round that omits deletions is paced as if it had sent them to up to this many holders, which is a 20 ms pause."""
 WATCH_SNAPSHOTS_ACTIVE: Final = 4
 """Number of watch snapshots that are sent at a time, not counting those that exceed `WATCH_SNAPSHOT_TURN_S`."""
 WATCH_SNAPSHOT_TURN_S: Final = 5.0

@@ -24,6 +24,7 @@ from rocinante.server.api.grpc.flow_results import expand_results
 from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
+from rocinante.server.api.grpc.watch.holders import Holder
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.auth import flow_access
@@ -145,10 +146,13 @@ class FlowService(GrpcService):
     async def watch(self, ctx: GrpcContext, request: pb.WatchFlowsRequest) -> None:
         view = FlowView.from_request(request)
         view = replace(view, flow_filter=flow_access.restrict_filter(ctx.principal, view.flow_filter))
+        holder = Holder.from_request(request)
         if request.await_links:
             self._node.links.check_caught_up()
         if request.reassignments:
             self._state.track_reassignments()
+        if holder is not None:
+            self._state.track_holders()
         options = WatchOptions(
             from_index=request.from_index,
             history=request.history,
@@ -156,6 +160,7 @@ class FlowService(GrpcService):
             reader=request.reader,
             heartbeats=request.heartbeats,
             may_reload=request.may_reload,
+            holder=holder,
         )
         pool = self._uncommitted_watches if request.early else self._watches
         await pool.serve(ctx, view, options)

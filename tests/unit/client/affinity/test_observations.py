@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,7 @@ from rocinante.client.affinity.observations import (
     classify_absence,
     classify_record,
     is_ended_by,
+    is_held,
     is_outdated,
     looks_revived,
 )
@@ -142,3 +144,21 @@ def test_raised_timestamp_shows_that_write_back_revived_flow(
     state: State, written: StoredAssignment, expected: bool
 ) -> None:
     assert looks_revived(state, written) is expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "now_s", "expected"),
+    [
+        ({}, 0, True),
+        ({"notice": ChangeNotice(INDEX, ChangeCause.GAP)}, 0, False),
+        ({}, EXPIRES_S, False),
+        ({"state": Confirmed(OWN, KNOWN_MS - 1, "dc1")}, 0, False),
+        ({"state": Confirmed(OWN, KNOWN_MS, "dc2")}, 0, False),
+        ({"state": Missing(OWN, KNOWN_MS)}, 0, False),
+    ],
+)
+def test_read_record_is_held_only_if_nothing_has_happened(
+    changes: dict[str, Any], now_s: float, expected: bool
+) -> None:
+    assignment = FlowAssignment(b"", False, Confirmed(OWN, KNOWN_MS, "dc1"), 0.0, expires_s=EXPIRES_S)
+    assert is_held(replace(assignment, **changes), record(OWN, KNOWN_MS), now_s) == expected

@@ -8,6 +8,7 @@ A watch (`stream.py`) is in one of three phases:
     live         `broadcast.py`, once for equal views   its client reads too slowly; it then catches up again
 
 A *view* (`view.py`) defines what a watch receives; `flows.py` and `stick_tables.py` implement it. `heartbeats.py` tells
-clients how fresh their copy is."""
+clients how fresh their copy is. `holders.py` spares a live watch the deletions of other clients' flows. One that
+catches up receives them all, because it can then share its responses."""
 
 __all__: list[str] = []

@@ -1,5 +1,5 @@
 """Serves all live watches from one cursor. A change is filtered and encoded once per distinct view, and every watch
-with that view receives the same bytes.
+with that view receives the same bytes. Only the deletions for the watches that name a holder are encoded for each.
 
 Invariant: each member has been sent, or has in its backlog, exactly the changes up to its group's position. A watch may
 therefore join only if it is not behind the broadcast, and it continues from that position when it leaves. The broadcast
@@ -27,6 +27,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rocinante.errors import RocinanteError, Unavailable
@@ -34,8 +35,11 @@ from rocinante.net.scheduler import yield_cpu
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcSharedResources, TransportCall
 from rocinante.server.api.grpc.futures import WakeupEvent
+from rocinante.server.api.grpc.watch.flows import FlowView, build_ordered_responses
+from rocinante.server.api.grpc.watch.holders import DeletionRouter, Holder, RoutedChanges
 from rocinante.server.api.grpc.watch.pacing import RoundPacer
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, WatchView
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.server.interfaces import NodeWatch
 
 logger = logging.getLogger(__name__)
@@ -52,8 +56,9 @@ class QueuedResponses(NamedTuple):
 class BroadcastMember:
     """A live watch. Responses that its call cannot take immediately wait in `backlog` for the watch's own task."""
 
-    def __init__(self, call: TransportCall, reader: str) -> None:
+    def __init__(self, call: TransportCall, reader: str, holder: Holder | None = None) -> None:
         self.call = call
+        self.holder = holder
         self.reader = reader
         """Identifies the client, which does not receive its own uncommitted changes."""
         self.wake = WakeupEvent()
@@ -89,6 +94,7 @@ class BroadcastMember:
 class _GroupKey(NamedTuple):
     view: WatchView[Any]
     has_heartbeats: bool
+    has_holders: bool
     ahead_index: int = 0
     """The position of members that joined ahead of the broadcast, until it gets there. Otherwise 0."""
 
@@ -110,6 +116,7 @@ class WatchBroadcast(Generic[U]):
     def __init__(self, shared: GrpcSharedResources) -> None:
         self._shared = shared
         self._groups: dict[_GroupKey, _ViewGroup] = {}
+        self._router = DeletionRouter[BroadcastMember]()
         self._source: NodeWatch | None = None
         """Open while there are members."""
         self._index = 0
@@ -129,7 +136,10 @@ class WatchBroadcast(Generic[U]):
             self._source.on_events(self._pacer.request_round)
         elif index < self._index:
             return False
-        self._add_member(member, _GroupKey(view, heartbeats, index if index > self._index else 0), reported_index)
+        key = _GroupKey(view, heartbeats, member.holder is not None, index if index > self._index else 0)
+        self._add_member(member, key, reported_index)
+        if member.holder is not None:
+            self._router.add(member, member.holder)
         self._pacer.request_round()
         return True
 
@@ -148,6 +158,7 @@ class WatchBroadcast(Generic[U]):
         member.last_index = max(self._index, group.key.ahead_index)
         member.wake()
         del group.members[member]
+        self._router.discard(member)
         if not group.members:
             del self._groups[group.key]
         if not self._groups and self._source is not None:
@@ -180,20 +191,20 @@ class WatchBroadcast(Generic[U]):
             return  # it would overtake committed changes
         was_sent = False
         for group in list(self._groups.values()):
-            was_sent |= self._try_send(group, self._send_uncommitted_to_group, change, reader)
+            was_sent |= bool(self._try_send(group, self._send_uncommitted_to_group, change, reader))
         if was_sent:
             yield_cpu()
 
-    def _send_uncommitted_to_group(self, group: _ViewGroup, change: U, reader: str) -> bool:
+    def _send_uncommitted_to_group(self, group: _ViewGroup, change: U, reader: str) -> list[BroadcastMember]:
         readers = [
             member
             for member in group.members
             if not (reader and member.reader == reader) and member.backlog_bytes <= constants.WATCH_BACKLOG_BYTES_MAX
         ]
         if not readers or not (parts := group.key.view.encode_uncommitted(change)):
-            return False
+            return []
         self._send_to_members(readers, ResponseBody(max(self._index, group.key.ahead_index), parts), is_urgent=True)
-        return True
+        return readers
 
     def _send_round(self, heartbeat: bytes = b"") -> bool:
         """Sends pending changes to all members, and a heartbeat if one is given. Returns False if more may be
@@ -213,10 +224,13 @@ class WatchBroadcast(Generic[U]):
             self._pacer.request_round()
         sends = 0
         overloaded: list[BroadcastMember] = []
+        routed = self._router.route(run.entries if self._router else ())
         for group in list(self._groups.values()):
-            if self._try_send(group, self._send_to_group, run, heartbeat):
-                sends += len(group.members)
-                overloaded += [m for m in group.members if m.backlog_bytes > constants.WATCH_BACKLOG_BYTES_MAX]
+            recipients = self._try_send(group, self._send_to_group, run, routed, heartbeat)
+            sends += len(recipients)
+            overloaded += [m for m in recipients if m.backlog_bytes > constants.WATCH_BACKLOG_BYTES_MAX]
+        if routed.has_omissions:  # a round for each log entry would cost more than the sends that are saved
+            sends = max(sends, min(len(self._router), constants.WATCH_OMITTED_SENDS_MAX))
         self._advance_to(run.last_index)
         for member in overloaded:
             self.release(member)
@@ -232,41 +246,56 @@ class WatchBroadcast(Generic[U]):
             for member in group.members:
                 self._add_member(member, key._replace(ahead_index=0), group.reported_index)
 
-    def _send_to_group(self, group: _ViewGroup, run: EntryRun, heartbeat: bytes) -> bool:
-        """Sends one round to a group. Returns whether there was anything to send."""
+    def _send_to_group(
+        self, group: _ViewGroup, run: EntryRun, routed: RoutedChanges[BroadcastMember], heartbeat: bytes
+    ) -> list[BroadcastMember]:
+        """Sends one round to a group, and returns the members that have received anything."""
         view = group.key.view
         after_index = max(self._index, group.key.ahead_index)
         last_index = max(after_index, run.last_index)
         bodies: list[ResponseBody] = []
-        if is_offloaded := view.is_slow_to_encode(run):
+        own_bodies: dict[BroadcastMember, list[ResponseBody]] = {}
+        is_offloaded = view.is_slow_to_encode(run) and (not group.key.has_holders or _has_many_moves(routed))
+        if is_offloaded:
             self._encode_on_worker(group, run, after_index)
+        elif group.key.has_holders:
+            bodies, own_bodies = _encode_for_holders(group, routed, after_index, last_index)
         elif run.entries:
             bodies += view.encode_changes(run, after_index)
         if heartbeat and group.key.has_heartbeats:
-            bodies.append(ResponseBody(last_index, (*(bodies.pop().parts if bodies else ()), heartbeat)))
+            for responses in (bodies, *own_bodies.values()):
+                last = responses.pop() if responses else ResponseBody(last_index)
+                responses.append(ResponseBody(last_index, (*last.parts, heartbeat), last.saved_bytes))
         elif not bodies and self._is_progress_due(group, last_index):
             bodies.append(ResponseBody(last_index))
         if bodies:
             group.reported_index = bodies[-1].last_index
             group.reported_s = self._shared.now_s()
         self._schedule_progress(group, last_index)
+        for member, responses in own_bodies.items():
+            for body in responses:
+                self._send_to_members([member] if member.group else [], body)
         for body in bodies:
-            self._send_to_members(list(group.members), body)
-        return is_offloaded or bool(bodies)
+            self._send_to_members([member for member in group.members if member not in own_bodies], body)
+        return list(group.members if is_offloaded or bodies else own_bodies)
 
-    def _try_send(self, group: _ViewGroup, send: Callable[..., bool], *arguments: object) -> bool:
-        """Returns the result of `send`, or ends the group's watches if it fails."""
+    def _try_send(
+        self, group: _ViewGroup, send: Callable[..., list[BroadcastMember]], *arguments: object
+    ) -> list[BroadcastMember]:
+        """Returns the recipients of `send`, or ends the group's watches if it fails."""
         try:
             return send(group, *arguments)
         except Exception as error:  # noqa: BLE001  (the other groups must still get these changes)
             self._fail_members(group.members, error)
-            return False
+            return []
 
     def _send_to_members(self, members: list[BroadcastMember], body: ResponseBody, *, is_urgent: bool = False) -> None:
         response = body.serialize(self._shared.node)
         for member in members:
             try:
                 member.send(response, is_urgent=is_urgent)
+                if body.saved_bytes and member.backlog:  # packing does not reduce the work by which a client is behind
+                    member.enqueue(QueuedResponses((), body.saved_bytes))
             except Exception as error:  # noqa: BLE001  (the other members must still get this response)
                 self._fail_members((member,), error)
 
@@ -296,3 +325,26 @@ class WatchBroadcast(Generic[U]):
 
     def _time_to_progress_s(self, group: _ViewGroup) -> float:
         return group.reported_s + constants.WATCH_IDLE_PROGRESS_S - self._shared.now_s()
+
+
+def _has_many_moves(routed: RoutedChanges[BroadcastMember]) -> bool:
+    """Returns whether the writes that all holders receive are too large to encode on the event loop."""
+    batches = (change.raw_batch if change.reassigned is None else change.reassigned for _, _, change in routed.shared)
+    return sum(map(len, batches)) > INLINE_BYTES_MAX
+
+
+def _encode_for_holders(
+    group: _ViewGroup, routed: RoutedChanges[BroadcastMember], after_index: int, last_index: int
+) -> tuple[list[ResponseBody], dict[BroadcastMember, list[ResponseBody]]]:
+    """Returns the group's responses, and those that replace them for each member with deletions of its own."""
+    view = group.key.view
+    assert isinstance(view, FlowView)
+    build = partial(build_ordered_responses, start_index=after_index, last_index=last_index, split_entries=view.pieces)
+    shared = view.encode_reassignments(routed.shared, after_index)
+    own_bodies = {
+        member: build(shared + events)
+        for member in min(routed.by_member, group.members, key=len)
+        if member.group is group
+        and (events := view.encode_reassignments(routed.by_member.get(member, ()), after_index))
+    }
+    return build(shared) if shared else [], own_bodies

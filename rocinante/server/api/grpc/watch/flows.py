@@ -8,16 +8,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from rocinante import limits
-from rocinante.flows import FlowFilter
-from rocinante.flows.batch import BatchInfo, BatchKind, build_variable_length_batch, peek_header
+from rocinante.flows import FlowFilter, columnar
+from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
 from rocinante.flows.matching import filter_batch, filter_keys, may_contain_status_records
 from rocinante.flows.value import NARROW_BYTES, widen_value
 from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.watch.holders import OrderedChange
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.server.interfaces import NodeInterface
@@ -41,10 +44,11 @@ _EVENTS_TAG: Final = protobuf_wire.encode_tag(pb.WatchFlowsResponse, "events")
 class EncodedFlowEvent:
     """A serialized FlowEvent, kept as separate byte strings so that they are joined only once."""
 
-    __slots__ = ("parts", "size")
+    __slots__ = ("parts", "saved_bytes", "size")
 
     def __init__(self, *parts: bytes) -> None:
         self.size = sum(map(len, parts))
+        self.saved_bytes = 0
         self.parts = (_EVENTS_TAG, protobuf_wire.encode_varint(self.size), *parts)
 
     @classmethod
@@ -54,7 +58,13 @@ class EncodedFlowEvent:
     @classmethod
     def from_batch(cls, index: int, origin: str, batch: bytes, *, early: bool = False) -> EncodedFlowEvent:
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
-        return cls(header, _BATCH_TAG, protobuf_wire.encode_varint(len(batch)), batch)
+        event = cls(header, _BATCH_TAG, protobuf_wire.encode_varint(len(batch)), batch)
+        event.saved_bytes = columnar.unpacked_bytes(batch) - len(batch)
+        return event
+
+
+OrderedEvent = tuple[int, int, EncodedFlowEvent]
+"""An event with the log index and the position of its `OrderedChange`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +76,7 @@ class FlowView:
     pieces: bool
     merged: bool
     reassignments: bool
+    packed: bool = False
 
     @classmethod
     def from_request(cls, request: pb.WatchFlowsRequest) -> FlowView:
@@ -76,6 +87,7 @@ class FlowView:
             pieces=request.pieces,
             merged=request.merged,
             reassignments=request.reassignments,
+            packed=request.packed and request.batches,
         )
 
     @cached_property
@@ -103,6 +115,8 @@ class FlowView:
         entries: list[tuple[int, Iterable[FlowChangeEvent]]]
         if self.reassignments:
             entries = [(entry.index, _select_reassignments(entry.flows)) for entry in run.entries_after(after_index)]
+        elif self.merged and self.packed:
+            entries = [(run.last_index, run.grouped_flows_after(after_index))]
         elif self.merged:
             entries = [(run.last_index, run.merged_flows_after(after_index))]
         else:
@@ -111,6 +125,15 @@ class FlowView:
             ]
         events = ((index, self._encode_entry(index, changes)) for index, changes in entries)
         yield from build_watch_responses(events, after_index, split_entries=self.pieces)
+
+    def encode_reassignments(self, changes: Iterable[OrderedChange], after_index: int) -> list[OrderedEvent]:
+        """Encodes those of the changes after a log index that a watch with `reassignments` receives."""
+        return [
+            (index, position, event)
+            for index, position, change in changes
+            if index > after_index and change.reassigned != b""
+            for event in self._encode_entry(index, _select_reassignments((change,)))
+        ]
 
     def is_slow_to_encode(self, run: EntryRun) -> bool:
         if not self.batches:
@@ -147,13 +170,18 @@ class FlowView:
         self, index: int, origin: str, batch: bytes, *, early: bool = False
     ) -> Iterator[EncodedFlowEvent]:
         if self.batches:
-            yield EncodedFlowEvent.from_batch(index, origin, batch, early=early)
+            for part in self._pack(batch) if self.packed else (batch,):
+                yield EncodedFlowEvent.from_batch(index, origin, bytes(part), early=early)
             return
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
         messages = flow_objects.encode_objects(batch, origin)
         step = constants.FLOW_WATCH_RECORDS_MAX
         for start in range(0, len(messages), step):
             yield EncodedFlowEvent(header, _FLOWS_TAG, _FLOWS_TAG.join(messages[start : start + step]))
+
+    def _pack(self, batch: bytes) -> Sequence[Buffer]:
+        """Without `merged`, a write must remain one event."""
+        return columnar.split_and_pack(batch) if self.merged else (columnar.packed(batch),)
 
     def _encode_deletions(self, change: FlowChangeEvent, index: int) -> Iterator[EncodedFlowEvent]:
         """Yields the event for deleted or expired flows. Their values are no longer known, so the event lists every key
@@ -202,6 +230,15 @@ def _select_reassignments(changes: Iterable[FlowChangeEvent]) -> Iterator[FlowCh
             yield change
 
 
+def build_ordered_responses(
+    events: list[OrderedEvent], start_index: int, last_index: int, *, split_entries: bool
+) -> list[ResponseBody]:
+    """Sorts events into log order, and returns responses that cover the log up to `last_index`, or none."""
+    entries = groupby(sorted(events, key=itemgetter(0, 1)), itemgetter(0))
+    by_entry = [(index, [event for _, _, event in entry]) for index, entry in entries]
+    return list(build_watch_responses([*by_entry, (last_index, [])], start_index, split_entries=split_entries))
+
+
 def build_watch_responses(
     events: Iterable[tuple[int, Iterable[EncodedFlowEvent]]], start_index: int, *, split_entries: bool = True
 ) -> Iterator[ResponseBody]:
@@ -212,16 +249,19 @@ def build_watch_responses(
     last index that the client has received."""
     parts: list[bytes] = []
     size, sent_index = 0, start_index
+    saved_bytes = 0
     for index, entry in events:
         bytes_max = constants.FLOW_WATCH_RESPONSE_BYTES_MAX
         for event in entry:
             if size and size + event.size > bytes_max:
-                yield ResponseBody(sent_index, parts)
+                yield ResponseBody(sent_index, parts, saved_bytes)
                 parts, size = [], 0
+                saved_bytes = 0
             if not split_entries:
                 bytes_max = _UNSPLIT_ENTRY_BYTES_MAX
             parts += event.parts
             size += event.size
+            saved_bytes += event.saved_bytes
         sent_index = index
     if size:
-        yield ResponseBody(sent_index, parts)
+        yield ResponseBody(sent_index, parts, saved_bytes)

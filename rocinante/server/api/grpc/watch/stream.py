@@ -26,6 +26,7 @@ from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources
 from rocinante.server.api.grpc.watch.broadcast import BroadcastMember, WatchBroadcast
 from rocinante.server.api.grpc.watch.catch_up import CatchUpCache
 from rocinante.server.api.grpc.watch.heartbeats import HeartbeatSource
+from rocinante.server.api.grpc.watch.holders import Holder
 from rocinante.server.api.grpc.watch.snapshots import AdmittedSnapshot, SnapshotAdmission
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, State, WatchView
 from rocinante.server.api.handlers.cluster import has_lost_position
@@ -44,6 +45,7 @@ class WatchOptions:
     reader: str
     heartbeats: bool = False
     may_reload: bool = False
+    holder: Holder | None = None
 
 
 class _ReloadIsFaster(Exception):
@@ -194,7 +196,7 @@ class _WatchStream(Generic[U]):
     async def _follow_broadcast(self, source: NodeWatch) -> None:
         """Lets the broadcast serve this watch for as long as its client keeps up. Returns at once if it is behind."""
         broadcast = self._pool.broadcast
-        member = BroadcastMember(self._ctx.incoming, self._options.reader)
+        member = BroadcastMember(self._ctx.incoming, self._options.reader, self._options.holder)
         if not broadcast.join(
             member, self._view, source, reported_index=self._reported_index, heartbeats=self._options.heartbeats
         ):

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
-from rocinante.server.api.grpc.watch.merge import merge_flow_changes
+from rocinante.server.api.grpc.watch.merge import group_flow_changes, merge_flow_changes
 from rocinante.server.interfaces import NodeInterface, NodeWatch
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent
@@ -45,6 +45,16 @@ class EntryRun:
             return self._merged_flows
         return merge_flow_changes(self.entries_after(index))
 
+    def grouped_flows_after(self, index: int) -> list[FlowChangeEvent]:
+        """Returns the flow changes after a log index in few events, which keeps only the order within each flow."""
+        if self.entries and self.entries[0].index > index:
+            return self._grouped_flows
+        return group_flow_changes(self.entries_after(index))
+
+    @cached_property
+    def _grouped_flows(self) -> list[FlowChangeEvent]:
+        return group_flow_changes(self.entries)
+
     @cached_property
     def _merged_flows(self) -> list[FlowChangeEvent]:
         return merge_flow_changes(self.entries)
@@ -57,6 +67,8 @@ class ResponseBody(NamedTuple):
     """The last log entry that the client has completely once it has received this response."""
     parts: Sequence[bytes] = ()
     """Serialized fields of the response, kept apart so that a large batch is copied only once."""
+    saved_bytes: int = 0
+    """How much larger the response would be without packed batches."""
 
     def serialize(self, node: NodeInterface, state: State = State.EVENTS) -> bytes:
         """Returns the complete response. Flow and stick table responses number their common fields alike."""
