@@ -1,4 +1,5 @@
 // Writes a flow over gRPC, reads it, and watches its client's flows. Requires the Go plugins for protoc.
+// A load balancer claims flows instead: it sends the same FlowRecord messages on a Flow.Write stream (docs/balancer.md).
 // Run it from the repository root:
 //
 //	mkdir first && cp docs/examples/first.go first && cd first

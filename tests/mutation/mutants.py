@@ -16,6 +16,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_flow_rounds import FLOW_ROUNDS
 from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
 from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -59,6 +60,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BACKEND_CHANGES,
         *BACKEND_NODES,
         *DRAIN_EVIDENCE,
+        *FLOW_ROUNDS,
         *FORWARDED_FLOWS,
         *LINKS,
         *LINK_STREAMS,

@@ -28,7 +28,9 @@ from rocinante.errors import ConfigError, OutcomeUnknown, RocinanteError
 from rocinante.server.auth import constants
 from rocinante.server.auth.principal import Principal
 
-logger = logging.getLogger(__name__)
+AUDIT_LOGGER_NAME: Final = __name__
+"""Each line in a message of this logger is an entry of its own. Logging them one by one would double a claim's cost."""
+logger = logging.getLogger(AUDIT_LOGGER_NAME)
 _NO_FILE: Final = Path()
 
 
@@ -130,15 +132,25 @@ class AuditLog:
             if lost:
                 logger.warning("dropped %d audit records because the audit log could not be written fast enough", lost)
             if self._file != _NO_FILE:
-                self._handler.emit(_make_log_record("\n".join(lines)))
+                self._handler.emit(_make_log_record(lines))
             if self._to_log:
                 self._log_lines(lines)
 
     def _log_lines(self, lines: Sequence[str]) -> None:
-        for line in lines:
+        for first in range(0, len(lines), constants.AUDIT_LOG_RECORD_LINES):
             if self._file == _NO_FILE:  # a stalled log must not delay the file
                 log_queue.wait_for_capacity()
-            logger.handle(_make_log_record(line))
+            logger.handle(_make_log_record(lines[first : first + constants.AUDIT_LOG_RECORD_LINES]))
+
+
+class LogFormatter(logging.Formatter):
+    """Formats the node's log, and gives each audit record its own prefix. The format must end with the message."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        text = super().formatMessage(record)
+        if record.name != AUDIT_LOGGER_NAME:
+            return text
+        return text.replace("\n", "\n" + text.removesuffix(record.message))
 
 
 class _AuditFileHandler(WatchedFileHandler):
@@ -169,8 +181,8 @@ def _open_audit_file(file: Path) -> logging.Handler:
         raise ConfigError([f"{file}: cannot write the audit log: {error.strerror}"]) from None
 
 
-def _make_log_record(text: str) -> logging.LogRecord:
-    return logger.makeRecord(logger.name, logging.INFO, __file__, 0, text, (), None)
+def _make_log_record(lines: Sequence[str]) -> logging.LogRecord:
+    return logger.makeRecord(logger.name, logging.INFO, __file__, 0, "\n".join(lines), (), None)
 
 
 def _format_records(time_s: float, records: Sequence[AuditRecord]) -> list[str]:

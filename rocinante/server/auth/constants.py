@@ -20,6 +20,8 @@ AUDIT_LINES_MAX: Final = 100_000
 """Maximum number of audit records waiting to be written. Further records are dropped and counted."""
 AUDIT_BACKLOG_LINES: Final = 20_000
 """Number of waiting audit records from which flow writes no longer share rounds, which slows them down."""
+AUDIT_LOG_RECORD_LINES: Final = 128
+"""Maximum number of audit records in one write to the node's log. They must fit into half of its queue."""
 AUDIT_CHARACTERS_MAX: Final = 1_000
 """Maximum number of characters of the changed key or member in an audit record."""
 AUDIT_CLOSE_TIMEOUT_S: Final = 5.0

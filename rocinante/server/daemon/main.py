@@ -52,6 +52,7 @@ from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.access_file import read_access_config
+from rocinante.server.auth.audit import LogFormatter
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_restore_id
 from rocinante.server.daemon.reload import ConfigReloader
@@ -99,8 +100,9 @@ def setup_logging(level: str) -> JournalHandler | None:
     if handler is not None:
         logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     else:
-        log_format = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
-        logging.basicConfig(level=level.upper(), format=log_format, stream=sys.stderr, force=True)
+        text_handler = logging.StreamHandler(sys.stderr)
+        text_handler.setFormatter(LogFormatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
+        logging.basicConfig(level=level.upper(), handlers=[text_handler], force=True)
     logging.getLogger("waitress").setLevel(logging.WARNING)  # waitress logs every client that disconnects from a stream
     return handler
 

@@ -15,6 +15,7 @@ import sdnotify
 from logging_journald import JournaldTransport, check_journal_stream
 
 from rocinante import log_queue
+from rocinante.server.auth.audit import AUDIT_LOGGER_NAME
 from rocinante.server.node import constants
 
 SYSLOG_IDENTIFIER: Final = "rocinante"
@@ -112,8 +113,13 @@ class JournalHandler(logging.Handler):
         self.fields: Callable[[], JournalFields] = dict
 
     def emit(self, record: logging.LogRecord) -> None:
-        text = f"{record.levelname:7} {record.name}: {self.format(record)}"
-        log_queue.submit_log_line(partial(self._send, self._build_fields(record), text), 2 * len(text))
+        fields, prefix = self._build_fields(record), f"{record.levelname:7} {record.name}: "
+        if record.name == AUDIT_LOGGER_NAME:
+            entries = [(fields | {"MESSAGE": line}, prefix + line) for line in record.getMessage().split("\n")]
+        else:
+            entries = [(fields, prefix + self.format(record))]
+        for pairs, text in entries:
+            log_queue.submit_log_line(partial(self._send, pairs, text), 2 * len(text))
 
     def _send(self, pairs: JournalFields, text: str) -> None:
         try:

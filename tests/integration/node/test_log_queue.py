@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import json
 import logging
 import os
 import re
@@ -10,7 +12,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -56,20 +57,33 @@ def test_oldest_log_lines_are_dropped_and_counted_when_reader_stalls(tmp_path: P
     assert sum(map(int, re.findall(r"(\d+) log lines were dropped", text))) == dropped
 
 
-def test_burst_of_audit_records_does_not_overflow_the_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_queue, "QUEUE_BYTES_MAX", 2_000)
+def log_audit_records(handler: logging.Handler, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Writes the audit records of one round to a log handler. Their counts number them."""
     monkeypatch.setattr(log_queue, "DRAIN_TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr(auth_constants, "AUDIT_CLOSE_TIMEOUT_S", WAIT_TIMEOUT_S)
-    sent: list[object] = []
-    monkeypatch.setattr(
-        audit.logger, "handle", lambda record: log_queue.submit_log_line(partial(sent.append, record), 100)
-    )
+    monkeypatch.setattr(audit.logger, "handle", handler.handle)
+    log = audit.AuditLog()
+    log.configure(to_log=True, file=Path())
+    log.submit_all([audit.AuditRecord(UNRESTRICTED_PRINCIPAL, "", "", "", "a\nb", number) for number in range(count)])
+    log.close()
+
+
+def test_each_audit_record_of_a_round_has_its_own_log_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(audit.LogFormatter("%(levelname)s: %(message)s"))
+    log_audit_records(handler, monkeypatch, 300)
+    lines = [line.split(": ", 1) for line in handler.stream.getvalue().splitlines()]
+    assert [(prefix, json.loads(text)["count"]) for prefix, text in lines] == [("INFO", n) for n in range(300)]
+
+
+def test_burst_of_audit_records_reaches_the_journal_in_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_queue, "QUEUE_BYTES_MAX", 5_000)
+    monkeypatch.setattr(auth_constants, "AUDIT_LOG_RECORD_LINES", 3)
+    sent: list[str] = []
+    monkeypatch.setattr(JournaldTransport, "send", lambda _transport, pairs: sent.append(dict(pairs)["MESSAGE"]))
     with stderr_to(tmp_path / "log"), queued_output("stderr"):
-        log = audit.AuditLog()
-        log.configure(to_log=True, file=Path())
-        log.submit_all([audit.AuditRecord(UNRESTRICTED_PRINCIPAL, "", "", "")] * 100)
-        log.close()
-    assert len(sent) == 100
+        log_audit_records(JournalHandler(), monkeypatch, 100)
+    assert [json.loads(message)["count"] for message in sent] == list(range(100))
 
 
 def test_log_lines_written_to_closed_pipe_are_counted_as_dropped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -305,6 +305,19 @@ def test_runs_are_cached_like_single_commands_after_a_restore(
     assert cached_count > 500
 
 
+def test_reopened_session_does_not_inherit_eviction_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 2 * constants.SESSION_OUTCOME_OVERHEAD_BYTES)
+    table = SessionTable()
+    for session in (1, 2, 3):
+        table.open(session, 0)
+        table.cache_outcome(session, 1, b"")
+    table.close(2)
+    table.open(2, 0)
+    table.cache_outcome(2, 1, b"")
+    table.cache_outcome(2, 2, b"")
+    assert [outcome[:2] for outcome in table.export()[1]] == [(2, 1), (2, 2)]
+
+
 def cache_individually(
     sessions: SessionTable, session: int, first: int, ack: int, now_ms: int, outcomes: list[bytes]
 ) -> None:

@@ -22,7 +22,7 @@ _AUDIT_HIDDEN_FIELDS: Final = frozenset(
 
 
 def count_changed_items(response: HandlerResult) -> int:
-    """Returns the number of items that a request has changed, or 1 if its response does not say."""
+    """Returns the number of items that a request has changed, or 1 if its response has no count."""
     counts = (getattr(response, name, None) for name in _COUNT_FIELDS)
     return next((int(count) for count in counts if count is not None), 1)
 
