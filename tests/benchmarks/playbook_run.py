@@ -13,6 +13,7 @@ import json
 import os
 import re
 import resource
+import shutil
 import statistics
 import subprocess
 import sys
@@ -57,7 +58,7 @@ def write_inventory(hosts: lab.Lab, package: Path) -> None:
         "ansible_python_interpreter": "/usr/bin/python3",
         "rocinante_cluster": "lab",
         "rocinante_datacenter": "dc1",
-        "rocinante_package": str(package),
+        "rocinante_package": str(shutil.copy(package, hosts.directory)),  # a scenario may replace the original
         "rocinante_tls": True,
         "rocinante_tokens": [TOKEN],
         "rocinante_agent_token": TOKEN,

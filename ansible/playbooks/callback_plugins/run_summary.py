@@ -127,7 +127,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     def _list_next_steps(self, has_failed: bool) -> list[str]:
         steps = list(self._next_steps)
         if has_failed:
-            steps.append(f"{'Then run' if steps else 'Do what the error above says, then run'} {self._playbook} again.")
+            steps.append(f"{'Then run' if steps else 'Follow the error message above, then run'} {self._playbook} again.")
         elif ansible.context.CLIARGS.get("check"):
             steps[:0] = [f"Run {self._playbook} without --check."] if self._changes else []
         else:

@@ -1,4 +1,4 @@
-"""Tests the script whose report lets the configure role skip a node. Whatever it cannot tell must count as outdated."""
+"""Tests the script whose report lets the configure role skip a node. An unknown state must count as outdated."""
 
 from __future__ import annotations
 
