@@ -1,5 +1,5 @@
 ---
-- name: Record that the tokens need a rotation
+- name: Record that the tokens need a rotation # noqa: var-naming[no-role-prefix]  (for the summary)
   ansible.builtin.set_fact:
     facts_next_step: Run rotate_secrets.yml to give the nodes the tokens of rocinante_tokens.
   when: configure_tokens_differ

@@ -3,7 +3,7 @@
   ansible.builtin.import_tasks: versions.yml
 
 # The caller leaves such a host unchanged, and fails with this text.
-- name: Record whether the host has another version
+- name: Record whether the host has another version # noqa: var-naming[no-role-prefix]  (for the summary)
   ansible.builtin.set_fact:
     install_mismatch: >-
       {{ 'the host has %s, but %s is %s (playbooks/upgrade.yml replaces it)' | format(install_version, install_label, install_new_version)

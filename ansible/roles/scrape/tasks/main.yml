@@ -73,7 +73,7 @@
   loop: [nodes.yml, agents.yml, scrape.yml]
   register: scrape_written
 
-- name: Report that Prometheus must load the jobs # noqa: no-handler  (only a message)
+- name: Report that Prometheus must load the jobs # noqa: no-handler var-naming[no-role-prefix]  (for the summary)
   ansible.builtin.set_fact:
     facts_next_step: >-
       {{ scrape_directory }}/scrape.yml changed. Name it in scrape_config_files of prometheus.yml (before Prometheus 2.43,
