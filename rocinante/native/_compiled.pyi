@@ -562,6 +562,40 @@ class NativeLevelDb:
     def compact(self, start: bytes, stop: bytes, /) -> None:
         """Flush the memtable and compact the tables of a range."""
 
+class DataFrameCodec:
+    """Encodes and decodes the frames of one gRPC stream while it bypasses the HTTP/2 library (`net/bypass.py`).
+
+    `decode` must be given all incoming bytes of the connection, also while the codec is stopped, so that it knows where
+    frames begin."""
+
+    def __new__(cls, preface_bytes: int, /) -> DataFrameCodec:
+        """`preface_bytes` precede the first incoming frame."""
+
+    def start(
+        self, stream: int, receive_bytes: int, send_bytes: int, connection_increment: int, stream_increment: int, /
+    ) -> bool:
+        """Start with these limits for the DATA in each direction, and for the net growth of the two send windows.
+
+        Returns False if it is already started, or if a frame or a header block has arrived in part."""
+
+    def stop(self) -> tuple[int, int, int, int]:
+        """Return the DATA bytes received and sent, and the sums of the WINDOW_UPDATE frames for the connection and for
+        the stream."""
+
+    def decode(self, data: bytes | memoryview, /) -> tuple[list[bytes], bytes] | None:
+        """Return the messages in `data` and the bytes to send in reply, or None if all of it is left to the library.
+
+        Accepts whole frames without flags, within the limits: DATA with whole uncompressed messages, WINDOW_UPDATE, and
+        one PING after each `encode` or `take_activity`."""
+
+    def encode(self, stream: int, messages: list[bytes], message_credit: int, /) -> bytes | None:
+        """Return one DATA frame with all messages. `decode` then accepts up to `message_credit` messages.
+
+        Returns None, without any effect, if the codec is not started for this stream or the messages do not fit."""
+
+    def take_activity(self) -> tuple[bool, bool]:
+        """Return whether anything was decoded, and whether anything was to be sent, since the last call."""
+
 class SnapshotScanner:
     """Iterates over all key versions that are visible at any revision from `compacted` to `revision`.
 

@@ -70,6 +70,7 @@ enum { GIL_RELEASE_RECORDS_MIN = 4096 };
 
 extern PyType_Spec index_spec, leveldb_spec, position_scanner_spec, revision_scanner_spec, snapshot_scanner_spec,
     version_cache_spec, wal_writer_spec;
+extern PyType_Spec data_frame_codec_spec;
 extern PyMethodDef flow_deletion_methods[], flow_round_methods[], log_command_methods[];
 extern PyMethodDef batch_methods[], checksum_methods[], change_methods[], log_methods[], message_methods[],
     write_methods[], flow_key_methods[], flow_object_methods[], flow_request_methods[], flow_write_methods[],

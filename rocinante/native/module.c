@@ -72,6 +72,7 @@ static int module_exec(PyObject *module) {
     if (add_type(module, "SnapshotScanner", &snapshot_scanner_spec) < 0 ||
         add_type(module, "PositionScanner", &position_scanner_spec) < 0)
         return -1;
+    if (add_type(module, "DataFrameCodec", &data_frame_codec_spec) < 0) return -1;
     if (add_type(module, "RevisionScanner", &revision_scanner_spec) < 0) return -1;
     if (PyModule_AddFunctions(module, checksum_methods) < 0 || PyModule_AddFunctions(module, change_methods) < 0)
         return -1;

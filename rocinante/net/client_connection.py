@@ -122,6 +122,7 @@ class ClientConnection(GrpcConnection):
             if fields.get(b":status") != b"200" or not fields.get(b"content-type", b"").startswith(b"application/grpc"):
                 raise _make_non_grpc_error(fields)
             stream.encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
+            stream.remote_headers = headers
             self._events.append(ResponseStarted(stream_id, decode_metadata(headers)))
         except GrpcCallError as fault:
             self._fail_call(stream_id, stream, fault)

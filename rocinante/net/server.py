@@ -29,7 +29,7 @@ from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
 from rocinante.net.metadata import reason_metadata
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
-from rocinante.net.server_call import IncomingCall
+from rocinante.net.server_call import IncomingCall, MessageConsumer, RequestStream
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
 from rocinante.net.tls import TlsManager, describe_tls_error, names_from_certificate
 from rocinante.net.tls_mux import RelayEndpoint, TlsDetectingAcceptor, start_relay
@@ -79,6 +79,9 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         self.frame_splitter = (
             Http2FrameSplitter(FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX) if detector.has_direct_frames else None
         )
+        self._codec = connection.codec
+        self._on_bypassed: MessageConsumer | None = None
+        """Receives the messages of the stream that bypasses the HTTP/2 library."""
         self.is_native_client = detector.is_native_client
         self.drained = asyncio.Event()
         """Set when no new calls can start on this connection."""
@@ -96,9 +99,18 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         super().connection_made(transport)
 
     def handle_data(self, data: bytes | memoryview) -> None:
-        if (splitter := self.frame_splitter) is None:
+        if (decoded := self._codec.decode(data)) is not None:
+            messages, reply = decoded
+            if reply:
+                self.write(reply)
+            if messages and self._on_bypassed is not None:
+                self._on_bypassed(messages)
+        elif self.frame_splitter is None:
             self._receive_http2(data)
-            return
+        else:
+            self._receive_with_direct_frames(self.frame_splitter, data)
+
+    def _receive_with_direct_frames(self, splitter: Http2FrameSplitter, data: bytes | memoryview) -> None:
         self.connection.record_activity(self.loop.time())  # a partial direct frame also counts as activity
         starts_with_frame = not (splitter.buffered or splitter.skip_bytes) and self._closed_at_s is None
         try:
@@ -138,6 +150,26 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         self.connection.record_direct_frame_sent()
         return True
 
+    def try_send_bypassing(
+        self, requests: RequestStream, consumer: MessageConsumer, messages: list[bytes], message_credit: int
+    ) -> bool:
+        """Writes small messages of a call past the HTTP/2 library (`bypass.py`), if possible. Returns whether it did.
+
+        Up to `message_credit` further requests may then be passed to `consumer` instead of the reader of `requests`,
+        which has consumed all earlier ones. Any beyond these go to the reader, under flow control."""
+        transport = self.transport
+        if self.is_write_paused or transport is None or transport.is_closing():
+            return False
+        stream = requests.stream
+        if (frame := self._codec.encode(stream, messages, message_credit)) is None:
+            if not (requests.is_reader_waiting and self.connection.start_bypass(stream)):
+                return False
+            self._on_bypassed = consumer
+            if (frame := self._codec.encode(stream, messages, message_credit)) is None:
+                return False
+        transport.write(frame)
+        return True
+
     def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)
         if (
@@ -158,6 +190,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         was_closing = self._closed_at_s is not None or self.drained.is_set() or bool(self._eviction_reason)
         self.is_closed_by_client = not was_closing and (error is None or isinstance(error, ConnectionError))
         self._server.connections.discard(self)
+        self._on_bypassed = None
         super().connection_lost(error)
         self.drained.set()
         self.closed.set()

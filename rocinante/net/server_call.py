@@ -18,16 +18,19 @@ if TYPE_CHECKING:
     from rocinante.net.server import GrpcServerProtocol
 
 OutgoingMetadata = Iterable[tuple[str, str | bytes]]
+MessageConsumer = Callable[[list[bytes]], None]
 
 
 class RequestStream(ReceivedMessageQueue):
     """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
-    __slots__ = ("call", "has_direct_frames")
+    __slots__ = ("call", "has_direct_frames", "protocol", "stream")
 
     def __init__(self, call: IncomingCall) -> None:
         super().__init__(call.protocol.release_window)
         self.call = call
+        self.protocol = call.protocol
+        self.stream = call.stream
         self.has_direct_frames = False
 
     def allow_direct_frames(self) -> None:

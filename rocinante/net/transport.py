@@ -225,6 +225,11 @@ class ReceivedMessageQueue:
         self._waiter: asyncio.Future[None] | None = None
         self._callback: Callable[[bytes], None] | None = None
 
+    @property
+    def is_reader_waiting(self) -> bool:
+        """Whether the reader has consumed all messages and waits for the next."""
+        return self._waiter is not None and not self._waiter.done()
+
     def put(self, event: MessageReceived) -> None:
         if self._callback is None:
             self._queue.append(event)

@@ -11,6 +11,7 @@ from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
+from tests.mutation.mutants_bypass import BYPASS
 from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
@@ -71,6 +72,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *PROTOCOLS,
         *SERVICE_PERMISSIONS,
         *TRANSPORTS,
+        *BYPASS,
         *SESSION_BALANCING,
         *SESSION_ENDS,
         *COOKIES,

@@ -33,6 +33,7 @@ from rocinante.native.fallback.checksums_and_stubs import (
     parse_writes,
     supports_crc32,
 )
+from rocinante.native.fallback.data_frames import DataFrameCodec
 from rocinante.native.fallback.direct_frames import decode_direct_frames, encode_direct_frames
 from rocinante.native.fallback.flow_requests import parse_flow_request, wrap_flow_response
 from rocinante.native.fallback.flow_rounds import append_flow_responses, take_flow_requests
@@ -60,6 +61,7 @@ from rocinante.native.fallback.stick_updates import (
 )
 
 __all__ = [
+    "DataFrameCodec",
     "Index",
     "NativeVersionCache",
     "NativeWalWriter",

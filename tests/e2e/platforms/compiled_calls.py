@@ -148,6 +148,16 @@ def call_round_functions() -> None:
     assert stored == {(1, 2): b"new"}
 
 
+def call_data_frame_methods() -> None:
+    codec = EXTENSION.DataFrameCodec(0)
+    assert record_call(codec, "encode", 1, [b"message"], 1) is None
+    assert [record_call(codec, "start", 1, 99, 99, 99, 99) for _ in range(2)] == [True, False]
+    frame = record_call(codec, "encode", 1, [b"message"], 1)
+    assert [record_call(codec, "decode", frame) for _ in range(2)] == [([b"message"], b""), None]
+    assert [record_call(codec, "take_activity") for _ in range(2)] == [(True, True), (False, False)]
+    record_call(codec, "stop")
+
+
 def call_log_functions() -> None:
     if record_call(EXTENSION, "supports_crc32"):
         record_call(EXTENSION, "crc32", bytes(range(256)))
@@ -252,6 +262,7 @@ def call_all() -> None:
         call_flow_functions()
         call_write_stream_functions()
         call_round_functions()
+        call_data_frame_methods()
         call_log_functions()
         call_stick_functions()
         call_wal_writer_methods(Path(directory))

@@ -24,6 +24,8 @@ TESTS: Final = (
     "tests/unit/native/test_flow_objects.py",
     "tests/unit/native/test_flow_requests.py",
     "tests/unit/native/test_flow_rounds.py",
+    "tests/unit/native/test_data_frames.py",
+    "tests/unit/net/test_bypass.py",
     "tests/unit/native/test_index.py",
     "tests/unit/native/test_stick_updates.py",
     "tests/unit/agents/haproxy",

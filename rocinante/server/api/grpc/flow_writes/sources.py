@@ -9,11 +9,11 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from functools import partial
 from typing import NamedTuple
 
 from rocinante import limits, native
 from rocinante.errors import ResourceExhausted
+from rocinante.net.bypass import FRAME_BYTES_MAX
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.net.metadata import Metadata, reason_from_metadata
@@ -91,8 +91,8 @@ class WriteStream(WriteSource):
         "_is_busy",
         "_is_half_closed",
         "_now_s",
+        "_requests",
         "_schedule",
-        "_try_send_direct",
         "_unsent",
         "_wake",
         "responses",
@@ -104,7 +104,8 @@ class WriteStream(WriteSource):
         super().__init__(call)
         self._schedule = schedule
         self._now_s = now_s
-        self._try_send_direct: Callable[[list[bytes]], bool] = lambda _messages: False
+        self._requests: RequestStream | None = None
+        """The requests, while the built-in transport receives them."""
         self.responses: list[bytes] = []
         """The responses since the last `flush`, which share one socket write."""
         self._is_busy = False
@@ -132,6 +133,7 @@ class WriteStream(WriteSource):
             receiver.result()
         finally:
             receiver.cancel()
+            self._requests = None
             self.queue.clear()
 
     def _on_received_all(self, receiver: asyncio.Future[None]) -> None:
@@ -141,10 +143,11 @@ class WriteStream(WriteSource):
         self._wake.set()
 
     async def _receive(self, messages: AsyncIterator[bytes]) -> None:
-        if isinstance(messages, RequestStream) and ALLOWED_METADATA in self.call.metadata:
-            messages.allow_direct_frames()
+        if isinstance(messages, RequestStream):
+            self._requests = messages
+            if ALLOWED_METADATA in self.call.metadata:
+                messages.allow_direct_frames()
             if messages.has_direct_frames:
-                self._try_send_direct = partial(messages.call.protocol.try_send_direct_frames, messages.call.stream)
                 await messages.for_each(self._enqueue)
                 return
         self.call.send_initial_metadata()
@@ -152,8 +155,8 @@ class WriteStream(WriteSource):
         queue = self.queue
         async for message in messages:
             self._enqueue(message)
-            # Only a request of the usual form is known to be small.
-            while queue and (len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX or queue[-1][0] is None):
+            is_large = queue[-1][0] is None and len(message) > FRAME_BYTES_MAX  # the usual form has a limited size
+            while queue and (is_large or len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX):
                 has_space.clear()
                 await has_space.wait()
 
@@ -165,6 +168,19 @@ class WriteStream(WriteSource):
             self._is_busy = True
             self._schedule(self)
         self.queue.append((parsed, message, self._now_s()))
+
+    def _enqueue_bypassed(self, messages: list[bytes]) -> None:
+        """Takes small requests from the transport, which observes the credit that `_try_send` has given it."""
+        if self._requests is None:
+            return
+        queue = self.queue
+        parse = native.compiled.parse_flow_request
+        now_s = self._now_s()
+        for message in messages:
+            queue.append((parse(message), message, now_s))
+        if not (self._is_busy or self._unsent):
+            self._is_busy = True
+            self._schedule(self)
 
     def _check_queue_limits(self, *, is_small: bool) -> None:
         """Ends a stream that floods the node with direct frames, which are exempt from flow control."""
@@ -187,12 +203,21 @@ class WriteStream(WriteSource):
 
     def flush(self) -> None:
         responses = self.responses
-        if responses and (self._unsent or not self._try_send_direct(responses)):
+        if responses and (self._unsent or not self._try_send(responses)):
             for message in responses:
                 if self._unsent or not self.call.try_write(message):
                     self._unsent.append(message)
                     self._wake.set()
         responses.clear()
+
+    def _try_send(self, responses: list[bytes]) -> bool:
+        """Writes the responses past the HTTP/2 library, if possible. Returns whether it did."""
+        if (requests := self._requests) is None:
+            return False
+        if requests.has_direct_frames:
+            return requests.protocol.try_send_direct_frames(requests.stream, responses)
+        credit = limits.FLOW_STREAM_REQUESTS_MAX - len(self.queue) - 1  # `_receive` is waiting for one more
+        return requests.protocol.try_send_bypassing(requests, self._enqueue_bypassed, responses, credit)
 
     def resume(self) -> None:
         self.flush()
