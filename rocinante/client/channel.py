@@ -129,8 +129,6 @@ class ClientCall:
 class ClientChannel:
     """A thread-safe HTTP/2 connection to one node that carries any number of concurrent gRPC calls."""
 
-    _has_direct_frames = False
-
     def __init__(self, endpoint: str, address: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
         """Connects to one IP address of the endpoint and waits until the server has confirmed HTTP/2. Raises
         OSError."""
@@ -142,9 +140,7 @@ class ClientChannel:
         self._socket = socket.create_connection((address, port), timeout_s)
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         scheme = "http" if tls is None else "https"
-        self._http2 = ClientConnection(
-            time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE, has_direct_frames=self._has_direct_frames
-        )
+        self._http2 = ClientConnection(time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE)
         self._unsent = memoryview(b"")
         self._calls: dict[int, ClientCall] = {}
         self._pending_cancels: deque[ClientCall] = deque()

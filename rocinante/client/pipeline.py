@@ -6,22 +6,19 @@
     response = first.receive()                                     # the message, or `CallEnded`
 
 Each request is represented by a `ClientCall`, so any number of threads and tasks can wait for responses as they do on a
-`ClientChannel`. Small messages travel as direct frames (`net/http2_extension_frames.py`) if the node allows them."""
+`ClientChannel`. Small messages bypass the HTTP/2 library (`net/bypass.py`)."""
 
 from __future__ import annotations
 
 import select
 import ssl
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from rocinante import native
 from rocinante.client.channel import RESPONSE_TIMEOUT_MESSAGE, ClientCall, ClientChannel, Metadata
 from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S, CLIENT_PIPELINE_PING_S
 from rocinante.limits import FLOW_STREAM_REQUESTS_MAX
-from rocinante.net import http2_extension_frames as direct_frames
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, ConnectionDraining, MessageReceived, ResponseStarted
 from rocinante.net.http2 import FatalConnectionError, StreamClosed
@@ -35,12 +32,8 @@ class PipelineChannel(ClientChannel):
     """A thread-safe pipeline of requests to one node. It closes when its call ends. After a request has timed out or
     been canceled, it accepts no more, because they would wait behind that one."""
 
-    _has_direct_frames = True
-
     def __init__(self, endpoint: str, address: str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
-        self._splitter = direct_frames.Http2FrameSplitter(direct_frames.FRAME_TYPE, from_client=False)
         self._stream_id = 0
-        self._direct_bytes_max = 0
         self._request_count = 0
         """The number of requests sent. A request's number takes the place of the stream ID in its `ClientCall`."""
         self._response_count = 0
@@ -55,7 +48,7 @@ class PipelineChannel(ClientChannel):
         """Starts the call. Its headers are sent with the first request."""
         with self._lock:
             try:
-                self._stream_id = self._http2.start_call(path, (*metadata, direct_frames.ALLOWED_METADATA))
+                self._stream_id = self._http2.start_call(path, metadata)
             except StreamClosed:
                 self._handle_disconnect("the connection was closed")
 
@@ -68,40 +61,31 @@ class PipelineChannel(ClientChannel):
         with self._lock:
             return self._is_usable()
 
-    def send(self, requests: Sequence[bytes], timeout_s: float) -> list[ClientCall] | None:
+    def send(self, requests: list[bytes], timeout_s: float) -> list[ClientCall] | None:
         """Sends requests without blocking. Returns None, and sends nothing, if the pipeline accepts no more or is full.
         The caller must `receive` once from each call, or cancel it."""
         with self._lock:
             if not self._is_usable() or len(self._calls) + len(requests) > FLOW_STREAM_REQUESTS_MAX:
                 return None
             calls = []
-            frames = b""
-            is_direct = not (self._unsent or self._http2.backlog_bytes)  # a direct frame must not overtake DATA
-            for request in requests:
+            for _ in requests:
                 self._request_count = number = self._request_count + 1
                 self._calls[number] = call = ClientCall(self, number, timeout_s)
                 calls.append(call)
-                if is_direct := is_direct and len(request) <= self._direct_bytes_max:
-                    frames += direct_frames.encode_frame(self._stream_id, request)
             self._last_used_s = call.started_s
-            if is_direct:
-                self._send_bytes(frames)
-            else:
-                self._send_data_frames(requests)
+            self._send_requests(requests)
             return calls
 
     def send_alone(self, request: bytes, timeout_s: float) -> ClientCall | None:
-        """Like `send` for one request, and cheaper if no other is in flight."""
+        """Like `send` for one request."""
         with self._lock:
-            is_idle = not (self._calls or self._unsent or self._http2.backlog_bytes)
-            if is_idle and len(request) <= self._direct_bytes_max and self._is_usable():
-                self._request_count = number = self._request_count + 1
-                self._calls[number] = call = ClientCall(self, number, timeout_s)
-                self._last_used_s = call.started_s
-                self._send_bytes(direct_frames.encode_frame(self._stream_id, request))
-                return call
-        calls = self.send([request], timeout_s)
-        return calls[0] if calls else None
+            if not self._is_usable() or len(self._calls) >= FLOW_STREAM_REQUESTS_MAX:
+                return None
+            self._request_count = number = self._request_count + 1
+            self._calls[number] = call = ClientCall(self, number, timeout_s)
+            self._last_used_s = call.started_s
+            self._send_requests([request])
+            return call
 
     def poll_in_thread(self, call: ClientCall, timeout_s: float) -> bytes | CallEnded | None:
         """Like `call.poll` right after sending, and cheaper if the response is the next data to arrive. It must not be
@@ -145,7 +129,20 @@ class PipelineChannel(ClientChannel):
             self._read_socket()
         return not (self.is_closed or self._is_draining)
 
-    def _send_data_frames(self, requests: Sequence[bytes]) -> None:
+    def _send_requests(self, requests: list[bytes]) -> None:
+        connection = self._http2
+        frame = None
+        if not self._unsent:
+            frame = connection.codec.encode(self._stream_id, requests, FLOW_STREAM_REQUESTS_MAX)
+            if frame is None and connection.start_bypass(self._stream_id):
+                frame = connection.codec.encode(self._stream_id, requests, FLOW_STREAM_REQUESTS_MAX)
+        if frame is None:
+            self._send_data_frames(requests)
+        else:
+            self._send_bytes(frame)
+
+    def _send_data_frames(self, requests: list[bytes]) -> None:
+        """Sends requests through the HTTP/2 library."""
         try:
             for request in requests:
                 self._http2.send(self._stream_id, request)
@@ -165,23 +162,18 @@ class PipelineChannel(ClientChannel):
     def _process_received_bytes(self, size: int) -> None:
         self._last_receive_s = now_s = time.monotonic()
         data = self._buffer[:size]
-        starts_with_frame = not (self._splitter.buffered or self._splitter.skip_bytes)
-        if starts_with_frame and (
-            frames := native.compiled.decode_direct_frames(data, direct_frames.MESSAGE_BYTES_MAX)
-        ):
-            for _, response in frames:
-                self._deliver(response)
+        if (decoded := self._http2.codec.decode(data)) is None:
+            self._http2.receive(data, now_s)
+            self._dispatch_events()
+            if not self.is_closed and self._http2.needs_flush:
+                self._flush_output()
             return
         self._http2.record_activity(now_s)
-        has_http2_frames = False
-        for is_direct, part in self._splitter.split(data):
-            if is_direct:
-                self._deliver(direct_frames.decode_frame(part)[1])  # type: ignore[arg-type]  # frames are always bytes
-            elif not self.is_closed:
-                has_http2_frames = True
-                self._http2.receive(part, now_s)
-                self._dispatch_events()
-        if has_http2_frames and not self.is_closed and self._http2.needs_flush:
+        responses, reply = decoded
+        for response in responses:
+            self._deliver(response)
+        if reply:
+            self._unsent = memoryview(bytes(self._unsent) + reply)
             self._flush_output()
 
     def _dispatch_events(self) -> None:
@@ -191,7 +183,6 @@ class PipelineChannel(ClientChannel):
                 self._deliver(event.message)
             elif isinstance(event, ResponseStarted):
                 self.is_accepted = True
-                self._direct_bytes_max = direct_frames.max_payload_bytes(event.metadata)
             elif isinstance(event, ConnectionDraining):
                 self._is_draining = True
             elif isinstance(event, CallEnded):

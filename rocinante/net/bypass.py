@@ -28,7 +28,7 @@ FRAME_BYTES_MAX: Final = 16 * KIB
 BYPASS_BYTES_MAX: Final = 256 * KIB
 """Maximum bytes in each direction after which a bypass ends. This bounds the duration of a replay."""
 BACKOFF_SENDS: Final = 8
-"""Number of sends that use the library after a bypass has ended without receiving a message. On a connection that is
+"""Number of a server's sends that use the library after a bypass has ended without a request. On a connection that is
 busy with other calls, a bypass for each send would cost a fifth more than the library."""
 WINDOW_BYTES_MAX: Final = 2**31 - 1
 _DATA_FRAME_TYPE: Final = 0

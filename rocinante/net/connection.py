@@ -90,6 +90,7 @@ class GrpcConnection(Http2EventListener):
         self._http2 = http2.create_connection(
             self, is_client=is_client, streams_max=streams_max, extra_settings=extra_settings
         )
+        self._is_client = is_client
         self._message_bytes_max = message_bytes_max
         self._now_s = now_s
         self._keepalive = KeepaliveMonitor(keepalive, now_s)
@@ -195,7 +196,7 @@ class GrpcConnection(Http2EventListener):
         bypass.replay(library, stream_id, usage)
         if usage.sent_bytes:
             self._keepalive.record_data_sent()
-        if not usage.received_bytes:
+        if not (usage.received_bytes or self._is_client):  # a client gives the stream a connection of its own
             self._bypass_backoff_sends = bypass.BACKOFF_SENDS
         return library
 

@@ -4,7 +4,7 @@
 
     release-cpu         leader CPU per claim and release, against Redis
     tls-cpu             the same with TLS
-    claim-cpu           leader CPU per claim: the same system again, DATA frames, protobuf objects, the audit log
+    claim-cpu           leader CPU per claim: the same system again, direct frames, protobuf objects, the audit log
     stock-cpu           leader CPU per claim from a real grpcio client
     bystander           bytes and CPU of a real balancer without a mirror, per foreign claim and release
     mirror-bytes        bytes and CPU of a real mirror, per IPv4 flow
@@ -33,7 +33,7 @@ The others run only if they are named:
 --systems replaces the systems of a scenario. Each is compared with the first. A system is `etcd`, `redis`, `redis+tls`
 or `rocinante`, whose balancers send what the Python client sends. `rocinante` takes these suffixes:
 
-    +data               standard DATA frames on the write stream, as from generated stubs
+    +direct             direct frames on the write stream instead of DATA frames, as from the client of 0.7.0
     +unary              one call per request
     +grpcio             a real grpcio client instead of the generator (only claims, at a fixed rate)
     +flows              protobuf objects instead of batches, as in the manual's example
@@ -123,7 +123,7 @@ _COSTS: Final = {
     "release-cpu": CostScenario("redis,rocinante", _plan_cpu(_RELEASES)),
     "tls-cpu": CostScenario("redis+tls,rocinante+tls", _plan_cpu(_RELEASES)),
     "claim-cpu": CostScenario(
-        "rocinante,rocinante,rocinante+data,rocinante+data+flows,rocinante+audit", _plan_cpu(_CLAIMS)
+        "rocinante,rocinante,rocinante+direct,rocinante+flows,rocinante+audit", _plan_cpu(_CLAIMS)
     ),
     "stock-cpu": CostScenario(
         "rocinante,rocinante+grpcio,rocinante+grpcio+flows", _plan_cpu(FleetShape(32, Watches.NONE), 1_000)

@@ -1,4 +1,4 @@
-"""Parses the name of a system, such as `rocinante+data+tls@../old`, and starts it."""
+"""Parses the name of a system, such as `rocinante+direct+tls@../old`, and starts it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from tests.benchmarks.fleet.targets import EtcdTarget, RedisTarget, RocinanteTarget, Target
 
 _OPTIONS: Final = {
-    "rocinante": ("data", "unary", "grpcio", "flows", "tls", "scoped", "audit"),
+    "rocinante": ("direct", "unary", "grpcio", "flows", "tls", "scoped", "audit"),
     "redis": ("tls",),
     "etcd": (),
 }
@@ -53,8 +53,8 @@ def _parse_setup(name: str) -> Setup:
         raise ValueError(f"{product!r} is not one of {', '.join(_OPTIONS)}")
     if unknown := set(options) - set(_OPTIONS[product]):
         raise ValueError(f"{product} has no option {min(unknown)!r}")
-    if len({"data", "unary", "grpcio"} & set(options)) > 1:
-        raise ValueError(f"{name}: `data`, `unary` and `grpcio` exclude each other")
+    if len({"direct", "unary", "grpcio"} & set(options)) > 1:
+        raise ValueError(f"{name}: `direct`, `unary` and `grpcio` exclude each other")
     if "scoped" in options and "tls" not in options:
         raise ValueError(f"{name}: `scoped` needs `tls`")
     if {"grpcio", "tls"} <= set(options):

@@ -100,9 +100,9 @@ class RocinanteTarget(Target):
     ) -> None:
         self.tree = tree
         self.options = options
-        self.protocol = Protocol.DIRECT_FRAMES
-        if "unary" in options or "data" in options:
-            self.protocol = Protocol.UNARY if "unary" in options else Protocol.DATA_FRAMES
+        self.protocol = Protocol.DATA_FRAMES
+        if "unary" in options or "direct" in options:
+            self.protocol = Protocol.UNARY if "unary" in options else Protocol.DIRECT_FRAMES
         self._audit_file = directory / "audit.log"
         auth = {"auditFile": str(self._audit_file)} if "audit" in options else {}
         self._watch_token = self._write_token = ""

@@ -54,9 +54,9 @@ class Protocol(Enum):
     """How a balancer sends its claims and releases."""
 
     DIRECT_FRAMES = auto()
-    """`Flow.Write`, as the Python client uses it."""
+    """`Flow.Write`, as the Python client of version 0.7.0 uses it."""
     DATA_FRAMES = auto()
-    """`Flow.Write`, as generated gRPC stubs use it."""
+    """`Flow.Write`, as the Python client and generated gRPC stubs use it."""
     UNARY = auto()
     REDIS = auto()
 

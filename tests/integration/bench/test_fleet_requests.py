@@ -14,11 +14,13 @@ from typing import Any, NamedTuple
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.events import DataReceived, RequestReceived, UnknownFrameReceived
+from h2.events import DataReceived, RequestReceived
 
 from rocinante.client import Client, constants
 from rocinante.client.flow_messages import FLOW_WATCH, FLOW_WRITE
 from rocinante.client.methods import REPORT_AGENT
+from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
+from rocinante.net.messages import MessageReader
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
 from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
@@ -38,13 +40,13 @@ class Call(NamedTuple):
 
 
 class RecordingProxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a node, and records the first call of each method and all direct frames."""
+    """Forwards connections to a node, and records the first call of each method and all requests of write streams."""
 
     def __init__(self, stack: ExitStack, node: str) -> None:
         super().__init__((HOST, 0), socketserver.BaseRequestHandler)
         self.endpoint = f"{HOST}:{self.server_address[1]}"
         self.calls: dict[str, Call] = {}
-        self.direct_frames: list[bytes] = []
+        self.writes: list[bytes] = []
         self._node_port = int(node.rpartition(":")[2])
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
         stack.enter_context(self)
@@ -54,6 +56,7 @@ class RecordingProxy(socketserver.ThreadingTCPServer):
         decoder = H2Connection(H2Configuration(client_side=False, header_encoding="ascii"))
         decoder.initiate_connection()
         streams: dict[int, Call] = {}
+        reader = MessageReader(GRPC_MESSAGE_BYTES_MAX)
         with socket.create_connection((HOST, self._node_port)) as node, suppress(ConnectionError):
             while data := (source := select.select([request, node], [], [])[0][0]).recv(65_536):
                 for event in decoder.receive_data(data) if source is request else ():
@@ -64,16 +67,14 @@ class RecordingProxy(socketserver.ThreadingTCPServer):
                         self.calls.setdefault(headers[":path"], streams[event.stream_id])
                     elif isinstance(event, DataReceived):
                         streams[event.stream_id].body.extend(event.data)
-                    elif isinstance(event, UnknownFrameReceived):
-                        self.direct_frames.append(event.frame.body)
+                        if streams[event.stream_id].headers[":path"] == FLOW_WRITE.path:
+                            self.writes += reader.feed(event.data)
                 (node if source is request else request).sendall(data)
 
 
 def list_writes(proxy: RecordingProxy, number: int) -> list[WriteFlowsRequest]:
-    """Returns the requests for a flow that were sent in direct frames, without the values that vary."""
-    requests = [
-        WriteFlowsRequest.FromString(frame) for frame in proxy.direct_frames if make_flow(number).key() in frame
-    ]
+    """Returns the requests for a flow that were sent on a write stream, without the values that vary."""
+    requests = [WriteFlowsRequest.FromString(write) for write in proxy.writes if make_flow(number).key() in write]
     for request in requests:
         for name in ("session", "seq", "ack", "timeout_ms"):
             setattr(request, name, min(1, getattr(request, name)))
