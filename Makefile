@@ -26,7 +26,7 @@ PYTHONS := 3.11 3.12 3.13 3.14 3.14t
 conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
 	[ -n "$$tool" ] || { echo "$(1) comes from conda-forge: please install micromamba"; exit 1; }; \
 	"$$tool" create --quiet --yes --prefix "$(CURDIR)/$(1)" --channel conda-forge $(2)
-PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playbooks
+PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playbooks ansible/plugins
 # Prints the "## " comment of each target under its "##@ " heading. Without `all`, it stops after the first group.
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
@@ -98,8 +98,11 @@ test-grpcio: setup-dev ## Run the gRPC integration tests on grpcio
 	@$(BOOTSTRAP) apt-test
 	ROCINANTE_TEST_TRANSPORT=grpcio $(PY) -m pytest $(PARALLEL) tests/integration/grpc $(ARGS)
 
+# The plugins are checked from ansible/, so that their package is not named like Ansible's own `ansible.plugins`.
 types: setup-dev ## Run the type checker
 	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging ansible/roles ansible/playbooks
+	cd ansible && PYTHONHASHSEED=0 ../$(PY) -m mypy --config-file ../pyproject.toml --cache-dir ../.mypy_cache/plugins \
+		--explicit-package-bases plugins
 
 # Checks imports, attributes and call signatures, but not the types of values.
 harness-types: setup-dev ## Find stale names in the test harnesses that CI does not execute

@@ -32,7 +32,7 @@ def render_services(services: Mapping[str, Any], inventory: Inventory, variable:
             hint = f". The keys of {variable} are the names of the services" if name == "services" else ""
             raise AnsibleError(f"{path}: expected a mapping with backends{hint}")
         items = settings["backends"] if isinstance(settings["backends"], list) else [settings["backends"]]
-        backends = []
+        backends: list[object] = []
         for index, item in enumerate(items):
             is_group = isinstance(item, dict) and "group" in item
             backends += _expand_group(item, inventory, f"{path}.backends[{index}]") if is_group else [item]
