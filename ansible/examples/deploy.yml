@@ -26,7 +26,7 @@
         fail_msg: Set deploy_tasks to the absolute path of the task file that updates and restarts the application.
         quiet: true
 
-    - name: Verify that nobody else has taken the backend out of service
+    - name: Verify that no other operator has taken the backend out of service
       rocinante.cluster.backend:
         state: enabled
       check_mode: true

@@ -20,6 +20,13 @@ def _rule(name: str, test: str, path: str, old: str, new: str) -> Mutant:
 
 BACKEND_CHANGES: Final = (
     _rule(
+        "a dry run writes the state",
+        "test_dry_run_has_result_of_change_and_writes_nothing",
+        _HANDLER,
+        "    if dry_run:",
+        "    if False:",
+    ),
+    _rule(
         "an owner replaces a state without an owner",
         "test_owner_cannot_change_state_of_another",
         _INTENTS,

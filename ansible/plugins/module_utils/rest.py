@@ -77,6 +77,10 @@ class _Request(NamedTuple):
     path: str
     body: Mapping[str, Any] | None = None
 
+    @property
+    def is_change(self) -> bool:
+        return self.body is not None and not self.body.get("dry_run")
+
 
 class RestClient:
     """Sends each request to the node that last responded. `options` has the keys of `CONNECTION_OPTIONS`."""
@@ -119,13 +123,13 @@ class RestClient:
                 except (Unavailable, _Rejected) as error:
                     errors[endpoint] = error
                     self._endpoints.append(self._endpoints.pop(0))
-                    self.has_retried_change |= request.body is not None and isinstance(error, Unavailable)
+                    self.has_retried_change |= request.is_change and isinstance(error, Unavailable)
             summary = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
             responses = [error for error in errors.values() if not isinstance(error, _NoResponse)]
             if responses and all(isinstance(error, _Rejected) for error in responses):
                 raise responses[0] if isinstance(responses[0], OldNodes) else ClusterError(summary, responses[0].reason)
             if time.monotonic() + _RETRY_DELAY_S >= end_s:
-                doubt = "" if request.body is None else "; the change may or may not have been applied"
+                doubt = "; the change may or may not have been applied" if request.is_change else ""
                 raise Unavailable(
                     f"no node could serve the request within {self._timeout_s} s ({summary}){doubt}", "UNAVAILABLE"
                 )

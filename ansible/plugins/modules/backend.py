@@ -48,7 +48,7 @@ options:
         and the connections count. A backend that is agreed to be down needs only the confirmations.
       - While the backend is the last usable one, the module retries the change instead of failing.
       - With V(enabled), waits until every live balancer has found the backend healthy and can send it new sessions.
-      - The task fails if somebody else reverses the change, or takes the backend from its O(owner).
+      - The task fails if another caller reverses the change, or takes the backend from its O(owner).
     type: bool
     default: false
   wait_timeout:
@@ -104,7 +104,7 @@ EXAMPLES = r"""
     wait: true
   delegate_to: localhost
 
-- name: Enable one backend unless somebody else has disabled it, and wait until it is healthy
+- name: Enable one backend unless an operator has disabled it, and wait until it is healthy
   rocinante.cluster.backend:
     endpoints: [http://10.1.0.11:7401]
     host: 10.0.0.5:8000

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import json
 import os
 import subprocess
@@ -10,6 +10,7 @@ import sys
 import tempfile
 from types import ModuleType
 from typing import Any, Final
+from unittest.mock import patch
 
 from tests.e2e.ansible.commands import COLLECTION
 
@@ -19,12 +20,8 @@ PLUGINS_PACKAGE: Final = "ansible_collections.rocinante.cluster.plugins"
 
 def import_plugin(name: str) -> ModuleType:
     """Imports a file such as `module_utils.rest`, without Ansible's import hooks."""
-    package = "rocinante_cluster_plugins"
-    if package not in sys.modules:
-        spec = importlib.util.spec_from_file_location(package, COLLECTION / "plugins" / "__init__.py")
-        assert spec
-        sys.modules[package] = importlib.util.module_from_spec(spec)
-    return importlib.import_module(f"{package}.{name}")
+    with patch.object(sys, "path", [str(COLLECTIONS_PATH), *sys.path]):
+        return importlib.import_module(f"{PLUGINS_PACKAGE}.{name}")
 
 
 def run_module(name: str, **options: object) -> dict[str, Any]:

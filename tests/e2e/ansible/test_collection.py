@@ -47,7 +47,7 @@ def test_role_list_includes_core_roles() -> None:
 
 @pytest.mark.slow
 def test_playbooks_pass_syntax_check(tmp_path: Path) -> None:
-    files = ["site.yml", *(f"playbooks/{name}" for name in PLAYBOOKS)]
+    files = ["site.yml", "examples/deploy.yml", *(f"playbooks/{name}" for name in PLAYBOOKS)]
     scenario_files = COLLECTION.glob("extensions/molecule/*/molecule.yml")
     files += [str(path) for file in scenario_files for path in file.parent.glob("*.yml") if path != file]
     extra = ["-e", "membership_host=dc1a"]

@@ -120,6 +120,16 @@ def refuse(site: OwnedSite, reason: Reason, *arguments, **options) -> str:
     return caught.value.message
 
 
+def test_dry_run_has_result_of_change_and_writes_nothing(site) -> None:
+    for state, options in (DRAINING, {}), (DRAINING, {}), (DISABLED, {}), (ENABLED, {}), (DRAINING, {"owner": "ann"}):
+        before = site.read_data(A)
+        predicted = site.change(state, dry_run=True, **options)
+        assert site.read_data(A) == before
+        assert predicted == site.change(state, **options)
+    refuse(site, Reason.BACKEND_HAS_OTHER_OWNER, ENABLED, owner="bob", dry_run=True)
+    refuse(site, Reason.LAST_USABLE_BACKEND, DRAINING, *ADDRESSES, dry_run=True)
+
+
 # --- owners
 
 
