@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import yaml
 from ansible.errors import AnsibleError
-
 from ansible.plugins.lookup import LookupBase
 
 from ..plugin_utils.access import ANONYMOUS, explain_refusal, to_strings

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from ansible.errors import AnsibleError
-
 from ansible.plugins.lookup import LookupBase
 
 from ..plugin_utils.services import Inventory, render_services
