@@ -98,6 +98,22 @@ def test_updated_agent_stays_queued_until_verified(host: FakeHost, change: dict[
     assert not host.script.inspect([])["outdated"]
 
 
+def test_only_restart_of_running_agent_needs_operator_tasks(host: FakeHost) -> None:
+    host.write("etc/rocinante/authority.crt")
+    assert not host.script.inspect([])["restarts"]
+    host.write("etc/rocinante/agents.env")
+    assert host.script.inspect([])["restarts"]
+    host.pid = 0
+    assert not host.script.inspect([])["restarts"]
+
+
+def test_host_out_of_service_stays_queued(host: FakeHost) -> None:
+    host.write("etc/rocinante/agents.paused")
+    state = host.script.inspect([])
+    assert state["paused"]
+    assert state["outdated"]
+
+
 def test_stopped_agent_fails_verification(host: FakeHost) -> None:
     host.pid = 0
     with pytest.raises(host.script.AgentProblem, match="not running"):

@@ -3,14 +3,14 @@ argument_specs:
   main:
     short_description: Deploys the affinity agent for nginx, Envoy or Caddy
     description:
-      - Does not manage the proxy or its configuration. See docs/sessions.md for the required lines.
+      - With affinity_proxy, also manages the proxy's generated files. It never installs the proxy, or changes your site.
       - Does not copy the CA file of a service with TLS.
       - Fails unless the host's agents are connected and ready afterwards, which an unreadable CA or stale proxy files prevent.
     options:
       affinity_services:
-        type: str
+        type: raw
         default: services.yaml
-        description: The services file on the control machine. An invalid file is rejected.
+        description: The services file on the control machine, or a mapping of the services. Invalid ones are rejected.
       affinity_listen:
         type: str
         default: 127.0.0.1:8082
@@ -19,3 +19,27 @@ argument_specs:
         type: str
         default: ""
         description: Additional options of `rocinante agent affinity`.
+      affinity_proxy:
+        type: str
+        default: ""
+        choices: ["", nginx, caddy, envoy]
+        description: >-
+          The proxy whose files the role generates, validates, activates and tests. It is also the name of its systemd unit.
+          If empty, the role only warns when the proxy needs new files.
+      affinity_proxy_files:
+        type: dict
+        default: {}
+        description: >-
+          The path of each generated file, by nginx's part (upstreams, http, server, stream, script), or by caddy or envoy.
+          If empty, the role writes the files that the services need to their default paths.
+      affinity_proxy_options:
+        type: str
+        default: ""
+        description: Additional options of `rocinante agent affinity config`.
+      affinity_probe:
+        type: list
+        elements: str
+        default: []
+        description: >-
+          URLs of your site that use the agent and return a success or a redirect. Each host requests them from its own
+          proxy. Required for Caddy, and for nginx's parts http and server.

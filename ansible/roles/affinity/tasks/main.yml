@@ -2,46 +2,24 @@
 - name: Prepare the host for an agent
   ansible.builtin.import_role:
     name: agent
+    rolespec_validate: false
 
-- name: Find the services file
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: locate
+- name: Compare the host's files with the inventory
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: proxy_plan
   vars:
-    facts_locate_variable: rocinante_affinity_services
-    facts_locate_path: "{{ affinity_services }}"
-    facts_locate_directories: ["{{ ansible_parent_role_paths[0] }}/files", "{{ ansible_parent_role_paths[0] }}", "{{ playbook_dir }}/files"]
+    agent_proxy_request: "{{ affinity_request }}"
 
-- name: Validate the services file in check mode
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: valid
-  vars:
-    facts_valid_command: [rocinante, agent, affinity, check]
-    facts_valid_text: "{{ lookup('ansible.builtin.file', facts_located) }}"
-  when: ansible_check_mode
-
-- name: Validate and write the services file
-  ansible.builtin.copy:
-    src: "{{ facts_located }}"
-    dest: /etc/rocinante/services.yaml
-    owner: root
-    group: root
-    mode: "0644"
-    validate: rocinante agent affinity check %s
-
-- name: Write the agent's options
-  ansible.builtin.template:
-    src: agent.default.j2
-    dest: /etc/default/rocinante-affinity
-    owner: root
-    group: root
-    mode: "0644"
+- name: Change the files
+  ansible.builtin.include_tasks: "{{ 'managed.yml' if affinity_proxy else 'unmanaged.yml' }}"
+  when: agent_proxy_planned.rc | default(1) != 0 or (agent_proxy_planned.stdout | from_json).changed
 
 - name: Enable and start the agent
   ansible.builtin.import_role:
     name: agent
     tasks_from: start
+    rolespec_validate: false
   vars:
     agent_unit: rocinante-affinity
 
@@ -49,3 +27,4 @@
   ansible.builtin.import_role:
     name: agent
     tasks_from: verify
+    rolespec_validate: false

@@ -3,3 +3,5 @@ agent_token: ""
 agent_timeout_s: 120
 agent_update_token: true
 agent_removed_host: ""
+agent_before_tasks: ""
+agent_after_tasks: ""

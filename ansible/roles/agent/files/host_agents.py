@@ -28,6 +28,11 @@ CONFIG: Final = "etc/rocinante/rocinante.yaml"
 AUTHORITY: Final = "etc/rocinante/authority.crt"
 TOKEN: Final = "etc/rocinante/agents.env"
 PACKAGE: Final = "var/lib/dpkg/info/rocinante.list"
+PROXY_RECORD: Final = "etc/rocinante/proxy.json"
+PROXY_JOURNAL: Final = "etc/rocinante/proxy.previous.json"
+"""host_proxy.py writes these two."""
+PAUSED: Final = "etc/rocinante/agents.paused"
+"""Exists from the operator's tasks before a restart until those after it."""
 MARKERS: Final = "run/rocinante-ansible"
 """Holds UNIT.reloaded, UNIT.unverified, and `restart`, which outdates all agents that started before it was touched."""
 POLL_INTERVAL_S: Final = 2.0
@@ -160,12 +165,18 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         return [hashlib.sha256(token.encode()).hexdigest() for token in tokens]
 
     units = list_units()
+    # An agent that failed after its update must stop the next run too, before that reaches the active host.
+    is_unverified = (ROOT / PAUSED).exists() or any(unit.marker("unverified").exists() for unit in units)
+    has_proxy = (ROOT / PROXY_RECORD).exists() and any(unit.kind == "affinity" for unit in units)
+    is_proxy_outdated = has_proxy and changed_at_s(PACKAGE, PROXY_JOURNAL) > changed_at_s(PROXY_RECORD)
     return {
         "time_s": time.monotonic(),
         "units": [unit.name for unit in units],
-        # An agent that failed after its update must stop the next run too, before that reaches the active host.
-        "outdated": any(required_action(unit) or unit.marker("unverified").exists() for unit in units),
-        "unverified": any(unit.marker("unverified").exists() for unit in units),
+        "outdated": is_unverified or is_proxy_outdated or any(map(required_action, units)),
+        "unverified": is_unverified,
+        "restarts": any(unit.pid and required_action(unit) == "restart" for unit in units),
+        "paused": (ROOT / PAUSED).exists(),
+        "has_proxy": has_proxy,
         "active": bool(units) and holds_virtual_address(virtual_addresses),
         "has_node": any(name.startswith("rocinante@") for name in list_services()),
         "has_package": (ROOT / PACKAGE).exists(),

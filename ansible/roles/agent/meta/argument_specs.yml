@@ -14,6 +14,14 @@ argument_specs:
           The access token that the host's agents and sniffers present if the nodes require one. It is written to
           /etc/rocinante/agents.env. If empty, the role removes a token that it wrote earlier, but keeps one that was
           written manually.
+      agent_before_tasks:
+        type: str
+        default: ""
+        description: A task file that runs for a host before its agents restart or its proxy reloads.
+      agent_after_tasks:
+        type: str
+        default: ""
+        description: A task file that runs afterwards, once the host works again.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

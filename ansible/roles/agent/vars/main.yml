@@ -2,6 +2,19 @@
 agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
+agent_proxy_call: |
+  {{ lookup('ansible.builtin.file', 'host_proxy.py') }}
+  main("{{ agent_proxy_command }}", {{ agent_proxy_request | default({}) | to_json | to_json }})
+agent_proxy_plan: "{{ agent_proxy_planned.stdout | from_json }}"
+# Exists while the unit is running.
+agent_affinity_invocation: /run/systemd/units/invocation:rocinante-affinity.service
+agent_has_hooks: "{{ (agent_before_tasks ~ agent_after_tasks) | length > 0 }}"
+agent_hook_directories: ["{{ inventory_dir | default(playbook_dir, true) }}", "{{ '.' | realpath }}", "{{ playbook_dir }}"]
+# Whether the tasks before a restart have run without those after it, also in an earlier run.
+agent_is_paused: "{{ agent_paused | default(agent_state.paused) }}"
+agent_stopped_advice: >-
+  No further host was changed.{{ ' rocinante_agent_after_tasks has not run for this one.' if agent_is_paused else '' }}
+  Fix the cause, then run this again.
 agent_has_node: "{{ 'rocinante' in group_names }}"
 agent_has_config: "{{ agent_state.config | length > 0 or agent_cluster.stat.exists | default(false) }}"
 agent_version_matches: "{{ install_mismatch | default('') | length == 0 }}"

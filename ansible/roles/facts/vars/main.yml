@@ -35,7 +35,13 @@ facts_known:
 facts_prefixed:
   - rocinante_affinity_listen
   - rocinante_affinity_options
+  - rocinante_affinity_probe
+  - rocinante_affinity_proxy
+  - rocinante_affinity_proxy_files
+  - rocinante_affinity_proxy_options
   - rocinante_affinity_services
+  - rocinante_agent_after_tasks
+  - rocinante_agent_before_tasks
   - rocinante_agent_timeout_s
   - rocinante_agent_token
   - rocinante_balancer_listen

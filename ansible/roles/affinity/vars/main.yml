@@ -1,0 +1,17 @@
+---
+affinity_services_text: "{{ lookup('rocinante.cluster.services', 'affinity_services') | string }}"
+# The input of the agent role's files/host_proxy.py.
+affinity_request:
+  services: "{{ affinity_services_text | string }}"
+  options: |
+    # Written by the affinity role. Read by rocinante-affinity.service.
+    AFFINITY_OPTIONS=--listen {{ affinity_listen }}{{ ' ' ~ affinity_options if affinity_options else '' }}
+  is_dry_run: "{{ ansible_check_mode }}"
+  settings:
+    proxy: "{{ affinity_proxy }}"
+    files: "{{ affinity_proxy_files }}"
+    options: "{{ affinity_proxy_options }}"
+    probe: "{{ [affinity_probe] | flatten }}"
+    protocols: >-
+      {{ (affinity_services_text | from_yaml).services.values() | map(attribute='protocol', default='http') | unique | sort
+         if affinity_proxy == 'nginx' else [] }}
