@@ -42,6 +42,7 @@ SYSTEMS: Final = {
     "debian": System("bookworm", "http://deb.debian.org/debian"),
     "debian13": System("trixie", "http://deb.debian.org/debian"),
     "agents": System("bookworm", "http://deb.debian.org/debian"),
+    "proxies": System("bookworm", "http://deb.debian.org/debian"),
     "ubuntu": System(
         "noble", "http://archive.ubuntu.com/ubuntu", "/usr/share/debootstrap/scripts/gutsy",
         "pool/main/u/ubuntu-keyring/ubuntu-keyring_2023.11.28.1_all.deb",
@@ -65,6 +66,7 @@ PACKAGES: Final = (
 EXTRA_PACKAGES: Final = {
     "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
     "agents": ("curl", "haproxy", "keepalived", "kmod", "nftables"),
+    "proxies": ("libnginx-mod-http-lua", "nginx"),
 }
 """Additional packages, by system."""
 FILES: Final = {

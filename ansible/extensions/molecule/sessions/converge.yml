@@ -1,39 +1,36 @@
 ---
-- name: Upgrade from the previous release
-  hosts: localhost
+- name: Install the user's application and site
+  hosts: app
+  become: true
   gather_facts: false
-  vars:
-    run_play_vars: {affinity_services: "{{ lab_directory }}/services.yaml"}
   tasks:
-    - name: Write services that the previous release can read
+    - name: Copy the application
       ansible.builtin.copy:
-        content: "services: {web: {check: false, backends: ['127.0.0.1:1', '127.0.0.1:2']}}"
-        dest: "{{ lab_directory }}/services.yaml"
+        src: ../files/shop.py
+        dest: /opt/shop.py
         mode: "0644"
 
-    - name: Deploy the node and the agent
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      loop: [site.yml, sticky_sessions.yml]
-      loop_control: {loop_var: run_playbook}
+    - name: Write its unit
+      ansible.builtin.copy:
+        content: "[Service]\nExecStart=/usr/bin/python3 /opt/shop.py\n"
+        dest: /etc/systemd/system/shop.service
+        mode: "0644"
 
-    - name: Store a session
-      ansible.builtin.uri:
-        url: http://127.0.0.1:8082/assign/web
-        method: POST
-        headers: {X-Affinity-Key: ann}
-      register: sessions_assigned
-      delegate_to: dc1a
+    - name: Start the application
+      ansible.builtin.import_tasks: ../tasks/restart_shop.yml
 
-    - name: Upgrade the node and the agent
+    - name: Write a site for the files that the previous release generates
+      ansible.builtin.import_tasks: ../tasks/site.yml
+      vars:
+        site_routes: include /etc/nginx/rocinante-server.conf; location / { try_files "" @rocinante_shop; }
+
+- name: Deploy the previous release
+  hosts: localhost
+  gather_facts: false
+  tasks:
+    - name: Deploy the node, the agents and the proxies' files
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_playbook: upgrade.yml
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
-
-    - name: Verify that the session has its backend
-      ansible.builtin.uri:
-        url: http://127.0.0.1:8082/lookup/web
-        headers: {X-Affinity-Key: ann}
-      register: sessions_found
-      failed_when: sessions_found.x_affinity_backend != sessions_assigned.x_affinity_backend
-      delegate_to: dc1a
+        run_playbook: site.yml
+        run_vars:
+          rocinante_affinity_proxy_files: {http: /etc/nginx/conf.d/rocinante.conf, server: /etc/nginx/rocinante-server.conf}

@@ -5,9 +5,18 @@
   vars:
     sessions_services: "{{ lab_source }}/ansible/extensions/molecule/files/applications.yaml"
     run_play_vars:
-      affinity_services: "{{ sessions_services }}"
+      rocinante_affinity_services: "{{ sessions_services }}"
+      rocinante_affinity_proxy: ""
       rocinante_package: "{{ lab_packages }}/rocinante_next.deb"
   tasks:
+    - name: Deploy the services, and leave the proxy to the operator
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: sticky_sessions.yml
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
+        run_options: [--limit=dc1a]
+        run_prints: ["config nginx --part upstreams --agent 127.0.0.1:8082 > /etc/nginx/conf.d/rocinante.conf"]
+
     - name: Start the applications, proxies and users in the host's network
       ansible.builtin.command:
         argv:
@@ -24,12 +33,6 @@
       register: sessions_users
       changed_when: true
 
-    - name: Deploy the services
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: sticky_sessions.yml
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
-
     - name: Wait until the users are logged in
       ansible.builtin.wait_for:
         path: "{{ lab_directory }}/browsing"
@@ -39,7 +42,8 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: upgrade.yml
-        run_prints: [Restart or reload the outdated agents]
+        run_options: [--limit=dc1a]
+        run_prints: [Restart or reload the outdated agents, keeps the files that another version generated]
 
     - name: Kill the agent # noqa: command-instead-of-module
       ansible.builtin.command:
@@ -52,7 +56,7 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: rotate_secrets.yml
-        run_vars: {rocinante_tokens: [first-0123456789abcdef], agent_token: first-0123456789abcdef}
+        run_vars: {rocinante_tokens: [first-0123456789abcdef], rocinante_agent_token: first-0123456789abcdef}
         run_prints: [Restart or reload the outdated agents]
 
     - name: Stop the users
