@@ -83,7 +83,7 @@ from tests.benchmarks.fleet.scenarios import (
     measure_rate,
     measure_start,
 )
-from tests.benchmarks.fleet.search import PRECISION
+from tests.benchmarks.fleet.search import PRECISION, PROBES_MAX
 from tests.benchmarks.fleet.setups import Setup, parse_setups
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
 from tests.benchmarks.harness import comma_separated, create_parser
@@ -199,6 +199,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--precision", type=float, default=PRECISION, help="ratio between the rates of a search (default: %(default)s)"
     )
+    parser.add_argument("--probes", type=int, default=PROBES_MAX, help="limit for a search (default: %(default)s)")
     parser.add_argument("--seconds", type=float, help="duration of a turn or probe")
     parser.add_argument("--flows", type=int, default=1_000_000, help="size of the table in `start`")
     options = parser.parse_args()
@@ -207,7 +208,7 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"{min(unknown)!r} is not one of {', '.join([*_GROUPS, *SCENARIOS])}")
     if not options.precision >= 1.02:
         parser.error("--precision must be at least 1.02")
-    for name in ("runs", "rounds", "seconds", "flows"):
+    for name in ("runs", "rounds", "probes", "seconds", "flows"):
         if (value := getattr(options, name)) is not None and not value > 0:
             parser.error(f"--{name} must be positive")
     if (options.rate or 0) < 0:
@@ -256,6 +257,7 @@ def run_in_sequence(
                 rate=options.rate,
                 previous_rate=rates.get((setup.name, scenario.shape), 0),
                 precision=options.precision,
+                probes_max=options.probes,
             )
             metrics = scenario.measure(plan)
             if scenario.measure is measure_rate:

@@ -116,7 +116,9 @@ class Fleet:
         for number, port in enumerate(self._ports[: self._watch_count]):
             # Every follower gets every filter, as when balancers choose at random.
             endpoint = target.followers[number // (filters or 1) % len(target.followers)]
-            connection, request = target.connect_watch(endpoint, port if filters else None, is_mirror=self._is_mirror)
+            connection, request = target.connect_watch(
+                endpoint, port if filters else None, self._balancers[number].session, is_mirror=self._is_mirror
+            )
             self.generator.start_watch(
                 connection,
                 request,

@@ -22,7 +22,7 @@ from tests.benchmarks.fleet.balancers import (
 from tests.benchmarks.fleet.flows import FIRST_PORT
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
 from tests.benchmarks.fleet.results import Metrics, format_metrics
-from tests.benchmarks.fleet.search import PRECISION, find_highest_rate
+from tests.benchmarks.fleet.search import PRECISION, PROBES_MAX, find_highest_rate
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
 from tests.benchmarks.fleet.wire import TIMEOUT_S
 
@@ -49,6 +49,7 @@ class RunPlan:
     previous_rate: float = 0
     """The latest result of a search with this fleet and system."""
     precision: float = PRECISION
+    probes_max: int = PROBES_MAX
 
     def start_fleet(self, stack: ExitStack) -> Fleet:
         fleet = Fleet(stack, self.start_target(stack), self.shape)
@@ -97,7 +98,7 @@ def _search_rate(plan: RunPlan) -> Metrics:
             _log(f"{'pass' if has_passed else 'fail'} {format_metrics(probe)}")
             return has_passed
 
-        return probes[find_highest_rate(is_sustained, plan.previous_rate, plan.precision)]
+        return probes[find_highest_rate(is_sustained, plan.previous_rate, plan.precision, plan.probes_max)]
 
 
 def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:

@@ -23,7 +23,9 @@ _FAILURES: Final = 3
 therefore counts only once."""
 
 
-def find_highest_rate(probe: Callable[[int], bool], previous: float = 0, precision: float = PRECISION) -> int:
+def find_highest_rate(
+    probe: Callable[[int], bool], previous: float = 0, precision: float = PRECISION, probes_max: int = PROBES_MAX
+) -> int:
     """Returns the highest rate that two probes have reached, or 0. `probe` offers a rate, and returns whether the
     system sustained it. The rates are a geometric series, whose *levels* are numbered from 0."""
     step_max = max(1, round(math.log(_STEP_RATIO_MAX, precision)))
@@ -31,7 +33,7 @@ def find_highest_rate(probe: Callable[[int], bool], previous: float = 0, precisi
     step = 1 if previous else step_max
     passes, failures = [-1, -1], []
     outcomes: list[bool] = []
-    while len(outcomes) < PROBES_MAX:
+    while len(outcomes) < probes_max:
         has_passed = probe(round(RATE_MIN * precision**level))
         if has_passed:
             passes.append(level)

@@ -79,8 +79,11 @@ class Target(ABC):
         """Opens connections for claims and releases."""
 
     @abstractmethod
-    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
-        """Opens a connection for a watch. Only Rocinante is measured with a filter, or watched without a mirror."""
+    def connect_watch(
+        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
+    ) -> tuple[RawConnection, Request]:
+        """Opens a connection for the watch of the balancer that writes in `session`. Only Rocinante is measured with a
+        filter, or watched without a mirror."""
 
     @abstractmethod
     def count_flows(self) -> int:
@@ -180,7 +183,9 @@ class RocinanteTarget(Target):
             raise FleetFailure(f"the node has no write stream with direct frames ({response}); use rocinante+unary")
         return BalancerConnection(connection, session, stream)
 
-    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+    def connect_watch(
+        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
+    ) -> tuple[RawConnection, Request]:
         connection = GrpcConnection(endpoint, self._watch_token)
         request = flow_pb2.WatchFlowsRequest(
             filter=flow_pb2.FlowFilter(port=[port] if port else []),
@@ -191,6 +196,8 @@ class RocinanteTarget(Target):
             heartbeats=True,
             merged=True,
             may_reload=is_mirror,
+            packed=True,
+            holder=None if is_mirror else flow_pb2.FlowHolder(sessions=[session], omits_own=True),
             await_links=True,
         )
         return connection, Request(
@@ -252,7 +259,9 @@ class EtcdTarget(Target):
             balancers.append(BalancerConnection(connection, claim_headers=headers))
         return balancers
 
-    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+    def connect_watch(
+        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
+    ) -> tuple[RawConnection, Request]:
         assert (port, is_mirror) == (None, True)
         connection = GrpcConnection(endpoint)
         request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\1"))
@@ -297,7 +306,9 @@ class RedisTarget(Target):
     def connect_balancers(self, count: int) -> list[BalancerConnection]:
         return [BalancerConnection(RawConnection(self.leader, has_tls=self._has_tls)) for _ in range(count)]
 
-    def connect_watch(self, endpoint: str, port: int | None, *, is_mirror: bool) -> tuple[RawConnection, Request]:
+    def connect_watch(
+        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
+    ) -> tuple[RawConnection, Request]:
         assert (port, is_mirror) == (None, True)
         return RawConnection(endpoint, has_tls=self._has_tls), Request(encode_command(b"SUBSCRIBE", b"flows"))
 

@@ -22,7 +22,7 @@ from rocinante.client.methods import REPORT_AGENT
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.net.messages import MessageReader
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
-from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest
+from rocinante.pb.v1.flow_pb2 import WatchFlowsRequest, WriteFlowsRequest
 from tests.benchmarks.fleet.balancers import Fleet, FleetShape, Watches
 from tests.benchmarks.fleet.flows import FIRST_PORT, make_backend, make_flow
 from tests.benchmarks.fleet.targets import RocinanteTarget
@@ -40,7 +40,8 @@ class Call(NamedTuple):
 
 
 class RecordingProxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a node, and records the first call of each method and all requests of write streams."""
+    """Forwards connections to a node, and records all requests of write streams, the latest watch, and the first call
+    of each other method."""
 
     def __init__(self, stack: ExitStack, node: str) -> None:
         super().__init__((HOST, 0), socketserver.BaseRequestHandler)
@@ -64,7 +65,8 @@ class RecordingProxy(socketserver.ThreadingTCPServer):
                         headers: dict[Any, Any] = dict(event.headers)
                         headers |= {name: "" for name in VARYING_HEADERS if name in headers}
                         streams[event.stream_id] = Call(headers, bytearray())
-                        self.calls.setdefault(headers[":path"], streams[event.stream_id])
+                        if headers[":path"] not in self.calls or headers[":path"] == FLOW_WATCH.path:
+                            self.calls[headers[":path"]] = streams[event.stream_id]
                     elif isinstance(event, DataReceived):
                         streams[event.stream_id].body.extend(event.data)
                         if streams[event.stream_id].headers[":path"] == FLOW_WRITE.path:
@@ -79,6 +81,17 @@ def list_writes(proxy: RecordingProxy, number: int) -> list[WriteFlowsRequest]:
         for name in ("session", "seq", "ack", "timeout_ms"):
             setattr(request, name, min(1, getattr(request, name)))
     return requests
+
+
+def get_watch(proxy: RecordingProxy) -> WatchFlowsRequest:
+    """Returns the latest watch request, without its position. Its sessions are reduced to whether they have written."""
+    request = WatchFlowsRequest.FromString(bytes(proxy.calls[FLOW_WATCH.path].body[5:]))
+    request.ClearField("from_index")
+    request.ClearField("history")
+    if request.holder.sessions:
+        writers = {WriteFlowsRequest.FromString(write).session for write in proxy.writes}
+        request.holder.sessions[:] = [int(session in writers) for session in request.holder.sessions]
+    return request
 
 
 def list_report_fields(proxy: RecordingProxy) -> set[str]:
@@ -125,6 +138,8 @@ def test_generator_sends_requests_of_real_affinity(
             affinity.get_or_assign(make_flow(2), lambda: make_backend(2))
             affinity.release(make_flow(2))
             wait_until(lambda: REPORT_AGENT.path in real.calls, "the affinity reports")
+            if shape.watches is Watches.REASSIGNMENTS:
+                wait_until(lambda: bool(get_watch(real).holder.sessions), "the watch names the session")
         target.client.flows.delete([make_flow(1)])
         monkeypatch.setattr(target, "leader", generated.endpoint)
         monkeypatch.setattr(target, "followers", [generated.endpoint])
@@ -135,7 +150,7 @@ def test_generator_sends_requests_of_real_affinity(
         fleet.generator.run_until(lambda: REPORT_AGENT.path in generated.calls, "the simulated balancer reports")
     assert [request.WhichOneof("request") for request in list_writes(real, 2)] == ["update", "delete"]
     assert list_writes(generated, 2) == list_writes(real, 2)
-    assert generated.calls[FLOW_WATCH.path] == real.calls[FLOW_WATCH.path]
-    for method in (FLOW_WRITE, REPORT_AGENT):
+    assert get_watch(generated) == get_watch(real)
+    for method in (FLOW_WATCH, FLOW_WRITE, REPORT_AGENT):
         assert generated.calls[method.path].headers == real.calls[method.path].headers
     assert list_report_fields(generated) == list_report_fields(real) > {"instance"}

@@ -59,6 +59,17 @@ def test_repeated_rate_search_needs_fewest_probes() -> None:
     assert simulate_search(40_000, rate) == (rate, PROBES_MIN)
 
 
+def test_rate_search_stops_at_probe_limit_with_sustained_rate() -> None:
+    rates: list[int] = []
+
+    def probe(rate: int) -> bool:
+        rates.append(rate)
+        return True
+
+    assert find_highest_rate(probe, probes_max=4) == rates[2]
+    assert len(rates) == 4
+
+
 def make_runs(*runs: list[float]) -> Runs:
     return [[{"leader_us/flow": value, "flows/s": 1} for value in run] for run in runs]
 
