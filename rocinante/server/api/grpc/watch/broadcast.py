@@ -341,9 +341,10 @@ def _encode_for_holders(
     assert isinstance(view, FlowView)
     build = partial(build_ordered_responses, start_index=after_index, last_index=last_index, split_entries=view.pieces)
     shared = view.encode_reassignments(routed.shared, after_index)
+    candidates = list(routed.by_member) if len(routed.by_member) < len(group.members) else list(group.members)
     own_bodies = {
         member: build(shared + events)
-        for member in min(routed.by_member, group.members, key=len)
+        for member in candidates
         if member.group is group
         and (events := view.encode_reassignments(routed.by_member.get(member, ()), after_index))
     }
