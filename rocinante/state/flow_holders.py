@@ -64,7 +64,7 @@ def _iter_updated_keys(updates: Sequence[LogCommand]) -> Iterator[_UpdatedKeys]:
     """Yields the keys of FLOW_UPDATE commands.
 
     The commands of a round differ only in their records. One is therefore decoded, and the records of those that start
-    with the same bytes are read together, which takes a twentieth of the time."""
+    with the same bytes are read together, which takes a sixth of the time for 30 commands."""
     position = 0
     while position < len(updates):
         _, session, _, _, body = updates[position]

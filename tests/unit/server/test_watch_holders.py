@@ -23,9 +23,9 @@ from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.holders import ALL_HOLDERS
-from tests.unit.server.test_watch_broadcast import RecordingCall, on_event_loop
+from tests.support.event_loop import on_event_loop
+from tests.unit.state.holder_helpers import FIRST, SECOND, sign
 from tests.unit.state.link_helpers import flow
-from tests.unit.state.test_flow_holders import FIRST, SECOND, sign
 
 HEARTBEAT = pb.WatchFlowsResponse(heartbeat=pb.WatchHeartbeat(index=1)).SerializeToString()
 
@@ -60,6 +60,20 @@ def read_changes(member):
 def group_deletions(changes):
     """Disregards the order of the consecutive deletions of a log entry."""
     return [sorted(group) for _, group in groupby(changes, lambda change: (change[0], len(change[1])))]
+
+
+class RecordingCall:
+    def __init__(self):
+        self.responses = []
+        self.is_writable = True
+
+    def try_write(self, message, *, is_urgent=False):
+        if self.is_writable:
+            self.responses.append(message)
+        return self.is_writable
+
+    async def write(self, message):
+        self.responses.append(message)
 
 
 class Node:

@@ -12,7 +12,7 @@ from rocinante.flows import Backend, FlowRecord, FlowTuple, decode_batch, encode
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeKind, FlowKeyBuffer
-from tests.unit.server.test_watch_status_records import make_run, make_view, parse_events
+from tests.unit.server.watch_helpers import make_run, make_view, parse_events
 from tests.unit.state.link_helpers import delete_changes, flow, new_cluster, put, put_changes
 
 NOW_MS = 1_800_000_000_000

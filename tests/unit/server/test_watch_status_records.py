@@ -12,13 +12,13 @@ from rocinante.flows import decode_batch, encode_batch
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.session import SESSION_ZONE
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc.watch.flows import FlowView
-from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody
+from rocinante.server.api.grpc.watch.view import ResponseBody
 from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import RowRange, encode_expire
 from tests.support.status_records import CONNECTIONS, STATUS_RECORDS, VISIBLE_RECORDS, get_keys
+from tests.unit.server.watch_helpers import make_run, make_view, parse_events
 from tests.unit.state.link_helpers import delete, new_cluster, put, put_changes
 
 SESSIONS = [record for record in VISIBLE_RECORDS if record not in CONNECTIONS]
@@ -31,19 +31,6 @@ FILTERS = {
 }
 with_filters = pytest.mark.parametrize(("flow_filter", "expected"), FILTERS.values(), ids=FILTERS)
 with_options = pytest.mark.parametrize("option", ["pieces", "merged", "reassignments"])
-
-
-def make_view(flow_filter: pb.FlowFilter, **options: bool) -> FlowView:
-    return FlowView.from_request(pb.WatchFlowsRequest(filter=flow_filter, **{"batches": True} | options))
-
-
-def make_run(history: list[AppliedEvents]) -> EntryRun:
-    entries = iter(history)
-    return EntryRun(SimpleNamespace(get=lambda _timeout_s: next(entries, None), index=history[-1].index))
-
-
-def parse_events(bodies: Iterable[ResponseBody]) -> list[pb.FlowEvent]:
-    return [event for body in bodies for event in pb.WatchFlowsResponse.FromString(b"".join(body.parts)).events]
 
 
 def read_keys(bodies: Iterable[ResponseBody], event_type: int = pb.FlowEvent.PUT) -> set[bytes]:

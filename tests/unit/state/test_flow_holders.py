@@ -18,7 +18,9 @@ from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_commands import decode_put, encode_delete, encode_put
 from rocinante.tables.flow_rows import iter_batch_keys, parse_batch
 from rocinante.tables.holders import ALL_HOLDERS, compute_signatures
+from tests.unit.state.flow_workload import SESSIONS, Workload
 from tests.unit.state.harness import snapshot_chunks, state_digest
+from tests.unit.state.holder_helpers import FIRST, SECOND, sign
 from tests.unit.state.link_helpers import (
     Cluster,
     delete,
@@ -30,14 +32,8 @@ from tests.unit.state.link_helpers import (
     put,
     put_changes,
 )
-from tests.unit.state.test_flow_write_runs import SESSIONS, Workload
 
-FIRST, SECOND = 0x0001_0002_0003_0004, 0x0005_0006_0007_0008
 CLAIM = FlowUpdateOptions(ExistenceCondition.ABSENT, now_ms=1)
-
-
-def sign(*sessions):
-    return int(np.bitwise_or.reduce(compute_signatures(np.array(sessions, np.uint64))))
 
 
 class HolderCluster:
