@@ -183,6 +183,8 @@ def test_backup_saves_available_datacenters_and_reports_others(hosts: LocalHosts
             client.kv.put("k", "z")
         status, output = hosts.run_playbook("playbooks/backup.yml")
     assert status == 0, output
+    assert "fatal:" not in output
+    assert "Left out: a (down)" in output
     assert sorted(read_header(file).datacenter for file in (hosts.root / "backups").iterdir()) == ["dc1", "dc1", "dc2"]
 
 

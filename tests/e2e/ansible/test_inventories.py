@@ -40,6 +40,17 @@ def test_default_inventory_is_refused_before_any_connection(tmp_path, playbook):
     assert "UNREACHABLE" not in result.stdout
 
 
+@pytest.mark.parametrize("playbook", ["site.yml", "rocinante.cluster.site"])
+def test_failed_run_ends_with_a_summary(tmp_path, playbook):
+    summary = run_ansible(tmp_path, "ansible-playbook", playbook).stdout.partition("\nSUMMARY")[2]
+    assert summary.splitlines()[1:] == [
+        "Changed: nothing",
+        "Left out: no host",
+        "Failed on dc1a: Verify that the example inventory has been edited",
+        "Next: Follow the error message above, then run site.yml again.",
+    ]
+
+
 @pytest.mark.parametrize("playbook", ["site", "upgrade", "rotate_secrets", "agents", "gateways"])
 def test_prefixed_group_hides_the_unprefixed_ones(tmp_path, playbook):
     arguments = ("--list-hosts", f"playbooks/{playbook}.yml")
