@@ -127,7 +127,8 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     def _list_next_steps(self, has_failed: bool) -> list[str]:
         steps = list(self._next_steps)
         if has_failed:
-            steps.append(f"{'Then run' if steps else 'Follow the error message above, then run'} {self._playbook} again.")
+            first = "Then" if steps else "Follow the error message above, then"
+            steps.append(f"{first} run {self._playbook} again.")
         elif ansible.context.CLIARGS.get("check"):
             steps[:0] = [f"Run {self._playbook} without --check."] if self._changes else []
         else:
