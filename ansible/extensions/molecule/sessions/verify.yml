@@ -39,9 +39,10 @@
         timeout: 180
 
     - name: Upgrade the node and the agent
-      ansible.builtin.include_tasks: ../tasks/run.yml
+      ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_playbook: upgrade.yml
+        run_hooked: [dc1a]
         run_options: [--limit=dc1a]
         run_prints: [Restart or reload the outdated agents, keeps the files that another version generated]
 

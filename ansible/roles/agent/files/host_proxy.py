@@ -268,7 +268,7 @@ def load_services(text: str | None) -> None:
 def select_paths(settings: Json) -> dict[str, str]:
     """Returns the path of each generated file by its part. Caddy and Envoy have one part, with their name."""
     proxy = settings["proxy"]
-    parts = NGINX_PARTS if proxy == "nginx" else (proxy,)
+    parts: tuple[str, ...] = NGINX_PARTS if proxy == "nginx" else (proxy,)
     for part, path in settings["files"].items():
         if part not in parts or not str(path).startswith("/"):
             raise ProxyProblem(f"the files of {proxy} must map {' or '.join(parts)} to absolute paths, not {part}")
