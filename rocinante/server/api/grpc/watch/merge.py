@@ -29,8 +29,10 @@ def group_flow_changes(entries: Iterable[AppliedEvents]) -> list[FlowChangeEvent
     """Returns the flow changes of log entries with the writes before the removals, and each of these combined.
 
     Claims and releases alternate, so combining only consecutive writes would leave batches too small to pack. A group
-    ends before a write of a flow that it removes, so the changes of each flow keep their order. For 50 entries with both, a
-    mirror then applies 2 events instead of 100, and receives 37 bytes per IPv4 flow and release instead of 107."""
+    ends before a write of a flow that it removes, so the changes of each flow keep their order.
+
+    For 50 entries with both, a mirror then applies 2 events instead of 100, and receives 37 bytes per IPv4 flow and
+    release instead of 107."""
     grouped: list[FlowChangeEvent] = []
     group = _ChangeGroup()
     for entry in entries:
