@@ -4,7 +4,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Copy the application
+    - name: Copy the application # noqa: no-relative-paths  (the scenarios share their files)
       ansible.builtin.copy:
         src: ../files/shop.py
         dest: /opt/shop.py
