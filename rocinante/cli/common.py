@@ -83,7 +83,7 @@ class CliSettings:
     command_name: str = ""
     """Name of the running subcommand."""
     uses_node_token: bool = False
-    """Whether `resolve_endpoints` exported the token of the local node or agents to the environment."""
+    """Whether `resolve_endpoints` exported the local node's token to the environment."""
 
     @property
     def is_json_or_yaml(self) -> bool:
@@ -129,8 +129,6 @@ class CliSettings:
             if config.tls.files is not None and not config.tls.plain:
                 os.environ.setdefault(CACERT_ENV_VAR, str(config.tls.authority))
                 _use_node_certificate_if_required(config)
-            if config_file == LOCAL_CONFIG_FILE:
-                self._load_agents_token()
             return tuple(format_endpoint(node.address, node.port) for node in config.controllers)
         return parse_endpoints(None)
 
@@ -154,6 +152,7 @@ class CliSettings:
         from rocinante.cli.diagnostics import explain_unavailable, raise_if_unreachable
 
         endpoints = self.resolve_endpoints()
+        self._load_agents_token_if_needed(endpoints)
         with self.create_client() as client:
             client._connection.router.on_seeds_unreachable = partial(
                 raise_if_unreachable, waits=self.timeout_s is not None
@@ -200,15 +199,22 @@ class CliSettings:
             os.environ[TOKEN_ENV_VAR] = read_client_token(file)
             self.uses_node_token = True
 
-    def _load_agents_token(self) -> None:
-        """Exports the token of this host's agents, unless there are other credentials. A token would take precedence
-        over a certificate."""
+    def _load_agents_token_if_needed(self, endpoints: tuple[str, ...]) -> None:
+        """Exports the token of this host's agents, if their cluster refuses a caller without credentials. If it admits
+        one, that caller may have more permissions than the agents."""
+        from rocinante.client import Client
         from rocinante.net.tokens import TOKEN_ENV_VAR, read_environment_token
 
+        is_local = self.config in (None, LOCAL_CONFIG_FILE) and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR))
         has_credentials = TOKEN_ENV_VAR in os.environ or os.environ.get(CERT_ENV_VAR)
-        if not has_credentials and (token := read_environment_token(LOCAL_AGENTS_FILE)):
-            os.environ[TOKEN_ENV_VAR] = token
-            self.uses_node_token = True
+        if not is_local or has_credentials or not (token := read_environment_token(LOCAL_AGENTS_FILE)):
+            return
+        # The command's own request reports any other error.
+        with Client(endpoints, timeout_s=self.effective_timeout_s) as client, suppress(errors.RocinanteError):
+            try:
+                client.cluster.status()
+            except errors.Unauthenticated:
+                os.environ[TOKEN_ENV_VAR] = token
 
 
 def get_settings(ctx: typer.Context) -> CliSettings:
@@ -282,7 +288,8 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--token-file FILE",
             "Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, "
-            f"then the token file of --config, then {LOCAL_TOKEN_FILE} or {LOCAL_AGENTS_FILE} if readable).",
+            f"then the token file of --config, then {LOCAL_TOKEN_FILE} if readable, "
+            f"then {LOCAL_AGENTS_FILE} if the cluster requires a token).",
             lambda run, value: run.load_token_file(value),
         ),
     ] = None,

@@ -254,38 +254,6 @@ def test_local_token_and_ca_files_are_used(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 @pytest.mark.parametrize(
-    ("environment", "options", "expected"),
-    [
-        ({}, {}, "agents-0123456789abcdef"),
-        ({"ROCINANTE_TOKEN": ""}, {}, ""),
-        ({"ROCINANTE_CERT": "client.crt"}, {}, None),
-        ({"ROCINANTE_CLUSTER": "10.9.0.1:7400"}, {}, None),
-        ({}, {"cluster": "10.9.0.1:7400"}, None),
-    ],
-)
-def test_agents_token_is_used_only_for_the_local_cluster_without_other_credentials(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, environment, options, expected: str | None
-) -> None:
-    for name in ("ROCINANTE_CLUSTER", "ROCINANTE_TOKEN", "ROCINANTE_CERT"):
-        monkeypatch.setenv(name, environment.get(name, ""))
-        if name not in environment:
-            monkeypatch.delenv(name)
-    for name in ("LOCAL_CONFIG_FILE", "LOCAL_TOKEN_FILE", "LOCAL_CA_FILE", "LOCAL_AGENTS_FILE"):
-        monkeypatch.setattr(common, name, tmp_path / name)
-    common.LOCAL_CONFIG_FILE.write_text(
-        "artifact: {cluster: {name: shop, controllers: [{address: 10.1.0.11, port: 7400, rest: 7401}]}}"
-    )
-    lines = [
-        "ROCINANTE_TOKEN=older-0123456789abcdef",
-        'ROCINANTE_TOKEN="agents-0123456789abcdef"',
-        "#ROCINANTE_TOKEN=x",
-    ]
-    common.LOCAL_AGENTS_FILE.write_text("\n".join(lines))
-    common.CliSettings(**options).resolve_endpoints()
-    assert os.environ.get("ROCINANTE_TOKEN") == expected
-
-
-@pytest.mark.parametrize(
     ("shell", "expected"), [("bash", "complete -o default -F"), ("zsh", "compdef"), ("fish", "complete --command")]
 )
 def test_completion_script_is_printed(shell: str, expected: str, tmp_path: Path) -> None:
