@@ -287,7 +287,7 @@ bench-flows: setup-dev ## Compare flow write throughput with Redis and etcd (6 m
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.compare $(ARGS)
 
-bench-fleet: setup-dev ## Compare a fleet of balancers with etcd and Redis (an hour; ARGS="mirror --rounds 1")
+bench-fleet: setup-dev ## Compare a fleet of balancers with Redis (15 minutes; ARGS="costs --runs 1")
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
