@@ -8,10 +8,9 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import cast
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, cast
 
-from rocinante import native
 from rocinante.net import bypass, constants, http2
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
 from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
@@ -19,6 +18,9 @@ from rocinante.net.http2_extension_frames import PREFACE
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
 from rocinante.net.messages import GrpcCallError, MessageReader, try_parse_single_message
 from rocinante.net.metadata import Headers, Metadata
+
+if TYPE_CHECKING:
+    from rocinante.native._compiled import DataFrameCodec
 
 
 class GrpcStreamState:
@@ -106,8 +108,6 @@ class GrpcConnection(Http2EventListener):
         """Whether any data was sent since the last `check_keepalive`."""
         self.backlog_bytes = 0
         """Message bytes that remained unsent after the last `data_to_send`."""
-        self.codec = native.compiled.DataFrameCodec(0 if is_client else len(PREFACE))
-        """Carries a stream's messages after `start_bypass`."""
         self._bypass_backoff_sends = 0
 
     # --- byte stream
@@ -162,6 +162,13 @@ class GrpcConnection(Http2EventListener):
             raise FatalConnectionError("keepalive ping timed out")
 
     # --- bypassing the HTTP/2 library (`bypass.py`)
+
+    @cached_property
+    def codec(self) -> DataFrameCodec:
+        """Carries a stream's messages after `start_bypass`."""
+        from rocinante import native  # its Python fallback imports numpy, which a client may never need
+
+        return native.compiled.DataFrameCodec(0 if self._is_client else len(PREFACE))
 
     def start_bypass(self, stream_id: int) -> bool:
         """Starts `codec` for a stream, unless the connection is busy otherwise. Returns whether it did. Call it before
