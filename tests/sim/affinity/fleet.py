@@ -150,8 +150,8 @@ class Balancer:
         return result
 
     def check_table(self) -> None:
-        if not self.process.threads:
-            return  # not started, or killed in the middle of a change
+        if not (self.process.threads and hasattr(self, "affinity")):
+            return  # killed in the middle of a change, or a plain client
         try:
             self.affinity._table.check_invariants()
         except AssertionError as error:
