@@ -1,4 +1,4 @@
-// State timeline of the last hour, or of the whole life of a younger cluster. It has one band per node, per link
+// State timeline of the last hour, or since the start of a younger cluster. It has one band per node, per link
 // direction and for the agents, colored during incidents. A write latency chart follows.
 // The leftmost colored span shows what failed first.
 import { get } from "./api.js";
