@@ -96,7 +96,7 @@ KERNEL_BALANCER: Final = (
             "an enabling is confirmed before it is applied",
             "enabling_is_confirmed_only_after_it_is_applied",
             _STATUS,
-            "not self._rules.has_applied_states",
+            "not self._rules.is_in_effect",
             "False",
         ),
         (

@@ -38,8 +38,8 @@ class KernelRules(Protocol):
         """Notes that the pool may have changed."""
 
     @property
-    def has_applied_states(self) -> bool:
-        """Whether the kernel follows the pool's states."""
+    def is_in_effect(self) -> bool:
+        """Whether the kernel follows the pool's states, and has every backend that should get new flows."""
 
     def select_targeted(self, backends: Iterable[Backend]) -> set[Backend]:
         """Returns the backends to which the kernel may be sending new flows."""
@@ -154,7 +154,7 @@ class SharedStatus:
             leased |= self._rules.select_targeted(self._connections.list_backends())
         self._connections.add_counts(entries, now_s, leased)
         digest = self._view.intents_digest
-        if not leased.isdisjoint(self._pool.states) or (self._rules and not self._rules.has_applied_states):
+        if not leased.isdisjoint(self._pool.states) or (self._rules and not self._rules.is_in_effect):
             digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
         elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members

@@ -58,11 +58,16 @@ class ServiceRules:
         self._applied = self._applied_states = self._applying = None
 
     @property
-    def has_applied_states(self) -> bool:
-        return self._applied_states == self._states
+    def is_in_effect(self) -> bool:
+        has_all_targets = all(self.plan.targets.keys() <= plan.targets.keys() for plan in self._list_kernel_plans())
+        return self._applied_states == self._states and has_all_targets
 
     def select_targeted(self, backends: Iterable[Backend]) -> set[Backend]:
         if self._applied is None:
             return set(backends)
-        plans = (self._applied, self._applying or self._applied)
+        plans = self._list_kernel_plans()
         return {backend for backend in backends if any(backend in plan.targets for plan in plans)}
+
+    def _list_kernel_plans(self) -> list[ServicePlan]:
+        """Returns the plans that the kernel may be following. There are two during an update."""
+        return [plan for plan in (self._applied, self._applying) if plan is not None]

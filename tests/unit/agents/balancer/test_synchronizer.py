@@ -6,19 +6,21 @@ import asyncio
 import threading
 import time
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from rocinante.agents.affinity import constants as affinity_constants
 from rocinante.agents.affinity import shared_status
-from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
 from rocinante.agents.affinity.saved_state import StateDatabase
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.balancer.synchronizer import BalancedService, DataPlaneSynchronizer
 from rocinante.client.backends.view import ServiceView
 from rocinante.errors import Unavailable
+from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
@@ -45,6 +47,7 @@ class Gateway(Surroundings):
         self.store.affinity.ready = self.follower.view.is_loaded
         rules = ServiceRules(ServiceConfig("web", ()), "test agent", list)
         async with self.run(A, B, rules=rules, **settings) as monitor:
+            self.monitor = monitor
             with closing(DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s)) as self.sync:
                 self.sync.set_services({"web": BalancedService(monitor, rules)})
                 await self.step()
@@ -53,6 +56,9 @@ class Gateway(Surroundings):
     async def step(self, seconds=0.0):
         self.now_s += seconds
         await self.sync.step()
+
+    async def reload(self, *backends):
+        await self.monitor.start(replace(self.monitor.pool.config, backends=tuple(map(BackendConfig, backends))))
 
     async def set_states(self, states):
         digest = self.follower.view.intents_digest + 2
@@ -114,6 +120,29 @@ async def test_enabling_is_confirmed_only_after_it_is_applied(gateway):
         await gateway.set_states({B: DRAINING})
         await gateway.step()
         await gateway.set_states({})
+        assert not gateway.is_confirmed
+        await gateway.step()
+        assert gateway.is_confirmed
+
+
+@on_event_loop
+async def test_new_backend_is_not_ready_until_the_rules_have_it(gateway):
+    async with gateway.start():
+        await gateway.reload(A, B, C)
+        assert gateway.get_entry(C).vote == Vote.UP
+        assert not gateway.is_confirmed
+        async with gateway.pause_in("apply"):
+            assert not gateway.is_confirmed
+        assert gateway.is_confirmed
+
+
+@on_event_loop
+async def test_backend_that_returns_while_its_removal_is_applied_is_not_ready(gateway):
+    async with gateway.start():
+        await gateway.reload(A)
+        async with gateway.pause_in("apply"):
+            await gateway.reload(A, B)
+            assert not gateway.is_confirmed
         assert not gateway.is_confirmed
         await gateway.step()
         assert gateway.is_confirmed
