@@ -3,24 +3,39 @@
 from __future__ import annotations
 
 import signal
-from contextlib import closing
+import socket
+from contextlib import closing, suppress
+from urllib.parse import urlsplit
 
 import pytest
+from selenium.common.exceptions import WebDriverException
 
 from tests.integration.dev.dev_run import DevRun
 from tests.support.browser import Browser
+from tests.support.polling import wait_until
 from tests.support.ports import free_port_range
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
+def is_listening(url):
+    with socket.socket() as probe:
+        return probe.connect_ex((urlsplit(url).hostname, urlsplit(url).port)) == 0
+
+
+def has_loaded(page):
+    with suppress(WebDriverException):  # a starting node's page reloads itself, which aborts a script
+        return page.count("#health-text") > 0
+
+
 def test_new_cluster_looks_healthy_and_shows_its_sample_service(chromium, tmp_path):
     with closing(DevRun(tmp_path / "dev", free_port_range(20), "--sample-traffic")) as dev:
         url = dev.wait_for_line(r"^node1: .*web UI (\S+)")[1]
         page = Browser(chromium, url)
+        wait_until(lambda: is_listening(url), "the node's port")
         chromium.get(url)  # possibly before the node is ready, and never again
-        page.wait_until(lambda: page.count("#health-text"), "the web UI")
+        page.wait_until(lambda: has_loaded(page), "the web UI")
         page.wait_text("health-text", "Healthy")
         page.wait_text("timeline-title", "Since the start")
         page.wait_text("balancers", "sample")
