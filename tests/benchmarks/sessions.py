@@ -212,8 +212,8 @@ def measure(setup: Setup, browsers: Sequence[Browser], resources: Sequence[bytes
     requests, claims = read_status()
     expected = len(browsers) if setup.row == "new" else 0
     assert claims - claims_before == expected, f"{setup.name} stored {claims - claims_before} sessions, not {expected}"
-    microseconds = (1e6 * seconds / count for seconds in (proxy_s, agent_s, generator_s))
-    return Sample(*microseconds, (requests - requests_before) / count, count / elapsed_s)
+    proxy_us, agent_us, generator_us = (1e6 * seconds / count for seconds in (proxy_s, agent_s, generator_s))
+    return Sample(proxy_us, agent_us, generator_us, (requests - requests_before) / count, count / elapsed_s)
 
 
 def format_sample(setup: Setup, sample: Sample) -> str:

@@ -32,7 +32,17 @@ def run_task(**options):
     return result
 
 
+class ScriptedServer(HTTPServer):
+    def __init__(self, responses):
+        super().__init__(("127.0.0.1", 0), ScriptedHandler)
+        self.responses = list(responses)
+        self.paths = []
+        self.url = f"http://127.0.0.1:{self.server_port}"
+
+
 class ScriptedHandler(BaseHTTPRequestHandler):
+    server: ScriptedServer
+
     def do_GET(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.paths.append(self.path)
@@ -54,10 +64,7 @@ def serve():
     with ExitStack() as stack:
 
         def start(*responses):
-            server = stack.enter_context(HTTPServer(("127.0.0.1", 0), ScriptedHandler))
-            server.responses = list(responses)
-            server.paths = []
-            server.url = f"http://127.0.0.1:{server.server_port}"
+            server = stack.enter_context(ScriptedServer(responses))
             threading.Thread(target=server.serve_forever, args=(0.01,), name="test-node").start()
             stack.callback(server.shutdown)
             return server

@@ -111,7 +111,8 @@ class RolloutScenario:
 
     def describe(self) -> str:
         """Returns what explains a failure. The pods' logs end with the cluster."""
-        commands = [("get", "pods", "--output=wide"), ("get", "events", "--field-selector=type=Warning")]
+        commands: list[tuple[str, ...]] = [("get", "pods", "--output=wide")]
+        commands += [("get", "events", "--field-selector=type=Warning")]
         commands += [("exec", "rocinante-0", "--", "rocinante", "backend", "list")]
         commands += [("logs", "--prefix", "--tail=20", pod) for pod in self.list_pods("web")]
         commands += [("logs", "--prefix", "--tail=30", "--container=agent", pod) for pod in self.list_pods("nginx")]
