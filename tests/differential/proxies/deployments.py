@@ -121,9 +121,11 @@ class Lab:
         self._deployments: dict[object, Deployment] = {}
         self.application = Application()
         self.backends = {name: [Backend(self.application) for _ in range(2)] for name in SERVICES}
+        self.native_backends = {name: [Backend(self.application) for _ in range(2)] for name in SERVICES}
+        """The agent does not check these. A backend that it sees fail three times is flapping, and gets no leases."""
         self.login = Backend(self.application)
         """An authentication server, which belongs to no service."""
-        for backends in (*self.backends.values(), [self.login]):
+        for backends in (*self.backends.values(), *self.native_backends.values(), [self.login]):
             for backend in backends:
                 site.callback(backend.stop)
         services = {
@@ -140,8 +142,8 @@ class Lab:
         issue_certificate(self._certificates, "site", [TLS_HOST])
         self.agent.wait_status(ready=True)
 
-    def list_addresses(self, service: str) -> list[str]:
-        return [backend.address for backend in self.backends[service]]
+    def list_addresses(self, service: str, *, is_native: bool = False) -> list[str]:
+        return [backend.address for backend in (self.native_backends if is_native else self.backends)[service]]
 
     def deploy(self, kind: str, service: str, sites: tuple[SiteConfig, ...], *, is_native: bool) -> Deployment:
         """Returns a proxy whose sites use `service` in the place of `web`. `kind` may have the prefix `current-`."""
@@ -186,7 +188,7 @@ class Lab:
         """Returns the native upstreams. Debian's nginx has no `sticky`, so it hashes the client's address."""
         text = ""
         for name, settings in SERVICES.items():
-            servers = "".join(f"server {address} max_fails=0; " for address in self.list_addresses(name))
+            servers = "".join(f"server {item} max_fails=0; " for item in self.list_addresses(name, is_native=True))
             method = f"sticky cookie {settings['cookie']} path=/" if has_sticky else "hash $remote_addr"
             text += f"upstream rocinante_{name} {{ {servers}{method}; keepalive 8; }}\n"
         return text
@@ -195,7 +197,11 @@ class Lab:
         return "".join(
             _substitute(
                 _CADDY_NATIVE,
-                {"name": name, "backends": " ".join(self.list_addresses(name)), "cookie": f"route-{name}"},
+                {
+                    "name": name,
+                    "backends": " ".join(self.list_addresses(name, is_native=True)),
+                    "cookie": f"route-{name}",
+                },
             )
             for name in SERVICES
         )

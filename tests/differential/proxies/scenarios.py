@@ -135,8 +135,8 @@ def check_two_services(site: Comparison) -> None:
 def check_refused_backend(site: Comparison, request: ClientRequest) -> None:
     """Stops each client's backend in turn, and checks that the other one receives the request, once."""
     exchanges = []
-    for visitor in (site.native, site.ours):
-        backends = site.lab.backends[site.variant.service]
+    for visitor, by_service in ((site.native, site.lab.native_backends), (site.ours, site.lab.backends)):
+        backends = by_service[site.variant.service]
         stopped = next((backend for backend in backends if backend.address in visitor.backends), backends[0])
         if visitor is site.ours and site.variant.visit is Visit.LEASE:
             visitor.renew_leases()
