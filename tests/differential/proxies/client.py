@@ -9,10 +9,14 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPResponse
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tests.differential.proxies.backend import Application, Headers, Request, find_header
 from tests.support.polling import TIMEOUT_S, wait_until
+
+_ARRIVAL_WAIT_S: Final = 15.0
+"""Time after a proxy's response at which a request that no backend has received counts as abandoned."""
+_ATTEMPTS_MAX: Final = 4
 
 
 class ClientRequest(NamedTuple):
@@ -25,7 +29,8 @@ class ClientRequest(NamedTuple):
     read_body: Callable[[socket.socket, HTTPResponse], bytes] | None = None
     """Reads a streamed body, or talks on an upgraded connection."""
     awaits_backend: bool = False
-    """Whether the proxy can respond before the backend has read the request."""
+    """Whether the proxy can respond before the backend has read the request. It may then never pass the request on, in
+    which case the client sends it again."""
 
     def encode(self) -> bytes:
         headers = list(self.headers)
@@ -67,6 +72,14 @@ def send_request(
     application: Application, port: int, request: ClientRequest, source: str = "127.0.0.1", ca: Path | None = None
 ) -> Exchange:
     """Sends a request on a new connection from the address `source`, with TLS if `ca` is given."""
+    for _ in range(_ATTEMPTS_MAX):
+        exchange = _send_once(application, port, request, source, ca)
+        if exchange.received or not request.awaits_backend:
+            return exchange
+    raise AssertionError(f"no backend has received the request: {exchange}")
+
+
+def _send_once(application: Application, port: int, request: ClientRequest, source: str, ca: Path | None) -> Exchange:
     application.requests.clear()
     with ExitStack() as stack:
         connection = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT_S, (source, 0)))
@@ -80,7 +93,8 @@ def send_request(
         response.begin()
         body = request.read_body(connection, response) if request.read_body else response.read()
     if request.awaits_backend:
-        wait_until(lambda: application.requests, "a backend has received the request")
+        with suppress(AssertionError):
+            wait_until(lambda: application.requests, timeout_s=_ARRIVAL_WAIT_S)
     if body and response.headers["Content-Encoding"] == "gzip":
         body = gzip.decompress(body)
     return Exchange(response.status, response.headers.items(), body, list(application.requests))
