@@ -93,7 +93,7 @@ def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, clien
         for name in apps
     )
     text = load_own_block(routes).replace("web:recover", "web:recover\nimport rocinante_a.b-c:recover")
-    port = start_caddy(site, kind, agent, text, "--fallback", "--agent-timeout=1")
+    port = start_caddy(site, kind, agent, text, "--fallback")
     for name, app in apps.items():
         headers = send(port, f"/{name}").headers
         assert (headers["X-Served-By"], headers["X-Host"]) == (app.address, name)
