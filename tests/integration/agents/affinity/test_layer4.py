@@ -311,6 +311,8 @@ def test_haproxy_tcp_example_follows_a_drain_and_health(site, client) -> None:
     connections = {source: connect(site, source, first.port) for source in SOURCES[:6]}
     assigned = {source: read_line(connection) for source, connection in connections.items()}
     drained, dead, kept = sorted(by_address)
+    # A drain does not wait for a balancer that has not reported yet.
+    wait_until(lambda: [service.balancers for service in client.backends.list("mqtt")] == [len(balancers)])
     drain(client, "mqtt", drained)
     wait_connections(client, "mqtt", drained, 2)
     wait_until(lambda: second.run_command("show table mqtt").count("server_key=") == len(assigned))
