@@ -10,6 +10,8 @@ import pytest
 
 from rocinante.client.affinity.arguments import parse_backend
 from rocinante.client.affinity.reconciler import AssignmentReconciler
+from rocinante.client.affinity.requests import AffinityRequests
+from rocinante.errors import Unavailable
 from rocinante.flows import FlowRecord
 from tests.integration.client.affinity_helpers import A, B, C
 from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
@@ -100,10 +102,14 @@ def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet) -> None:
     fleet.run(40)
     stop_stream_and_save(fleet, balancer)
     fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=B)])
-    assert known(balancer, 1) == [A]  # the record is read before its renewal
-    fleet.run(1)
-    assert (known(balancer, 1), balancer.affinity.stats.renewals) == ([B], 0)
-    restart(fleet)
+    # The response to the write that follows the read would also reveal the loss.
+    with mock.patch.object(AffinityRequests, "hold", side_effect=Unavailable("the cluster has stopped")):
+        assert known(balancer, 1) == [A]  # the record is read before its renewal
+        fleet.run(1)
+        assert (known(balancer, 1), balancer.affinity.stats.renewals) == ([B], 0)
+        fleet.crash_site(fleet.sites[0])
+    fleet.run(6)
+    fleet.restart_site(fleet.sites[0], Disk.OLDER_COPY, 0)
     resume_stream(fleet, balancer)
     assert [stored(fleet, 0)] == known(balancer, 1) == [B]
 
