@@ -109,6 +109,8 @@ class ClusterMonitor:
         self._final_reports: dict[int, bytes] = {}
         """The last report of each disconnected peer."""
         self._last_status: NodeStatus | None = None
+        self._awaits_bootstrap = False
+        """Whether this node started with peers, and with at most the entry that lists the first members."""
         self._last_check_at = 0, 0.0
         """This node's time and the monotonic time at the last check."""
         self._fingerprint: object = None
@@ -141,11 +143,12 @@ class ClusterMonitor:
         self._history.load(directory / _HISTORY_FILE)
 
     def record_start(self) -> None:
-        name = self._node.status().name
+        status = self._node.status()
+        self._awaits_bootstrap = bool(status.peers) and status.last_index <= 1
         own_events = [
             event for event in self._events.events_since(0) if event.node == self._node_id
         ] + self._early_events.list_events()
-        text = f"{name} started (version {__version__})"
+        text = f"{status.name} started (version {__version__})"
         if own_events and own_events[-1].kind != "stopped":
             self._record_event("started", HealthLevel.WARN, f"{text} after an unclean shutdown")
         else:
@@ -345,6 +348,8 @@ class ClusterMonitor:
         failed_snapshots, self._failed_snapshots = self._failed_snapshots, counts.snapshots_unsent
         if counts.snapshots_unsent > failed_snapshots:
             self._record_event("snapshot-failed", HealthLevel.WARN, "failed to send a snapshot to a node that needs it")
+        if previous is None and self._awaits_bootstrap:  # the first election can precede the first check
+            previous = replace(status, leader=0, rules=FIRST_CLUSTER_VERSION.number)
         if previous is None:
             return
         if previous.grpc_enabled != status.grpc_enabled:

@@ -83,6 +83,21 @@ def test_new_cluster_is_not_reported_as_upgraded(monkeypatch: pytest.MonkeyPatch
     assert texts == ["the cluster started with version 8"]
 
 
+@pytest.mark.parametrize(("last_index", "kinds"), [(1, ["started", "leader", "bootstrap"]), (50, ["started"])])
+def test_only_new_cluster_reports_bootstrap_that_precedes_first_check(
+    monkeypatch: pytest.MonkeyPatch, last_index: int, kinds: list[str]
+) -> None:
+    with LocalNode() as node:
+        node.add_member(replace(node.member, id=2, name="node2", port=35002), voter=True)
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=FakeClock().runtime_env())
+        monkeypatch.setattr(node, "status", lambda: replace(status, leader=0, rules=1, last_index=last_index))
+        monitor.record_start()
+        monkeypatch.setattr(node, "status", lambda: replace(status, rules=8))
+        for _ in range(2):
+            monitor.run_checks()
+        assert sorted(event.kind for event in monitor.events(0, 0)) == sorted(kinds)
+
+
 def test_no_leader_reported_after_election_grace_period(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with LocalNode() as node:
         host, status = FakeHost(), replace(node.status(), role="follower", leader=0, uptime_ms=0)
