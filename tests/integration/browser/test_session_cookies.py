@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import secrets
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
 import pytest
 from selenium import webdriver
+from selenium.common.exceptions import WebDriverException
 from selenium.webdriver.chrome.service import Service
 
 from rocinante.agents.affinity import constants
@@ -100,9 +101,16 @@ class User(Browser):
         return backend
 
     def post_from(self, other_site, url):
+        """Unlike `get`, a form does not make the driver wait for the navigation, which aborts a running script."""
+
+        def read_response():
+            with suppress(WebDriverException):
+                return self.text("sid")
+
         self.driver.get(f"{other_site}/form")
-        self.run_script(SUBMIT, f"{url}/sid/")
-        return self.wait_until(lambda: self.text("sid"), "the response to the POST").split()
+        with suppress(WebDriverException):
+            self.run_script(SUBMIT, f"{url}/sid/")
+        return self.wait_until(read_response, "the response to the POST").split()
 
     def change_cookie(self, name, **changes):
         cookie = self.cookies[name]
