@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import psutil
 import pytest
 
 from rocinante.client import Client
@@ -80,10 +79,7 @@ def check_agent_and_command(directory: Path, cluster: Cluster) -> None:
         agent = site.start_agent(cluster.endpoints(), {"web": {"cookie": "sid", "backends": [BACKEND], "check": False}})
         assert agent.call("learn", "user", BACKEND).status == 200
         agent.wait_status(ready=True, waiting=0)
-        (process,) = (
-            child for child in psutil.Process().children() if f"--control={agent.directory}/control" in child.cmdline()
-        )
-        assert not has_loaded_ngh2(process.pid)
+        assert not has_loaded_ngh2(agent.process.pid)
     version = json.loads(run_cli("version", "--transport", "-o", "json").stdout)
     assert version["http2_library"] == "h2"
     assert version["libraries"].keys() == {"h2"}
