@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from rocinante.cli.agent.run import AgentRunner
-from rocinante.client import Client, constants
+from rocinante.client import Client, EventKind, constants
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.channel import ClientChannel
 from rocinante.client.mirror.base import StreamingMirror
@@ -166,6 +166,7 @@ def test_mirrors_return_to_a_restarted_follower_without_a_gap_a_repeat_or_a_relo
         for mirror_class, name in ((StreamingFlowMirror, "_load_snapshot_chunk"), (KeyMirror, "_load_keys")):
             monkeypatch.setattr(mirror_class, name, lambda *_: loads.append(1))
         tables = [mirror._table for mirror in mirrors]
+        wait_until(lambda: EventKind.SYNCED in [change.kind for change in flow_changes])
         flow_changes.clear()
         indexes, revisions = [], []
 
