@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 
 import pytest
 import yaml
 
 from rocinante.client import Client
-from rocinante.errors import PermissionDenied, Unauthenticated
+from rocinante.errors import OutcomeUnknown, PermissionDenied, Unauthenticated
 from rocinante.flows import FlowRecord, service_address, session_flow
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.net.tokens import bearer_header
@@ -42,6 +43,12 @@ def cluster(tmp_path):
         yield cluster
 
 
+def try_transfer_to_old_node(cluster, client):
+    with suppress(OutcomeUnknown):  # the leader gives up after one election timeout
+        client.cluster.transfer(int(str(cluster.status(OLD)["id"]), 16))
+    return cluster.leader() == OLD
+
+
 def test_old_node_rejects_narrow_token_and_applies_its_forwarded_writes(cluster, tmp_path):
     caller = {"name": "proxy", "token": hash_token(NEW_TOKEN), "may": "sessions: write web"}
     (tmp_path / "access.yaml").write_text(yaml.safe_dump({"callers": [caller]}))
@@ -53,7 +60,7 @@ def test_old_node_rejects_narrow_token_and_applies_its_forwarded_writes(cluster,
         Client(cluster.endpoint(OLD), discover=False, token=NEW_TOKEN) as at_old,
         Client(cluster.endpoint(NEW), discover=False, token=NEW_TOKEN, timeout_s=60) as at_new,
     ):
-        operator.cluster.transfer(int(str(cluster.status(OLD)["id"]), 16))
+        cluster.wait_until(lambda: try_transfer_to_old_node(cluster, operator), "the old node is the leader")
         operator.flows.put([OTHER, INTENT], ttl="1h")
         with pytest.raises(Unauthenticated):
             at_old.flows.put([OWN], ttl="1h")
