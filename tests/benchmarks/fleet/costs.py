@@ -28,6 +28,7 @@ CLOSED_LOOP: Final = 0
 _WARM_UP_S: Final = 0.3
 _HELD_FLOWS: Final = 1_000
 """The flows that a bystander uses itself."""
+_TURN_ATTEMPTS_MAX: Final = 5
 _IDLE_INTERVAL_S: Final = 1.0
 _IDLE_RUN_S: Final = 0.02
 
@@ -118,6 +119,13 @@ class Bystander(SimulatedBalancers):
         super().__init__(stack, target, shape)
 
     def take_turn(self, rate: int, seconds: float) -> Metrics:
+        """Repeats a turn in which the bystander closed a connection, as it does when its mirror changes nodes."""
+        for _ in range(_TURN_ATTEMPTS_MAX):
+            if (metrics := self._try_turn(rate, seconds)) is not None:
+                return metrics
+        raise FleetFailure("the bystander keeps closing connections, so its received bytes are unknown")
+
+    def _try_turn(self, rate: int, seconds: float) -> Metrics | None:
         bytes_before = self._affinity.call("bytes")
         cpu_before_s = process_cpu_s(self._affinity.pid)
         arrived = self._fleet.counters.arrived
@@ -126,7 +134,7 @@ class Bystander(SimulatedBalancers):
         cpu_s = process_cpu_s(self._affinity.pid) - cpu_before_s
         bytes_after = self._affinity.call("bytes")
         if not bytes_after or not bytes_before.keys() <= bytes_after.keys():
-            raise FleetFailure("the bystander closed a connection, so its received bytes are unknown")
+            return None
         received = sum(bytes_after.values()) - sum(bytes_before.values())
         return {"bystander_bytes/flow": received / flows, "bystander_us/flow": 1e6 * cpu_s / flows, **metrics}
 
