@@ -16,6 +16,7 @@ LATEST_VERSION_FEATURES: Final = (
     "keeping backend states in deletions by filter",
     "counting the votes on backends in the nodes",
     "owners and deadlines of backend states",
+    "recovering the changes that a link received during an unfinished sync",
 )
 """The features of the latest cluster version, which are inactive while an upgrade is held."""
 DATA_FORMAT: Final = 10

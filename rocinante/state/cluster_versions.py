@@ -116,6 +116,9 @@ class ClusterVersion(NamedTuple):
     protected_status: bool = False
     """Whether status records are exempt from the flow quota and from deletions that do not name their zone, and the
     leader publishes verdicts."""
+    recovers_unfinished_syncs: bool = False
+    """Whether a replica records how far an unfinished sync has come (`ReplicaInfo.sync_position`), and its tombstones
+    end the older records that its origin has recovered."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -143,7 +146,7 @@ _VERSION_6: Final = _VERSION_5._replace(
 _VERSION_7: Final = _VERSION_6._replace(
     number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True, deletion_runs=True
 )
-_VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True)
+_VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True, recovers_unfinished_syncs=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

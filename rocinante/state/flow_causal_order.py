@@ -21,6 +21,7 @@ from rocinante.tables.flow_commands import decode_deadline_sources, decode_delet
 from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
     add_saturating,
+    contains_keys,
     find_live_rows,
     group_by_key_length,
     iter_batch_keys,
@@ -99,6 +100,35 @@ def end_late_records(tables: FlowTables, origin: str, batch: ParsedFlowBatch, ch
             rows, first = np.unique(rows[is_late], return_index=True)
             if rows.size:
                 tables.supersede_rows(origin, store, rows, ended_ms[stored_indexes[is_late]][first], changes)
+
+
+def find_deleted_flows(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> list[tuple[RawArray, U64]]:
+    """Returns the keys of a batch that a replica has deleted, with the timestamps of their tombstones. Call it before
+    the batch is written, because the tombstone of a flow that still exists only records a shortened deadline."""
+    oldest_ms = _oldest_timestamp_ms(batch)
+    deleted = []
+    for keys in iter_batch_keys(batch):
+        for _, key_indexes, ended_ms in tables.tombstones.find(keys, oldest_ms, lambda name: name == origin):
+            is_absent = ~contains_keys(tables.get_stores(origin), keys[key_indexes])
+            deleted.append((keys[key_indexes[is_absent]], ended_ms[is_absent]))
+    return deleted
+
+
+def end_revived_records(
+    tables: FlowTables, origin: str, deleted: list[tuple[RawArray, U64]], changes: list[FlowChangeEvent]
+) -> None:
+    """Ends the imported records that are older than their own origin's deletion (`find_deleted_flows`).
+
+    For example, the origin returns from a backup, which has no tombstones. It merges dc1's replica, whose unfinished
+    sync had not yet removed a deleted flow. dc2 has seen that deletion, but is covered, so it is not fetched."""
+    for keys, ended_ms in deleted:
+        store = tables.get_store(origin, keys.dtype.itemsize)
+        assert store is not None
+        key_indexes, rows = find_live_rows(store, keys)
+        is_revived = store.get_updated_ms(rows) < ended_ms[key_indexes]
+        rows, first = np.unique(rows[is_revived], return_index=True)
+        if rows.size:
+            tables.supersede_rows(origin, store, rows, ended_ms[key_indexes[is_revived]][first], changes)
 
 
 def _raise_flow_timestamps(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch:

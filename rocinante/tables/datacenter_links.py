@@ -118,6 +118,8 @@ class LinkImportState(NamedTuple):
     """Number of stick entries skipped likewise. Neither makes the replica of the flows `incomplete`."""
     awaits_skipped_data: bool = False
     """Whether the running full sync has yet to bring keys or stick entries that were skipped before it."""
+    sync_position: EpochPosition | None = None
+    """See `ReplicaInfo.sync_position`. Set from cluster version 8, until the replica reaches its next position."""
 
     @property
     def has_skipped_shared_data(self) -> bool:
@@ -131,11 +133,17 @@ class LinkImportState(NamedTuple):
     @property
     def replica_info(self) -> ReplicaInfo:
         history = (*self.epochs, self.epoch_position) if self.epoch_position.epoch else ()
-        return ReplicaInfo(history, self.incomplete)
+        return ReplicaInfo(history, self.incomplete, sync_position=self.sync_position if history else None)
 
     def without_replica(self) -> LinkImportState:
         """Returns the import state with its positions reset, for use after the replica has been deleted."""
-        return self._replace(link_position=LinkPosition(), epochs=(), epoch_position=EpochPosition(), taken_over=False)
+        return self._replace(
+            link_position=LinkPosition(),
+            epochs=(),
+            epoch_position=EpochPosition(),
+            sync_position=None,
+            taken_over=False,
+        )
 
 
 def format_recovery_origin(own_origin: str, source: str = "") -> str:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument
@@ -57,6 +58,13 @@ class ReplicaInfo(NamedTuple):
     """Whether new flows were skipped because the table was full. If so, a missing flow has not necessarily ended."""
     datacenter: str = ""
     """Name of the datacenter that stores the replica."""
+    sync_position: EpochPosition | None = None
+    """How far an unfinished sync has come. The replica has some of the changes between its position and this one."""
+
+    @property
+    def known_positions(self) -> tuple[EpochPosition, ...]:
+        """The positions up to which the replica has any changes."""
+        return self.history if self.sync_position is None else (*self.history, self.sync_position)
 
     def covers_position(self, position: EpochPosition) -> bool:
         return any(epoch == position.epoch and last >= position.last for epoch, last in self.history)
@@ -66,9 +74,12 @@ class ReplicaInfo(NamedTuple):
         """The version vector that a datacenter has after recovering its flows from this replica. An incomplete replica
         gets a distinct epoch ID, so that other replicas at the same position are still recovered."""
         if self.incomplete and self.history:
-            epoch, last = self.history[-1]
-            return (EpochPosition(epoch ^ (crc32(self.datacenter.encode()) | 1), last),)
+            return (self.mark_partial(self.history[-1]),)
         return self.history
+
+    def mark_partial(self, position: EpochPosition) -> EpochPosition:
+        """Returns the position that stands for this replica's share of the changes up to `position`."""
+        return position._replace(epoch=position.epoch ^ (crc32(self.datacenter.encode()) | 1))
 
 
 class EpochHistory(NamedTuple):
@@ -98,10 +109,17 @@ class EpochHistory(NamedTuple):
         """Returns the last epoch of this cluster's log that a replica shares, truncated to the last shared index, or
         None."""
         known: dict[int, int] = {}
-        for epoch_id, last in replica.history:
+        for epoch_id, last in replica.known_positions:
             known[epoch_id] = max(last, known.get(epoch_id, 0))
         shared = next((epoch for epoch in reversed(self.past) if epoch.is_local and epoch.id in known), None)
         return None if shared is None else shared._replace(last=min(shared.last, known[shared.id]))
+
+    def has_recovered_since(self, replica: ReplicaInfo) -> bool:
+        """Returns whether flows may have come from a backup or another replica after the position of `replica`."""
+        if not replica.history:
+            return bool(self.inherited)
+        later = dropwhile(lambda epoch: epoch.id != replica.history[-1].epoch, self.past)
+        return any(not epoch.is_local for epoch in later)
 
     def with_epochs(self, epochs: Iterable[Epoch]) -> EpochHistory:
         return self._replace(past=(*self.past, *epochs)[-EPOCHS_MAX:])
@@ -109,13 +127,15 @@ class EpochHistory(NamedTuple):
     def merge_replica(self, replica: ReplicaInfo) -> EpochHistory:
         """Returns the history that results from recovering from a replica."""
         known = set(self.positions)
+        unfinished = () if replica.sync_position is None else (replica.sync_position,)
+        recovered = (*replica.recovered_positions, *map(replica.mark_partial, unfinished))
         merged = self.with_epochs(
-            Epoch(position.epoch, position.last) for position in replica.recovered_positions if position not in known
+            Epoch(position.epoch, position.last) for position in recovered if position not in known
         )
         retained = [
             position for position in self.inherited if replica.incomplete or not replica.covers_position(position)
         ]
-        return merged._replace(inherited=(*retained, *replica.history[-1:])[-EPOCHS_MAX:])
+        return merged._replace(inherited=(*retained, *replica.history[-1:], *unfinished)[-EPOCHS_MAX:])
 
     def for_restored_cluster(self, incarnation: int, applied: int) -> EpochHistory:
         """Returns the history of a new cluster that is restored from a backup of this state."""

@@ -593,5 +593,47 @@ RECOVERY_RULES: Final = (
         (_FILTERS, "if tables.links.neutral_renewals:", "if False:"),
         test=f"{_RECOVERY_TESTS}::test_recovering_source_cannot_undo_what_it_has_lost",
     ),
+    rule_mutant(
+        "R8",
+        "an unfinished sync is not recovered",
+        (_EXPORT, "if replica.sync_position is not None and not any(", "if False and not any("),
+        test=f"{_RECOVERY_TESTS}::test_unfinished_sync_is_recovered_although_its_position_is_covered",
+    ),
+    rule_mutant(
+        "R8",
+        "an earlier replica outdates an unfinished sync",
+        (_HISTORY, "*replica.history[-1:], *unfinished)", "*replica.history[-1:])"),
+        test=f"{_RECOVERY_TESTS}::test_unfinished_sync_is_outdated_only_by_replica_that_covers_it",
+    ),
+    rule_mutant(
+        "R8",
+        "an unfinished sync outdates rows that it has not delivered",
+        (_RECOVERY, "._replace(sync_position=None)", ""),
+        test=f"{_RECOVERY_TESTS}::test_unfinished_sync_reveals_rollback_but_outdates_only_up_to_position",
+    ),
+    rule_mutant(
+        "R8",
+        "a keepalive clears the sync position",
+        (_APPLY, " or imported.sync_position", ""),
+        test=f"{_RECOVERY_TESTS}::test_replica_keeps_sync_position_until_its_next_position",
+    ),
+    rule_mutant(
+        "R9",
+        "a recovered record revives a flow that its holder deleted",
+        (_APPLY, "end_revived_records(tables, origin, deleted, changes)", "pass"),
+        test=f"{_RECOVERY_TESTS}::test_recovered_record_does_not_revive_flow_that_holder_deleted",
+    ),
+    rule_mutant(
+        "R9",
+        "a shortened deadline ends a recovered record",
+        (_ORDER, "~contains_keys(tables.get_stores(origin), ", "~contains_keys([], "),
+        test=f"{_RECOVERY_TESTS}::test_shortened_deadline_does_not_end_recovered_record",
+    ),
+    rule_mutant(
+        "R9",
+        "a tombstone ends its origin's new writes",
+        (_APPLY, " if source.has_recovered_flows else []", ""),
+        test=f"{_RECOVERY_TESTS}::test_own_tombstone_does_not_end_record_that_was_not_recovered",
+    ),
 )
 LINK_FLOWS: Final = (*POSITION_RULES, *CONFLICT_RULES, *EXPIRY_RULES, *CAPACITY_RULES, *RECOVERY_RULES)

@@ -106,9 +106,10 @@ class FlowRecovery:
                     return _ReplicaProbeResult(source, ReplicaInfo())
                 logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
-            has_position = bool(first_response.copy.history) and self._node.state.cluster_version.causal_links
+            version = self._node.state.cluster_version
+            has_position = bool(first_response.copy.history) and version.causal_links
             return _ReplicaProbeResult(
-                source, replica_from_message(first_response.copy, source.name) if has_position else None
+                source, replica_from_message(first_response.copy, source.name, version) if has_position else None
             )
         return None
 

@@ -75,4 +75,5 @@ class ReplicaFetcher(ImportStream):
         return not is_finished
 
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
-        return LinkSourceState(is_causal=self._is_causal, replica=replica_from_message(response.copy, self.source.name))
+        replica = replica_from_message(response.copy, self.source.name, self._cluster_version)
+        return LinkSourceState(is_causal=self._is_causal, replica=replica)

@@ -37,6 +37,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.history_messages import (
     positions_from_messages,
     replica_from_message,
+    sync_position_from_message,
 )
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.replication_history import ReplicaInfo
@@ -170,16 +171,18 @@ class LinkSubscriber(ImportStream):
 
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
         self._last_persist_s = self._monotonic()
+        sync_position = sync_position_from_message(response.sync_position, self._node.state.cluster_version)
         self._source_state = LinkSourceState(
             epoch=response.place.epoch,
             skew_ms=self._skew_estimator.skew_ms,
             flows_max=self._imported_flows_max,
             is_causal=self._is_causal,
             is_recovering=self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
-            replica=ReplicaInfo(positions_from_messages(response.history)),
+            replica=ReplicaInfo(positions_from_messages(response.history), sync_position=sync_position),
             flow_bytes_max=self._imported_flow_bytes_max if self._node.state.cluster_version.exact_flow_imports else 0,
             key_ceiling_bytes=self._compute_key_ceiling(),
             is_repair=self._verifier.is_repairing_shared_data and response.mode == pb.PullResponse.TABLE,
+            has_recovered_flows=response.recovered and self._node.state.cluster_version.recovers_unfinished_syncs,
         )
         return self._source_state
 
@@ -232,7 +235,7 @@ class LinkSubscriber(ImportStream):
             self._endpoints.append(self._endpoints.pop(0))
             raise StreamRestartNeeded
         replica = (
-            replica_from_message(response.copy, self.source.name)
+            replica_from_message(response.copy, self.source.name, state.cluster_version)
             if state.cluster_version.causal_links
             else ReplicaInfo()
         )
@@ -241,7 +244,7 @@ class LinkSubscriber(ImportStream):
         metrics.remote_replica = replica
         history = state.links.history
         if not state.covers_replica(replica) and (
-            history.find_fork_point(replica) or replica.history[-1].epoch == history.current
+            history.find_fork_point(replica) or replica.known_positions[-1].epoch == history.current
         ):
             # The local log was rewound. Until recovery completes, the source's keys would delete local keys that reuse
             # the lost sequence numbers.

@@ -26,6 +26,7 @@ from rocinante.state.datacenter_links.commands import (
     LinkImportCommand,
     LinkImportFlags,
     LinkSetAction,
+    LinkSourceState,
     decode_deletions,
     decode_link_action,
     decode_link_import,
@@ -34,7 +35,7 @@ from rocinante.state.datacenter_links.commands import (
 )
 from rocinante.state.datacenter_links.import_filters import without_excess_flows, without_older_records
 from rocinante.state.events import KvRevisionChanges
-from rocinante.state.flow_causal_order import end_late_records
+from rocinante.state.flow_causal_order import end_late_records, end_revived_records, find_deleted_flows
 from rocinante.state.replicated_keys.merge import KeyImport, KeyMerger
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
@@ -180,7 +181,7 @@ def _import_flows(
             if batch is not None and command.source_state.is_recovering:
                 batch = without_older_records(tables, command.origin, batch)
             if batch is not None:
-                _write_imported_batch(tables, command.origin, batch, changes)
+                _write_imported_batch(tables, command.origin, batch, command.source_state, changes)
                 written += batch.info.count
     return written, skipped
 
@@ -230,16 +231,21 @@ def _with_source_sync_state(imported: LinkImportState, command: LinkImportComman
     if is_recovery_origin(command.origin):
         if history:  # the fetched replica keeps the history that it has at its holder
             imported = imported._replace(
-                epochs=history[:-1], epoch_position=history[-1], incomplete=source.replica.incomplete
+                epochs=history[:-1],
+                epoch_position=history[-1],
+                incomplete=source.replica.incomplete,
+                sync_position=source.replica.sync_position,
             )
         return imported._replace(skew_ms=source.skew_ms, skipped=skipped)
     ends_full_sync = bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
     incomplete = imported.incomplete and not ends_full_sync
     if position.is_syncing:
+        imported = imported._replace(sync_position=source.replica.sync_position or imported.sync_position)
         return imported._replace(skew_ms=source.skew_ms, skipped=skipped, incomplete=incomplete)
     return imported._replace(
         epochs=history if history or ends_full_sync else imported.epochs,
         epoch_position=EpochPosition(source.epoch or position.incarnation, position.index),
+        sync_position=None,
         skew_ms=source.skew_ms,
         skipped=skipped,
         incomplete=incomplete or skipped > 0,  # only now does the position advance past the skipped flows
@@ -428,7 +434,7 @@ def _apply_deletions(
 
 
 def _write_imported_batch(
-    tables: FlowTables, origin: str, batch: ParsedFlowBatch, changes: list[FlowChangeEvent]
+    tables: FlowTables, origin: str, batch: ParsedFlowBatch, source: LinkSourceState, changes: list[FlowChangeEvent]
 ) -> None:
     """Writes a flow batch from another datacenter unchanged. If a record is older than the time at which its flow
     ended, the row is flagged as ended again afterward."""
@@ -440,6 +446,7 @@ def _write_imported_batch(
             rows = np.unique(rows[rows >= 0])
             rows = rows[store.states[rows] == SUPERSEDED]
             ended_rows.append((store, rows, store.get_updated_ms(rows).astype(np.uint64)))
+    deleted = find_deleted_flows(tables, origin, batch) if source.has_recovered_flows else []
     detector = ReassignmentDetector(tables, batch)
     event_position = len(changes)
     changes.append(tables.write(origin, batch))
@@ -447,6 +454,7 @@ def _write_imported_batch(
         older = np.flatnonzero(target_store.get_updated_ms(rows) < updated_ms)
         if older.size:
             tables.supersede_rows(origin, target_store, rows[older], updated_ms[older], changes)
+    end_revived_records(tables, origin, deleted, changes)
     if tables.causal_links:
         end_late_records(tables, origin, batch, changes)
     changes[event_position] = detector.annotate(changes[event_position])

@@ -17,6 +17,8 @@ endian.
                  | u8 is_causal | u8 is_recovering | u8 incomplete | history
                  | u64 flow_bytes_max (from cluster version 6, if flag 8 is set)
                  | u64 key_ceiling_bytes | u8 is_repair (from cluster version 6, if flag 16 is set)
+                 | u64 epoch | u64 index of the sync position (from cluster version 8, if flag 64 is set)
+        flag 32 (from cluster version 8, with a source state): has_recovered_flows
 
 The command that carries the data also advances the link's position, and takes effect only if the link is at the
 expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
@@ -53,7 +55,7 @@ from rocinante.tables.flow_commands import (
     encode_row_range,
 )
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.replication_history import ReplicaInfo, decode_positions, encode_positions
+from rocinante.tables.replication_history import EpochPosition, ReplicaInfo, decode_positions, encode_positions
 
 _CHANGE_HEADER: Final = struct.Struct(">BI")
 _POSITION_LAYOUT: Final = struct.Struct(">QQI")
@@ -63,6 +65,9 @@ _SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
 _HAS_FLOW_BYTES_MAX: Final = 8
 _HAS_KEY_CONDITIONS: Final = 16
+_HAS_RECOVERED_FLOWS: Final = 32
+_HAS_SYNC_POSITION: Final = 64
+_SYNC_POSITION_LAYOUT: Final = struct.Struct(">QQ")
 _KEY_CONDITIONS_LAYOUT: Final = struct.Struct(">Q?")
 SOURCE_TIME_LAG_MS_MAX: Final = 60_000
 """Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
@@ -103,6 +108,8 @@ class LinkSourceState(NamedTuple):
     """See `KeyImport.ceiling_bytes`. None before cluster version 6, and in a recovery."""
     is_repair: bool = False
     """See `KeyImport.is_repair`. Requires `key_ceiling_bytes`."""
+    has_recovered_flows: bool = False
+    """Whether the changes may contain flows that the source has recovered. Requires cluster version 8."""
 
 
 class LinkImportFlags(IntFlag):
@@ -287,6 +294,11 @@ def encode_link_import(
         if source_state.key_ceiling_bytes is not None:
             section_flags |= _HAS_KEY_CONDITIONS
             sections += _KEY_CONDITIONS_LAYOUT.pack(source_state.key_ceiling_bytes, source_state.is_repair)
+        if source_state.has_recovered_flows:
+            section_flags |= _HAS_RECOVERED_FLOWS
+        if source_state.replica.sync_position is not None:
+            section_flags |= _HAS_SYNC_POSITION
+            sections += _SYNC_POSITION_LAYOUT.pack(*source_state.replica.sync_position)
     fixed = _IMPORT_LAYOUT.pack(
         _encode_position(expected_position), _encode_position(next_position), source_ms, local_ms, flags | section_flags
     )
@@ -379,6 +391,12 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
             source_state = source_state._replace(key_ceiling_bytes=ceiling_bytes, is_repair=is_repair)
             offset += _KEY_CONDITIONS_LAYOUT.size
             flags -= _HAS_KEY_CONDITIONS
+        if version.recovers_unfinished_syncs and flags & _HAS_RECOVERED_FLOWS:
+            source_state = source_state._replace(has_recovered_flows=True)
+            flags -= _HAS_RECOVERED_FLOWS
+        if version.recovers_unfinished_syncs and flags & _HAS_SYNC_POSITION:
+            source_state, offset = _decode_sync_position(source_state, body, offset)
+            flags -= _HAS_SYNC_POSITION
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
@@ -418,6 +436,14 @@ def _decode_source_state(body: memoryview, offset: int) -> tuple[LinkSourceState
         replica=ReplicaInfo(history, incomplete),
     )
     return state, end
+
+
+def _decode_sync_position(state: LinkSourceState, body: memoryview, offset: int) -> tuple[LinkSourceState, int]:
+    end = offset + _SYNC_POSITION_LAYOUT.size
+    if len(body) < end:
+        raise InvalidArgument("sync_position", "is truncated")
+    position = EpochPosition._make(_SYNC_POSITION_LAYOUT.unpack_from(body, offset))
+    return state._replace(replica=state.replica._replace(sync_position=position)), end
 
 
 def iter_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:

@@ -118,6 +118,11 @@ class LinkExportReads:
         """Returns whether this cluster's local flows include every change in another datacenter's replica of them."""
         with self.lock:
             links, index = self._state.tables.links, self._state.index
+            if replica.sync_position is not None and not any(
+                links.history.covers_position(position, links.incarnation, index)
+                for position in (replica.sync_position, replica.mark_partial(replica.sync_position))
+            ):
+                return False
             positions = (*replica.history[-1:], *replica.recovered_positions[-1:])
             return not positions or any(
                 links.history.covers_position(position, links.incarnation, index) for position in positions

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb
+from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.tables.replication_history import EPOCHS_MAX, EpochPosition, ReplicaInfo
 
 
@@ -17,8 +18,17 @@ def positions_from_messages(messages: Sequence[pb.LinkEpoch]) -> tuple[EpochPosi
 
 
 def replica_to_message(replica: ReplicaInfo) -> pb.LinkCopy:
-    return pb.LinkCopy(history=positions_to_messages(replica.history), incomplete=replica.incomplete)
+    message = pb.LinkCopy(history=positions_to_messages(replica.history), incomplete=replica.incomplete)
+    if replica.sync_position is not None:
+        message.sync_position.id, message.sync_position.index = replica.sync_position
+    return message
 
 
-def replica_from_message(message: pb.LinkCopy, datacenter: str) -> ReplicaInfo:
-    return ReplicaInfo(positions_from_messages(message.history), message.incomplete, datacenter)
+def sync_position_from_message(message: pb.LinkEpoch, version: ClusterVersion) -> EpochPosition | None:
+    """Returns the position of an unfinished sync, or None if it is unset or this cluster cannot record it yet."""
+    return EpochPosition(message.id, message.index) if message.id and version.recovers_unfinished_syncs else None
+
+
+def replica_from_message(message: pb.LinkCopy, datacenter: str, version: ClusterVersion) -> ReplicaInfo:
+    sync_position = sync_position_from_message(message.sync_position, version) if message.history else None
+    return ReplicaInfo(positions_from_messages(message.history), message.incomplete, datacenter, sync_position)

@@ -57,7 +57,7 @@ class FlowRecoveryStep(IntEnum):
 
 
 def encode_link_rewind(incarnation: int, replica: ReplicaInfo) -> bytes:
-    return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(replica.history)
+    return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(replica.known_positions)
 
 
 def encode_link_recover(
@@ -264,7 +264,9 @@ def _mask_new_writes(tables: FlowTables, temp_origin: str, store: RowStore, rows
 
 
 def _mask_rows_before_fork(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
-    fork = tables.links.history.find_fork_point(tables.links.imports[temp_origin].replica_info)
+    # An unfinished sync may not have delivered a row, so only the replica's position counts.
+    replica = tables.links.imports[temp_origin].replica_info._replace(sync_position=None)
+    fork = tables.links.history.find_fork_point(replica)
     if fork is None:
         return np.zeros(len(rows), np.bool_)
     return ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)

@@ -71,6 +71,7 @@ TOMBSTONES_LAYOUT: Final = struct.Struct(">BQQ")
 LINK_LAYOUT: Final = struct.Struct(">QQIQQBQ")
 REPLICA_LAYOUT: Final = struct.Struct(">QQqQ?")
 SKIPPED_LAYOUT: Final = struct.Struct(">QQ?")
+SYNC_POSITION_LAYOUT: Final = struct.Struct(">QQ")
 LIVE_COUNT_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
@@ -381,6 +382,8 @@ def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator
         if link.has_skipped_shared_data or link.awaits_skipped_data:
             skipped = SKIPPED_LAYOUT.pack(link.skipped_key_bytes, link.skipped_sticks, link.awaits_skipped_data)
             yield Tag.SKIPPED, encode_origin(origin) + skipped
+        if link.sync_position is not None:
+            yield Tag.SYNC_POSITION, encode_origin(origin) + SYNC_POSITION_LAYOUT.pack(*link.sync_position)
 
 
 def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> Iterator[_Section]:

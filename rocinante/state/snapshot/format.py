@@ -52,6 +52,8 @@ class Tag(IntEnum):
     SKIPPED = 45
     """What a link has skipped besides flows, if any: `u8 length | origin | u64 key bytes | u64 stick entries |
     u8 awaits skipped data`."""
+    SYNC_POSITION = 49
+    """The position of an unfinished sync, from cluster version 8: `u8 length | origin | u64 epoch | u64 last`."""
     NEW_STICKS = 46
     """The recent new entries of one stick table: `u16 length | definition | u16 length | source | (key | i64 ms)…`."""
     CHANGES = 23

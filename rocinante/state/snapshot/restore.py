@@ -153,6 +153,7 @@ class _StateBuilder:
             Tag.HISTORY: self.load_history,
             Tag.REPLICA: self.load_replica,
             Tag.SKIPPED: self.load_skipped,
+            Tag.SYNC_POSITION: self.load_sync_position,
             Tag.NEW_STICKS: self.load_new_sticks,
             Tag.CHANGES: self.load_changes,
             Tag.FLOW_TOMBSTONES: self.load_flow_tombstones,
@@ -299,6 +300,14 @@ class _StateBuilder:
                 skipped_key_bytes=key_bytes, skipped_sticks=sticks, awaits_skipped_data=is_awaited
             ),
         )
+
+    def load_sync_position(self, payload: bytes) -> None:
+        links = self._state.tables.links
+        origin, offset = decode_origin(payload, 0)
+        position = EpochPosition._make(encode.SYNC_POSITION_LAYOUT.unpack(payload[offset:]))
+        if origin not in links.imports:
+            raise SnapshotError(f"snapshot: the sync position of origin {origin!r} has no matching link")
+        links.set(origin, links.imports[origin]._replace(sync_position=position))
 
     def load_new_sticks(self, payload: bytes) -> None:
         load_new_entry_log(self._state.sticks, payload)

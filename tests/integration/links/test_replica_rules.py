@@ -20,7 +20,7 @@ from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.interfaces import RemoteLogPosition
 from rocinante.server.node.maintenance.expiry import FlowExpiry
 from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import LinkSourceState, encode_link_flow_changes
+from rocinante.state.datacenter_links.commands import LinkSourceState, encode_incarnation, encode_link_flow_changes
 from rocinante.tables.datacenter_links import LinkImportState, LinkPhase, LinkPosition
 from rocinante.tables.flow_commands import decode_expire, encode_put
 from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
@@ -74,6 +74,17 @@ def test_full_subscriber_imports_deletions() -> None:
             position = pb.LinkPlace(incarnation=7, index=index)
             run_subscriber(node, scripted_dial(Response(version="1", place=position, changes=changes, records=records)))
             assert node.state.count_flow_records() == expected
+
+
+def test_subscriber_keeps_recovered_flow_deleted() -> None:
+    with SynchronousNode() as node:
+        node.propose(CommandKind.LINK_INCARNATION, encode_incarnation(8)).result()
+        for index, events in enumerate((delete_changes(flow(1, 20)), put_changes(flow(1, 10), flow(2, 10))), 1):
+            changes, records = encode_link_flow_changes(events)
+            position = pb.LinkPlace(incarnation=7, index=index)
+            response = Response(version="1", place=position, changes=changes, records=records, recovered=True)
+            run_subscriber(node, scripted_dial(response))
+        assert node.state.get_flow_usage()[0] == 1
 
 
 def test_link_behind_full_hub_is_down() -> None:

@@ -1,4 +1,4 @@
-"""Direct tests of the rules S and D in docs/internals/links.md, each with one real end of a stream."""
+"""Direct tests of the rules S, D, R8 and R9 in docs/internals/links.md, each with one real end of a stream."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.subscriber_registry import DUPLICATE_AFTER_S, SubscriberRegistry
 from rocinante.server.interfaces import RemoteLogPosition
+from rocinante.state.cluster_versions import get_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
@@ -25,10 +26,12 @@ from rocinante.state.datacenter_links.commands import (
     encode_link_flow_changes,
     encode_link_import,
 )
+from rocinante.state.datacenter_links.history_messages import replica_from_message
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import encode_put
+from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 from tests.integration.grpc.fake_subscriber import pull_responses
 from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
 from tests.integration.links.sample_config import CONFIG, SOURCE
@@ -113,6 +116,47 @@ def test_flows_recovered_from_older_replica_are_not_sent_as_new_writes() -> None
         responses = asyncio.run(pull_responses(node, None, recover_after_first_response, copy=replica_at(EPOCH + 1, 1)))
         assert node.state.count_flow_rows("dc1") == 3
         assert [response.records for response in responses] == [1, 1]
+
+
+def test_source_recovers_from_replica_whose_unfinished_sync_it_has_lost() -> None:
+    with linked_node() as node:
+        put_flow(node, 1)
+        copy = replica_at(EPOCH, 1)
+        copy.sync_position.CopyFrom(pb.LinkEpoch(id=EPOCH, index=node.state.position.index))
+        responses = asyncio.run(pull_responses(node, None, lambda response: response.records > 0, copy=copy))
+        assert responses[-1].mode == Response.TABLE
+        assert responses[-1].sync_position == copy.sync_position
+        copy.sync_position.index += 100
+        response = pull_first(node, copy=copy)
+        assert response.mode == Response.CHANGED
+        assert not response.HasField("sync_position")
+
+
+def test_cluster_version_7_ignores_sync_position() -> None:
+    """It could not record the merge, and would recover forever."""
+    copy = replica_at(EPOCH, 1)
+    copy.sync_position.CopyFrom(pb.LinkEpoch(id=EPOCH, index=9))
+    assert replica_from_message(copy, "dc2", get_cluster_version(7)).sync_position is None
+    assert replica_from_message(copy, "dc2", get_cluster_version(8)).sync_position == (EPOCH, 9)
+
+
+def test_source_flags_sync_of_replica_that_predates_its_recovery() -> None:
+    with linked_node() as node:
+        node.state.links.history = node.state.links.history.merge_replica(ReplicaInfo((EpochPosition(EPOCH - 1, 35),)))
+        assert pull_first(node, copy=replica_at(EPOCH - 1, 24)).recovered
+        assert not pull_first(node, copy=replica_at(EPOCH, 1)).recovered
+
+
+def test_source_flags_only_live_changes_with_recovered_flows() -> None:
+    with linked_node() as node:
+        import_flow(node, "dc1@dc3")
+        position = pb.LinkPlace(incarnation=INCARNATION, index=node.state.position.index, epoch=EPOCH)
+        put_flow(node, 1)
+        assert not pull_first(node, position).recovered
+        for rows in node.state.flow_row_ranges("dc1@dc3"):
+            body = encode_link_recover(FlowRecoveryStep.MERGE, "dc1", "dc1@dc3", 0, rows)
+            node.propose(CommandKind.LINK_RECOVER, body).result()
+        assert pull_first(node, position).recovered
 
 
 def test_hub_sends_no_full_sync_of_replica_older_than_the_subscribers() -> None:

@@ -12,6 +12,7 @@ from rocinante.state.datacenter_links.commands import LinkImportFlags, LinkSourc
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover, encode_link_rewind
 from rocinante.tables.datacenter_links import LinkPhase, LinkPosition, format_recovery_origin
 from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
+from tests.unit.state.harness import copy_machine
 from tests.unit.state.link_helpers import (
     Cluster,
     all_rows,
@@ -40,6 +41,7 @@ def replica_at(index, holder="dc1", *, incomplete=False):
 
 AHEAD = replica_at(50)
 FURTHER_AHEAD = replica_at(60, "dc3")
+RECOVERED_SOURCE = LinkSourceState(is_causal=True, has_recovered_flows=True)
 
 
 def start_epoch(cluster, epoch):
@@ -251,6 +253,99 @@ def test_recovering_source_cannot_undo_what_it_has_lost():
     writes = put_changes(flow(1, 10), flow(2, 30), flow(3, 10))
     import_changes(holder, writes, source_state=LinkSourceState(is_recovering=True))
     assert visible_timestamps(holder) == {1: 20, 2: 30}
+
+
+def unfinished_replica(index, sync_index):
+    return replica_at(index, "dc4")._replace(sync_position=EpochPosition(OLD_EPOCH, sync_index))
+
+
+def test_replica_keeps_sync_position_until_its_next_position():
+    local = linked_cluster()
+    import_changes(local, source_state=LinkSourceState(epoch=OLD_EPOCH))
+    reached = EpochPosition(OLD_EPOCH, 42)
+    start = LinkPosition.full_sync_start(0, 99)
+    state = LinkSourceState(replica=ReplicaInfo(sync_position=reached))
+    import_changes(local, put_changes(flow(1)), start, flags=LinkImportFlags.FULL_SYNC_START, source_state=state)
+    import_changes(local, (), start.with_full_sync_part(2), source_state=LinkSourceState(is_recovering=True))
+    assert local.machine.describe_replica("dc1").sync_position == reached
+    assert copy_machine(local.machine).describe_replica("dc1").sync_position == reached
+    import_changes(local, flags=LinkImportFlags.FULL_SYNC_DONE, source_state=LinkSourceState(epoch=OLD_EPOCH))
+    assert local.machine.describe_replica("dc1").sync_position is None
+
+
+def test_unfinished_sync_is_recovered_although_its_position_is_covered():
+    local = wiped_cluster()
+    recover(local, AHEAD, flow(1, 10), flow(2, 10), flow(3, 10))
+    assert local.machine.covers_replica(unfinished_replica(40, 50))
+    replica = unfinished_replica(40, 55)
+    assert not local.machine.covers_replica(replica)
+    fetch(local, replica, put_changes(flow(2, 5), flow(4, 20)) + delete_changes(flow(1, 20)))
+    merge(local, replica)
+    assert local.machine.covers_replica(replica)
+    assert visible_timestamps(local) == {2: 10, 3: 10, 4: 20}
+
+
+def test_unfinished_sync_is_outdated_only_by_replica_that_covers_it():
+    local = wiped_cluster()
+    recover(local, unfinished_replica(40, 55), flow(1, 20))
+    recover(local, AHEAD, flow(2, 10))
+    assert visible_timestamps(local) == {1: 20, 2: 10}
+    recover(local, FURTHER_AHEAD, flow(2, 10))
+    assert visible_timestamps(local) == {2: 10}
+
+
+def test_unfinished_sync_reveals_rollback_but_outdates_only_up_to_position():
+    local = original_cluster(flow(1))
+    replica = unfinished_replica(local.machine.position.index, 50)
+    put(local, "dc2", flow(2))
+    after_election(local)
+    assert local.do(CommandKind.LINK_REWIND, encode_link_rewind(NEW_INCARNATION, replica)) == 1
+    recover(local, replica, flow(3))
+    assert visible_timestamps(local).keys() == {2, 3}
+
+
+def test_recovered_record_does_not_revive_flow_that_holder_deleted():
+    local = wiped_cluster()
+    recover(local, AHEAD, flow(1, 10), flow(2, 20), flow(3, 10))
+    holder = linked_cluster()
+    import_changes(holder, delete_changes(flow(1, 20), flow(2, 20), flow(3, 20)), origin="dc2")
+    index = holder.machine.position.index
+    for changes, _ in local.export_chunks("dc2"):
+        import_changes(holder, changes, origin="dc2", source_state=RECOVERED_SOURCE)
+    assert visible_timestamps(holder) == {2: 20}
+    for change in holder.changes_since(index, "dc2"):
+        if change.superseded_times:
+            ended, _ = holder.machine.encode_ended_flows("dc1", change)
+            import_changes(local, ended, source_state=LinkSourceState(is_causal=True))
+    assert visible_timestamps(local) == {2: 20}
+
+
+def test_shortened_deadline_does_not_end_recovered_record():
+    holder = linked_cluster()
+    import_changes(holder, put_changes(flow(1, 10, 900)))
+    import_changes(holder, put_changes(flow(1, 20, 500)))
+    import_changes(holder, put_changes(flow(1, 10, 900)), source_state=RECOVERED_SOURCE)
+    assert visible_timestamps(holder) == {1: 10}
+
+
+def test_own_tombstone_does_not_end_record_that_was_not_recovered():
+    """A time correction can give a new flow an earlier timestamp than the deletion of its predecessor."""
+    holder = linked_cluster()
+    import_changes(holder, delete_changes(flow(1, 20)))
+    import_changes(holder, put_changes(flow(1, 10)), source_state=LinkSourceState(is_causal=True))
+    assert visible_timestamps(holder) == {1: 10}
+
+
+def test_history_reports_recovery_only_to_earlier_replicas():
+    earlier = replica_at(1, "dc3")
+    assert not after_election(original_cluster()).machine.links.history.has_recovered_since(earlier)
+    assert restored_cluster().machine.links.history.has_recovered_since(earlier)
+    for local in (wiped_cluster(), rolled_back_cluster()):
+        recover(local, AHEAD)
+        history = local.machine.links.history
+        assert history.has_recovered_since(earlier)
+        assert history.has_recovered_since(ReplicaInfo())
+        assert not history.has_recovered_since(ReplicaInfo((*AHEAD.history, EpochPosition(NEW_EPOCH, 9))))
 
 
 def test_recovery_reports_overdue_records_as_expired():

@@ -99,7 +99,8 @@ def _get_source_role(local_datacenter: str, request: pb.PullRequest) -> SourceRo
 def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequest) -> ReplicaInfo:
     """Returns the state of the remote datacenter's replica of this datacenter's flows, or an empty state if lost flows
     cannot be recovered from that replica."""
-    node, replica = shared.node, replica_from_message(request.copy, request.datacenter)
+    node = shared.node
+    replica = replica_from_message(request.copy, request.datacenter, node.state.cluster_version)
     is_linked = any(view.datacenter == request.datacenter for view in node.links.link_statuses())
     # It was at cluster version 5 before the rollback.
     can_compare = node.state.cluster_version.causal_links or len(replica.history) > 1
@@ -135,6 +136,8 @@ class LinkSource:
         self._origin_ms = request.origin_ms
         self._fork_index = 0
         """While `RECOVERING`, the last index that the subscriber's replica shares with this log."""
+        self._sends_recovered_flows = False
+        """Whether the next message may contain recovered flows (`PullResponse.recovered`)."""
         # Read first, so that a later change of the prefixes is detected.
         self._keys_since = self._state.prefixes_changed_index
         self._prefixes = [prefix for prefix in self._state.replicated_prefixes if prefix in request.prefixes]
@@ -209,6 +212,8 @@ class LinkSource:
 
     def _enter_sync(self, step: pb.LinkStep) -> None:
         self._mode = SourceMode.INCREMENTAL_SYNC if step.base else SourceMode.FULL_SYNC
+        is_owner = self._role is SourceRole.OWNER
+        self._sends_recovered_flows = is_owner and self._state.links.history.has_recovered_since(self._replica)
 
     @property
     def _sync_message_mode(self) -> pb.PullResponse.Mode:
@@ -440,6 +445,7 @@ class LinkSource:
             checkpoint = self._checkpoints.pending_checkpoint_index(now_ms)
             batch = self._collect_changes(watch, checkpoint)
             index = watch.index
+            self._sends_recovered_flows = any(change.is_recovered for change in batch.flows)
             if batch.lost_sticks:
                 await self._send_lost_stick_entries(batch)
             if (
@@ -525,11 +531,22 @@ class LinkSource:
     def _build_log_position(self, index: int) -> pb.LinkPlace:
         return pb.LinkPlace(incarnation=self._incarnation, index=index)
 
+    def _add_sync_position(self, response: pb.PullResponse) -> None:
+        """Adds an upper bound to changes that have no position, so that this datacenter can tell if it loses them."""
+        if response.changes and not response.HasField("place"):
+            # The index is read first, because an epoch that ends in between would never cover a later one.
+            index = self._state.position.index
+            response.sync_position.id = self._state.links.history.current
+            response.sync_position.index = index
+
     async def _send_pull_response(self, response: pb.PullResponse) -> None:
         if self._state.prefixes_changed_index != self._keys_since:
             raise Unavailable("the replicated key prefixes have changed: reconnect")
         if self._sends_expiry_notes and response.records:
             response.changes = self._state.add_expiry_notes(response.changes)
+        response.recovered = self._sends_recovered_flows
+        if self._role is SourceRole.OWNER and self._mode is not SourceMode.RECOVERING:
+            self._add_sync_position(response)
         await self._annotator.annotate(response)
         if self._mode is not SourceMode.RECOVERING and self._incarnation not in (0, self._state.incarnation):
             raise Unavailable("the source datacenter has detected that its disks were rolled back: reconnect")
