@@ -99,7 +99,7 @@ class Liveness:
     def _is_flapping(self, host: ProxyHost, server: Server, asked_s: float) -> bool:
         """Counts only failures and recoveries that lasted for a round of checks, and that the host has seen."""
         begin_s = max(self._get_attentive_since_s(host), host.listed[server].since_s, server.maybe_closed.end_s)
-        begin_s = max(begin_s, server.leaving.end_s)
+        begin_s = max(begin_s, server.leaving.end_s, self._get_reused_s(host, server))
         spans = self._evidence.unwell[host, server].spans
         failures = [
             (start_s, end_s)
@@ -112,6 +112,12 @@ class Liveness:
             and failures[-1][0] - failures[-_FLAP_FAILURES][0] < _FLAP_WINDOW_S - 1.0
             and asked_s < failures[-1][1] + _FLAP_STABLE_S - ROUND_S
         )
+
+    def _get_reused_s(self, host: ProxyHost, server: Server) -> float:
+        """Returns when an address last returned to DNS after failing in its absence. It then inherits no failures."""
+        failing = host.failing[server]
+        spans = host.missing[server].spans
+        return max((end_s for start_s, end_s in spans if failing.find_start(start_s) < end_s), default=0.0)
 
     def _find_cause_to_move(self, host: ProxyHost, server: Server, asked_s: float) -> str:
         connectivity = self._connectivity

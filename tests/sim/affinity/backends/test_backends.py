@@ -13,6 +13,10 @@ pytestmark = pytest.mark.slow
 
 SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67, 237)
 """A cheap selection that has all of `LABELS`."""
+REGRESSION_SEEDS = (
+    1202163550,  # an address that failed while it was missing from DNS is no longer flapping
+    1202163555,  # a lease starts with the response to a request that waited for a verdict
+)
 EVENTS = (
     "agent crashed",
     "agent slow",
@@ -75,3 +79,8 @@ def test_sessions_move_only_on_evidence_and_drains_are_safe() -> None:
     assert not total.failures, "\n".join(total.failures.values())
     assert [label for label in LABELS if not total.counts[label]] == []
     assert get_share(total, UNCHECKED_REQUESTS) < SHARES_MAX[UNCHECKED_REQUESTS]
+
+
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_regression_seed_passes(seed: int) -> None:
+    assert not run(seed).failures
