@@ -110,8 +110,15 @@ KERNEL_BALANCER: Final = (
             "an update in progress is ignored",
             "second_drain_is_not_confirmed_while_the_enabling_is_applied",
             _RULES,
-            "self._applying or self._applied)",
-            "self._applied)",
+            "(self._applied, self._applying)",
+            "(self._applied,)",
+        ),
+        (
+            "a new backend is ready before the rules have it",
+            "new_backend_is_not_ready_until_the_rules_have_it",
+            _RULES,
+            " and has_all_targets",
+            "",
         ),
         (
             "a failed update keeps its counts",
