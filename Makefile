@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -140,6 +140,9 @@ simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.affinity --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.affinity.backends --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.cluster --seeds $(SEEDS) $(ARGS)
+
+regression-seeds: setup-dev ## Run the simulators with the seeds that once failed
+	nice $(PY) -m pytest -p no:cacheprovider -n 2 -m extended tests/sim $(ARGS)
 
 simulate-coverage: setup-dev ## Report the coverage of the Raft core in the simulation (SEEDS=500)
 	COVERAGE_FILE=.coverage.simulate nice $(PY) -m coverage run --branch --source=rocinante/raft -m tests.sim.cluster --processes 1 --seeds $(SEEDS) $(ARGS)
@@ -320,9 +323,9 @@ bench-goals: setup-dev ## Measure the flow engine against its performance target
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.goals $(ARGS)
 
-bench-test: setup-dev ## Smoke-test every `rocinante bench` subcommand
+bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subcommand, and the fleet and session benchmarks
 	@$(BOOTSTRAP) apt-test
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/bench/test_smoke.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/bench $(ARGS)
 
 # Internal targets
 

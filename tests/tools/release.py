@@ -36,6 +36,7 @@ GATE: Final = {
     "core-faults": Suite(f"make faults ARGS='--seed {{seed}} {_FAULT_ARGUMENTS}'", "consistency under faults"),
     "sanitize": Suite("make sanitize", "memory errors in the C extension"),
     "simulate": Suite("make simulate SEEDS={seed}-{last_seed}", "every simulator, with new seeds"),
+    "regression-seeds": Suite("make regression-seeds", "every simulator, with the seeds that once failed"),
     "mutants": Suite("make all-mutants", "the tests detect every injected bug"),
     "logins-grpcio": Suite("make logins-grpcio", "real logins through faults, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
@@ -70,7 +71,7 @@ OPTIONAL: Final = {
     "etcd-clients": Suite("make etcd-clients", "the etcd API or the HTTP/2 server"),
     "patroni": Suite("make patroni", "leases or the etcd JSON gateway"),
     "go-client": Suite("make go-client", "the protocol definitions or the Go example"),
-    "bench-test": Suite("make bench-test", "`rocinante bench`"),
+    "bench-test": Suite("make bench-test", "`rocinante bench` or tests/benchmarks"),
     "wheel-test": Suite("make wheel-test", "the C extension or its build"),
     "lower-bounds": Suite("make lower-bounds", "dependencies"),
     "systemd-test": Suite("make systemd-test", "the package's contents or scheduled backups"),

@@ -28,7 +28,7 @@ def run_benchmark(scenario: str, systems: str, rate: int = 300) -> dict[str, Any
     return {system: turn for system, ((turn,),) in comparison.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @requires("etcd", "redis-server")
 @pytest.mark.parametrize(
     ("scenario", "systems"),
@@ -41,20 +41,20 @@ def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> Non
         assert turn["generator_cpu_%"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_bystander_counts_received_bytes() -> None:
     (turn,) = run_benchmark("session-bytes", "rocinante").values()
     assert turn["bystander_bytes/flow"] > 15, "the hash of a session cannot be compressed"
     assert turn["bystander_us/flow"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_stock_client_claims_flows_with_audit_log() -> None:
     (turn,) = run_benchmark("stock-cpu", "rocinante+grpcio+audit").values()
     assert min(turn["leader_us/flow"], turn["client_us/flow"]) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
         target = RocinanteTarget(stack, tmp_path)
@@ -80,14 +80,14 @@ def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
             fleet.generator.run(30)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_fleet_detects_error_on_write_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.benchmarks.fleet.targets.TTL_MS", 2**63)
     with ExitStack() as stack, pytest.raises(FleetFailure, match=r"a request failed: .*ttl"):
         Fleet(stack, RocinanteTarget(stack, tmp_path), FleetShape(3, Watches.NONE)).start()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @requires("redis-server")
 def test_redis_fleet_without_mirrors_publishes_nothing_and_detects_error(tmp_path: Path) -> None:
     with ExitStack() as stack:

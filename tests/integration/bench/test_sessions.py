@@ -32,7 +32,7 @@ def test_browser_rejects_an_error_or_another_backend(head):
         browser.receive(head, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_proxies
 def test_benchmark_reports_every_row():
     find_current("nginx")

@@ -15,14 +15,15 @@ pytestmark = pytest.mark.slow
 
 MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
 """These find each mutant in tests/mutation/mutants_affinity.py."""
-REGRESSION_SEEDS = (
-    95, 174, 202, 232, 570, 704, 1013, 1368, 2410, 2996, 100004, 200520, 300570, 300668, 301708, 400202, 500886, 501968,
-    20930402, 20930750,
-)  # fmt: skip
-SEEDS = (*MUTANT_SEEDS, *REGRESSION_SEEDS, *range(2, 8))
-OUTAGE_SEEDS = (
-    3, 7, 11, 13, 15, 49, 121, 191, 289, 359, 411, 669, 400191, 400437, 401005, 401115, 401805, 501229, 20930553,
-)  # fmt: skip
+SEEDS = (*MUTANT_SEEDS, *range(2, 8), 174)
+OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121)
+REGRESSION_SEEDS = {
+    "mixed": (
+        95, 202, 232, 570, 704, 1013, 1368, 2410, 2996, 100004, 200520, 300570, 300668, 301708, 400202, 500886,
+        501968, 20930402, 20930750,
+    ),
+    "outage": (191, 289, 359, 411, 669, 400191, 400437, 401005, 401115, 401805, 501229, 20930553),
+}  # fmt: skip
 EVENTS = (
     "agent crash",
     "agent restart",
@@ -51,3 +52,12 @@ def test_clients_keep_their_backends() -> None:
     bound = [total.counts[f"{BOUND_LOOKUPS}, {mode} mirror"] for mode in ("with", "without")]
     assert min(bound) > total.counts["lookups"] / 5, "the documented limits must not excuse most lookups"
     assert list_excessive_shares(total) == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("scenario", "seed"), [(scenario, seed) for scenario, seeds in REGRESSION_SEEDS.items() for seed in seeds]
+)
+def test_regression_seed_passes(scenario: str, seed: int) -> None:
+    total = run_seeds(partial(run, scenario=scenario), [seed])
+    assert not total.failures, total.failures[seed]

@@ -87,6 +87,7 @@ def test_leader_with_hung_disk_steps_down() -> None:
     assert_seeds_pass(HUNG_DISK_SEEDS, at_least_once=("fault: hung disk", "leaders with a stalled disk"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(seed: int) -> None:
     """`run` raises an exception if an invariant is violated."""

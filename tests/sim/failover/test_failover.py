@@ -47,6 +47,7 @@ def test_failover_scenarios_keep_invariants() -> None:
     assert [event for event in expected if not total.counts[event]] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(seed: int) -> None:
     assert not run(seed).failures

@@ -17,9 +17,9 @@ from .params import APP_TABLE, HOUR_MS, WEB_TABLE, build_table
 from .processes import Restartable
 from .scenario import BalancerSimulation, run
 
-SEEDS: Final = range(1, 9)
+SEEDS: Final = (*range(1, 9), 308)
 REGRESSION_SEEDS: Final = (
-    126, 133, 308, 685, 821, 864, 1185, 1253, 1382, 1412, 1553, 1733, 1987, 2254, 2606, 2621, 2709, 4465, 5467, 7306,
+    126, 133, 685, 821, 864, 1185, 1253, 1382, 1412, 1553, 1733, 1987, 2254, 2606, 2621, 2709, 4465, 5467, 7306,
     9978, 30098, 30335, 30419, 30565, 31184, 41628,
 )  # fmt: skip
 """Additional seeds that have detected bugs."""
@@ -27,10 +27,17 @@ REGRESSION_SEEDS: Final = (
 
 @pytest.mark.slow
 def test_balancer_seeds_satisfy_invariants() -> None:
-    total = run_seeds(run, (*REGRESSION_SEEDS, *SEEDS))
+    total = run_seeds(run, SEEDS)
     assert not total.failures, "\n\n".join(total.failures.values())
     assert total.counts["requests"] > 20 * total.seeds, "too few requests for a meaningful test"
     assert total.counts["action: restart all"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_regression_seed_passes(seed: int) -> None:
+    total = run_seeds(run, [seed])
+    assert not total.failures, total.failures[seed]
 
 
 @pytest.mark.slow

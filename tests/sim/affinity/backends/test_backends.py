@@ -81,6 +81,7 @@ def test_sessions_move_only_on_evidence_and_drains_are_safe() -> None:
     assert get_share(total, UNCHECKED_REQUESTS) < SHARES_MAX[UNCHECKED_REQUESTS]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(seed: int) -> None:
     assert not run(seed).failures
