@@ -14,7 +14,7 @@ from tests.support.browser import CHROMEDRIVER, CHROMIUM, CHROMIUM_OPTIONS
 
 
 @pytest.fixture(scope="session")
-def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chrome]:
+def shared_chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chrome]:
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
     for option in (*CHROMIUM_OPTIONS, f"--user-data-dir={tmp_path_factory.mktemp('chromium')}"):
@@ -25,6 +25,14 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chr
         yield driver
     finally:
         driver.quit()
+
+
+@pytest.fixture
+def chromium(shared_chromium: webdriver.Chrome) -> Iterator[webdriver.Chrome]:
+    """Yields the browser, and keeps one test's page and console messages from reaching the next."""
+    yield shared_chromium
+    shared_chromium.get("about:blank")
+    shared_chromium.get_log("browser")  # type: ignore[no-untyped-call]
 
 
 @pytest.fixture

@@ -56,7 +56,6 @@ def serve_page(driver: webdriver.Chrome, node: DemoNode) -> Iterator[DemoPage]:
         assert page.count("main img, dialog img") == 0
     finally:
         driver.get("about:blank")
-        driver.get_log("browser")  # type: ignore[no-untyped-call]
         server.stop()
 
 

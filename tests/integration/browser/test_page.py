@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import re
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -28,6 +32,24 @@ from tests.support.tools import requires
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
 
+@contextmanager
+def keep_writing_flows(page: DemoPage) -> Iterator[None]:
+    """Writes in each of the node's measuring intervals, because the page samples only every tenth."""
+    stopped = threading.Event()
+
+    def write() -> None:
+        while not stopped.wait(0.02):
+            page.node.put_flows(make_flows(20, seed=3))
+
+    with ThreadPoolExecutor(1) as executor:
+        writer = executor.submit(write)
+        try:
+            yield
+        finally:
+            stopped.set()
+        writer.result()
+
+
 def test_overview_shows_nodes_and_their_load(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The web UI must work without an event stream, so that any number of tabs can be open."""
     monkeypatch.setattr("rocinante.server.api.rest.constants.REST_LONG_LIVED_CONNECTIONS_MAX", 0)
@@ -41,13 +63,9 @@ def test_overview_shows_nodes_and_their_load(page: DemoPage, monkeypatch: pytest
     page.wait_text("nodes", "190 MiB")
     page.wait_text("nodes", "61.0 GiB")
 
-    def has_flow_rate() -> object:
-        """Writes flows and checks for a nonzero rate. The rate covers only a second or two and a busy browser polls
-        rarely, so every attempt writes again."""
-        page.node.put_flows(make_flows(2000, seed=3))
-        return re.search(r"[1-9]", page.run_script("return document.querySelector('.tile.flows strong').innerText"))
-
-    page.wait_until(has_flow_rate, "a flow rate")
+    with keep_writing_flows(page):
+        get_rate = "return document.querySelector('.tile.flows strong').innerText"
+        page.wait_until(lambda: re.search(r"[1-9]", page.run_script(get_rate)), "a flow rate")
     page.wait_text("tiles", f"{page.node.state.count_flow_records():,} in the table")
     assert "node1 in test" in page.driver.title
     assert page.console_errors() == []
