@@ -33,6 +33,13 @@ CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
 
+def defer_old_releases(*versions: str) -> list[object]:
+    """Returns test parameters, of which those before the previous release run only in `make old-releases`."""
+    return [
+        pytest.param(version, marks=() if version == PREVIOUS_RELEASE else pytest.mark.extended) for version in versions
+    ]
+
+
 def extract_release(version: str) -> Path:
     """Returns the directory that contains a release's `rocinante` package. Skips the test if the Git history is
     unavailable."""

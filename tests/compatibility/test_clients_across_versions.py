@@ -14,7 +14,7 @@ import pytest
 from rocinante import __version__
 from rocinante.client import Client, FlowSelection
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, defer_old_releases, extract_release
 from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
@@ -51,7 +51,7 @@ def upgrade_node(cluster: Cluster, number: int) -> None:
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
 
 
-@pytest.mark.parametrize("version", ["0.6.0", PREVIOUS_RELEASE, __version__], ids=["0.6.0", "old", "new"])
+@pytest.mark.parametrize("version", [*defer_old_releases("0.6.0", PREVIOUS_RELEASE), __version__])
 def test_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path, version: str) -> None:
     with ExitStack() as stack:
         cluster = start_old_cluster(stack, tmp_path, 3)

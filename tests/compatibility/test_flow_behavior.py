@@ -116,6 +116,7 @@ def test_flow_operations_behave_as_in_previous_release(record_trace: TraceRecord
     assert not unintended, f"seed {SEED}: {len(unintended)} flows differ, such as\n{unintended[0]}"
 
 
+@pytest.mark.extended
 def test_comparison_finds_behavior_changes_of_0_6_0(record_trace: TraceRecorder) -> None:
     differences = list(find_differences(record_trace("0.5.0"), record_trace("0.6.0")))
     assert any(

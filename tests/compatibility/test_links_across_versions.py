@@ -13,7 +13,7 @@ import pytest
 from rocinante import __version__
 from rocinante.flows import FlowRecord
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, defer_old_releases, extract_release
 from tests.integration.links.sites import (
     TIMERS,
     flow_versions,
@@ -36,7 +36,7 @@ OLD, NEW = "dc1", "dc2"
 DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=defer_old_releases(*RELEASES))
 def sites(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Datacenters]:
     """Starts one old and one new site. Each verifies its replica, except with 0.4.0, which lacks that option."""
     release = request.param
@@ -80,7 +80,7 @@ def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
     assert sites.links(OLD)[NEW].get("mismatchesTotal", 0) == 0
 
 
-@pytest.mark.parametrize("sites", [*RELEASES, "0.6.0"], indirect=True)
+@pytest.mark.parametrize("sites", defer_old_releases(*RELEASES, "0.6.0"), indirect=True)
 @pytest.mark.parametrize(("source", "subscriber"), DIRECTIONS, ids=["old-to-new", "new-to-old"])
 def test_cross_version_link_replicates_flows_keys_and_stick_tables(
     sites: Datacenters, source: str, subscriber: str
@@ -151,7 +151,7 @@ def test_upgraded_site_keeps_flows_and_resumes_links(sites: Datacenters) -> None
     assert_replicating(sites, flows | {1: 2})
 
 
-@pytest.mark.parametrize("sites", ["0.5.0", PREVIOUS_RELEASE], indirect=True)
+@pytest.mark.parametrize("sites", defer_old_releases("0.5.0", PREVIOUS_RELEASE), indirect=True)
 def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) -> None:
     flows = {name: sites.clients(name).flows for name in sites}
     tuples = make_tuples(range(2))

@@ -14,7 +14,7 @@ from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUST
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables.batch import StickEntry
 from rocinante.storage.directory import SEGMENTS_FORMAT
-from tests.compatibility.released import CLUSTER_VERSIONS, extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, defer_old_releases, extract_release
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, make_leader, wait_log
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
@@ -71,7 +71,7 @@ def list_lease_ids(cluster: Cluster, number: int) -> set[int]:
     return {lease.ID for lease in response.leases}
 
 
-@pytest.mark.parametrize("version", CLUSTER_VERSIONS)
+@pytest.mark.parametrize("version", defer_old_releases(*CLUSTER_VERSIONS))
 def test_rolling_upgrade_with_rollback_keeps_data(tmp_path: Path, version: str) -> None:
     """Each node writes flows, stick entries and leases while others run a different version. Rollback is possible until
     the last node is upgraded, which raises the cluster version."""
