@@ -189,7 +189,7 @@ WEB_TABLE = StickTable(
     KeyType.IPV4,
     4,
     1_800_000,
-    (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[16], period_ms=60_000), Column(TYPES[19])),
+    (Column(TYPES[4]), Column(TYPES[10], period_ms=600_000), Column(TYPES[16], period_ms=60_000), Column(TYPES[19])),
 )
 USERS_TABLE = StickTable(XSS_PAYLOAD[:40], KeyType.STRING, 65, 0, (Column(TYPES[0]), Column(TYPES[23], items=3)))
 

@@ -26,7 +26,7 @@ def test_address_is_searched_in_all_tables(page: DemoPage) -> None:
     ((key, server, counters, table, owner, expires_in, _),) = page.run_script(GET_ROWS)
     assert (key, server, table, owner) == ("192.0.2.7", "app3", "mypeers/web", "all")
     assert "conn_cnt 7" in counters
-    assert "http_req_rate 8 in 10 s" in counters
+    assert "http_req_rate 8 in 10 min" in counters
     assert expires_in.startswith(("29 min", "30 min"))
     page.type("[name=key]", "192.0.2.250")
     page.click("#sticks-form .primary")
