@@ -25,6 +25,8 @@ from tests.sim.conntrack.scenario import SNAT_ADDRESS
 from tests.sim.scheduler import Scheduler
 from tests.support.conntrack_entries import IPV6_ADDRESSES, STATUS_ASSURED, entry
 
+pytestmark = pytest.mark.slow
+
 BACKEND = parse_address("10.0.0.5", "")
 TCP = entry(reply_source=BACKEND, status=STATUS_ASSURED | ConntrackStatus.DST_NAT, timeout_s=432_000)
 TCP = TCP._replace(reply_destination=TCP.source)

@@ -17,6 +17,8 @@ from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
 from tests.support.node_versions import select_version
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = 1, 3
 """Numbers of a node that runs 0.2.0 and of the node that runs this version."""
 WEB = StickTable("web", KeyType.INT, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
@@ -34,7 +36,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.slow
 def test_stick_clear_drains_server_in_mixed_cluster(cluster: Cluster) -> None:
     data = [encode_data(WEB, {"conn_cnt": 300, "server_key": f"s{number}"}) for number in range(2)]
     with Client(cluster.endpoint(NEW), discover=False) as client:

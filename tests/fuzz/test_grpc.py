@@ -31,6 +31,8 @@ from tests.integration.node.helpers import FAST_TIMERS, get_metrics
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 UNARY: Final[dict[str, type[Message]]] = {
     "/etcdserverpb.KV/Range": rpc_pb2.RangeRequest,
     "/etcdserverpb.KV/Put": rpc_pb2.PutRequest,
@@ -171,7 +173,6 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeUnderTest]:
         node.check_healthy()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", UNARY)
 def test_unary_method_handles_arbitrary_messages(target: NodeUnderTest, method: str) -> None:
     unused_port = free_port()
@@ -244,7 +245,6 @@ def _encode_varint(number: int) -> bytes:
     return bytes([*parts, number])
 
 
-@pytest.mark.slow
 def test_unread_watches_use_bounded_memory(target: NodeUnderTest) -> None:
     """Opens 400 watches that are never read, while 16 concurrent callers write large values. The watches must close
     when their client exits."""

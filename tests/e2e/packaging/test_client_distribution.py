@@ -144,12 +144,14 @@ def test_client_works_with_oldest_protobuf(unpacked: Path, libraries: Path, tmp_
         assert run_python(script, unpacked, tmp_path / "oldest", libraries) == "a b c 10.0.0.5:8443 1"
 
 
+@pytest.mark.slow
 def test_distribution_excludes_server_packages(unpacked: Path) -> None:
     subpackages = {path.parent.name for path in (unpacked / "_rocinante_client/rocinante").glob("*/__init__.py")}
     shared = {"flows", "formats", "native", "net", "pb", "ratelimit", "stick_tables", "tables"}
     assert subpackages == {"client", *shared}
 
 
+@pytest.mark.slow
 def test_client_import_defers_optional_modules(unpacked: Path, libraries: Path) -> None:
     assert run_python(EAGER_IMPORTS_SCRIPT, unpacked, libraries) == ""
 

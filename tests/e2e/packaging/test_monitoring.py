@@ -83,6 +83,7 @@ def test_node_metrics_pass_promtool_check(scraped: dict[int, str]) -> None:
         assert run_promtool("check", "metrics", text=text) == (0, "")
 
 
+@pytest.mark.slow
 def test_rules_and_dashboard_use_only_exported_metrics(scraped: dict[int, str]) -> None:
     for text in scraped.values():
         exported = set(
@@ -389,6 +390,7 @@ def test_every_dashboard_query_returns_data(cluster: Cluster, prometheus: Promet
     wait_until(lambda: not empty_queries(), lambda: f"these panel queries return data: {empty_queries()}", 1)
 
 
+@pytest.mark.slow
 @requires("promtool")
 def test_dashboard_panels_match_cluster_state(cluster: Cluster, prometheus: PrometheusServer) -> None:
     titles = {panel["title"]: panel for panel in panels()}
@@ -411,6 +413,7 @@ def test_dashboard_panels_match_cluster_state(cluster: Cluster, prometheus: Prom
         cluster.wait_until(lambda title=title, value=value: panel_values(title) == {"": value}, f"{title}: {value}")
 
 
+@pytest.mark.slow
 @requires("promtool")
 def test_rules_evaluate_without_errors(prometheus: PrometheusServer) -> None:
     (group,) = prometheus.call_api("rules")["groups"]

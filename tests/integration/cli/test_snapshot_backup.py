@@ -76,6 +76,7 @@ def test_backup_pruning_ignores_externally_modified_files(run_backup: RunCli, tm
     assert f"{truncated} was modified after it was written" in result.err
 
 
+@pytest.mark.slow
 def test_backup_deletes_nothing_after_failed_verification(
     run_backup: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

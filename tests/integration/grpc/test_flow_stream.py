@@ -81,6 +81,7 @@ def call_unary(client, message):
     return pb.WriteFlowsResponse(seq=message.seq, **result)
 
 
+@pytest.mark.slow
 @either_transport
 @pytest.mark.parametrize("seed", range(2))
 def test_stream_and_unary_calls_match_general_handlers(serve, monkeypatch, tmp_path, seed):

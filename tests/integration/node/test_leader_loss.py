@@ -31,6 +31,7 @@ DISCONNECT_TIMEOUT_S = 45.0
 between nodes, 15 s for a client."""
 
 
+@pytest.mark.slow
 def test_leader_kill_applies_writes_exactly_once(cluster: Cluster) -> None:
     with ConcurrentWriters(cluster, 4, prefix="loss/kill") as writers:
         for _ in range(2):

@@ -111,6 +111,7 @@ def test_counters_do_not_decrease_during_local_resync(seed: int) -> None:
         assert get_request_count() == 5, "only the request during the reload may be lost"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3, 5])
 def test_haproxy_with_two_agents_counts_every_request(seed: int) -> None:
     """The table is shared, but no other HAProxy counts this client. Neither agent may send back an older count."""
