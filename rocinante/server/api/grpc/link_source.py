@@ -532,7 +532,7 @@ class LinkSource:
         return pb.LinkPlace(incarnation=self._incarnation, index=index)
 
     def _add_sync_position(self, response: pb.PullResponse) -> None:
-        """Adds an upper bound to changes that have no position, so that this datacenter can tell if it loses them."""
+        """Adds an upper bound to changes that have no position, so that this datacenter can detect their loss."""
         if response.changes and not response.HasField("place"):
             # The index is read first, because an epoch that ends in between would never cover a later one.
             index = self._state.position.index
