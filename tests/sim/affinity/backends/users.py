@@ -39,7 +39,7 @@ _LEASE_HEADERS: Final = {b"x-affinity-lease-key": b"0" * 32, b"x-affinity-config
 class Lease(NamedTuple):
     host: ProxyHost
     server: Server
-    asked_s: float
+    requested_s: float
     granted_s: float
     """The time of the response. An agent may hold a request for seconds, until it has a verdict."""
     end_s: float
@@ -100,7 +100,7 @@ class User:
         connection stays open for that long, in the task that is returned."""
         world = self._world
         host = self.host
-        asked_s = world.scheduler.now
+        requested_s = world.scheduler.now
         is_new = not self.session.backends
         named = holding = None
         request = {**self._headers, **(self._rng.choice(self.connection_headers) if hold_s else {})}
@@ -110,28 +110,28 @@ class User:
                 return self._connect(host, lease.server, hold_s, is_websocket=False)
             request |= _LEASE_HEADERS
         if self.server is not None:
-            self._oracle.liveness.count_due_move(host, self.server, asked_s)
+            self._oracle.liveness.count_due_move(host, self.server, requested_s)
         for operation in ("route", "retry"):
             headers = await self._ask(host, operation, request)
             if headers is None:
-                self._record_no_response(host, asked_s, is_new)
+                self._record_no_response(host, requested_s, is_new)
                 return None
             if "X-Affinity-Backend" not in headers:
                 break
             named = world.find_server(headers["X-Affinity-Backend"])
-            self._check_decision(host, named, asked_s, is_new)
+            self._check_decision(host, named, requested_s, is_new)
             condition = world.get_condition(host, named)
             if condition in (Condition.HEALTHY, Condition.UNHEALTHY):
                 holding = self._connect(host, named, hold_s, is_websocket=b"upgrade" in request)
                 await self._receive_response(host, named, headers.get("X-Affinity-Cookie", ""))
                 if value := headers.get("X-Affinity-Lease"):
                     end_s = int(value.split(".")[2]) + 1 - EPOCH_NS / 1e9
-                    self.lease = Lease(host, named, asked_s, world.scheduler.now, end_s)
+                    self.lease = Lease(host, named, requested_s, world.scheduler.now, end_s)
                 break
             if condition is Condition.UNREACHABLE:
                 await asyncio.sleep(_CONNECT_TIMEOUT_S)
         if named is not None and not (is_new or self.session.is_lost):
-            self._oracle.liveness.check_outcome(self.session.name, host, named, asked_s)
+            self._oracle.liveness.check_outcome(self.session.name, host, named, requested_s)
         self.session.is_lost |= self.server is None
         return holding
 
@@ -140,7 +140,7 @@ class User:
         lease = self.lease
         if lease is None or lease.host is not self.host or self._world.scheduler.now >= lease.end_s:
             return None
-        if lease.host.memory_since_s > lease.asked_s:
+        if lease.host.memory_since_s > lease.requested_s:
             self._world.scheduler.count("limit: lease of an agent that has lost its saved state")
             return None
         is_reachable = self._world.get_condition(lease.host, lease.server) in (Condition.HEALTHY, Condition.UNHEALTHY)
@@ -171,24 +171,24 @@ class User:
         server.connections.remove(connection)
         scheduler.record_trace(f"connection closed: {self.session.name} at {host} to {server}")
 
-    def _check_decision(self, host: ProxyHost, server: Server, asked_s: float, is_new: bool) -> None:
+    def _check_decision(self, host: ProxyHost, server: Server, requested_s: float, is_new: bool) -> None:
         session = self.session
         self._world.scheduler.record_trace(f"{session.name} at {host}: {server}")
         if is_new:
             if self._world.plan.kind is not SessionKind.KNOWN:
                 session.backends.clear()
                 session.uses.clear()
-            self._oracle.check_first_request(session, host, server, asked_s)
+            self._oracle.check_first_request(session, host, server, requested_s)
         elif not session.is_lost:
-            self._oracle.check_request(session, host, server, asked_s)
-        self._oracle.drains.check_arrival(session, host, server, asked_s)
+            self._oracle.check_request(session, host, server, requested_s)
+        self._oracle.drains.check_arrival(session, host, server, requested_s)
 
-    def _record_no_response(self, host: ProxyHost, asked_s: float, is_new: bool) -> None:
+    def _record_no_response(self, host: ProxyHost, requested_s: float, is_new: bool) -> None:
         self._world.scheduler.count("requests without a response from the agent")
         if is_new:
             self.session.is_lost = True
         else:
-            self._oracle.record_lost_response(self.session, host, asked_s)
+            self._oracle.record_lost_response(self.session, host, requested_s)
 
     async def _receive_response(self, host: ProxyHost, server: Server, set_cookie: str) -> None:
         self.server = server
