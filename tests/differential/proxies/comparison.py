@@ -11,12 +11,14 @@ import secrets
 import time
 from collections.abc import Iterator
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from tests.differential.proxies.backend import Headers, Reply, find_header
 from tests.differential.proxies.client import ClientRequest, Exchange, send_request
 from tests.differential.proxies.deployments import LOGIN_HOST, TLS_HOST, Deployment, Lab, SiteCatalog
 from tests.differential.proxies.differences import EVERYWHERE, Difference, sets_sticky_cookie
+from tests.support.polling import wait_until
 
 LEASE_AGE_S_MAX: Final = 0.5
 """The age at which a client renews its lease before a request. If a stall ends the lease anyway, the request takes the
@@ -75,11 +77,16 @@ class Visitor:
         self._leased_s = 0.0
 
     def renew_leases(self) -> None:
+        """Waits for leases. The agent grants none until the cluster has stored the session, and has withdrawn its
+        verdict on an earlier failure of the backend."""
         for path in self._login_paths:
-            leases = self._call_login_site(path).cookies
-            assert leases, "the proxy gave no lease"
-            self._leases |= leases
+            wait_until(partial(self._request_lease, path), f"a lease for {path}")
         self._leased_s = time.monotonic()
+
+    def _request_lease(self, path: str) -> bool:
+        leases = self._call_login_site(path).cookies
+        self._leases |= leases
+        return bool(leases)
 
     def _call_login_site(self, path: str) -> Exchange:
         headers = [("Host", LOGIN_HOST), self._user_agent, *_format_cookies(self._cookies)]

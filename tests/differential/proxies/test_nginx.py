@@ -17,13 +17,16 @@ from tests.integration.agents.affinity.generated import PASSWORD, needs_proxies
 from tests.support.polling import wait_until
 
 VARIANTS = [
-    *(Variant("current-nginx", "web", visit) for visit in Visit),
-    Variant("nginx", "web", Visit.SESSION),
+    Variant("current-nginx", "web", Visit.LEASE),
     Variant("nginx", "web", Visit.LEASE),
+    Variant("current-nginx", "web", Visit.FIRST),
+    Variant("current-nginx", "web", Visit.SESSION),
+    Variant("nginx", "web", Visit.SESSION),
     Variant("nginx", "learned", Visit.FIRST),
     Variant("nginx", "learned", Visit.SESSION),
 ]
-"""Only Debian's nginx has the Lua module, which a learned service needs."""
+"""Only Debian's nginx has the Lua module, which a learned service needs. The leases come first, because the last test
+stops a backend for each variant, and one that has failed three times is flapping and gets no leases."""
 pytestmark = [pytest.mark.slow, needs_proxies, pytest.mark.parametrize("site", VARIANTS, indirect=True, ids=str)]
 
 SITES = SiteCatalog()
