@@ -101,9 +101,7 @@ INVALID_REQUESTS = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("path", "request_", "code", "text"), INVALID_REQUESTS, ids=lambda value: " ".join(str(value).split())[:40]
-)
+@pytest.mark.parametrize(("path", "request_", "code", "text"), INVALID_REQUESTS)
 def test_invalid_request_returns_etcd_error_without_writing(
     grpc_client: RawGrpcClient, node: LocalNode, path: str, request_: pb.PutRequest, code: str, text: str
 ) -> None:
