@@ -133,6 +133,7 @@ def test_mirror_ages_and_reports_a_problem_when_heartbeats_stop(single_node, cli
         wait_until(lambda: mirror.problem is None and time.monotonic() - mirror.age_s > lost_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True], ids=["local", "shared"])
 def test_oversized_table_is_downloaded_again_only_after_it_shrank(
     single_node, client, monkeypatch, tmp_path, is_shared

@@ -70,6 +70,7 @@ def test_port_in_use_exits_1(stopped_cluster: Cluster, which: str) -> None:
     assert not node.data.exists(), "no data directory should be created"
 
 
+@pytest.mark.slow
 def test_uncreatable_data_directory_exits_75(stopped_cluster: Cluster) -> None:
     status, lines = run_failing_node(stopped_cluster, 3, stopped_cluster.config / "below-a-file")
     assert (status, len(lines)) == (EXIT_TEMPORARY, 1)

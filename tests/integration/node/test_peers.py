@@ -219,6 +219,7 @@ def test_invalid_raft_message_stream_is_rejected_and_counted(
     _assert_rejected_without_harm(cluster, peer, "Exchange", case)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", SNAPSHOT_CASES, ids=format_case_id)
 def test_invalid_snapshot_stream_is_rejected_and_counted(cluster: Cluster, peer: FakePeer, case: RejectionCase) -> None:
     _assert_rejected_without_harm(cluster, peer, "InstallSnapshot", case)

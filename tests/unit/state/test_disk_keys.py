@@ -96,6 +96,7 @@ def take_local_snapshot(machine: StateMachine) -> Iterator[bytes]:
         yield b"".join(frozen.drain())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [0, 4000, 1 << 20])
 @pytest.mark.parametrize("seed", range(3))
 def test_log_replay_restores_state_after_power_loss(

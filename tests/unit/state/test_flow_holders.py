@@ -164,6 +164,7 @@ def test_similar_updates_are_read_like_separate_ones(cluster):
     assert pairs == list(list_updated_keys(commands))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_commands_lose_no_holder_and_change_no_state(seed):
     workload = Workload(seed)

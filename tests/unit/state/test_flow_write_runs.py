@@ -147,6 +147,7 @@ def run_deletions(seed):
     return observed, event_count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_deletion_runs_match_sequential_application(seed, monkeypatch):
     observed, event_count = run_deletions(seed)

@@ -105,6 +105,7 @@ def test_full_sync_without_stale_flows_skips_sweep() -> None:
     assert not is_sweeping(local), "any command that clears the last mark ends the sweep"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_full_sync_converges_under_concurrent_writes(seed: int) -> None:
     """`local` has a second replica that is repeatedly restored from a snapshot, and a third that is frozen."""

@@ -150,6 +150,7 @@ def sites(request, names):
     return Sites(*names, [flow(10 * n, CLAIMED_MS, DEADLINE_MS, backend=OLD, backend_name=name) for n in range(count)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transfer", ["live", "incremental", "full"])
 @pytest.mark.parametrize("owner_renews", [True, False])
 @pytest.mark.parametrize(

@@ -283,6 +283,7 @@ class Fleet:
         return (max(counts) - min(counts)) / mean(counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("agents", "refresh_s", "delay_s"), [(3, 1, 0), (1000, 50, 10)])
 def test_fleet_evens_out_after_a_rolling_deployment_without_a_rush(agents, refresh_s, delay_s):
     fleet = Fleet(agents, refresh_s, delay_s, seed=1)
