@@ -54,6 +54,7 @@ class DemoNode(LocalNode):
         self.peer_alerts: dict[str, tuple[Alert, ...]] = {}
         self.legacy_peers: set[str] = set()
         self.storage = "leveldb"
+        self.created_ms = self.now_ms()
         for number in range(2, peers + 2):
             port = 35000 + number
             member = ClusterMember(server_id("127.0.0.1", port), f"node{number}", "127.0.0.1", port, 8000 + number)
@@ -207,13 +208,13 @@ def put_sticks(node: DemoNode, source: str = "", count: int = STICK_COUNT) -> No
 
 def put_rejections(node: DemoNode, front_end: str, *keys: str, name: str = "shop.user", units: int = 20) -> None:
     """Records rate limit rejections by `front_end`: `units` for the first key, and one fewer for each subsequent
-    key."""
-    now_ms, tracker = node.now_ms(), RejectionTracker(front_end.encode().ljust(8)[:8], front_end)
+    key. They last for an hour instead of seconds, and those of one node share a window, so that they add up."""
+    now_ms, tracker = node.created_ms, RejectionTracker(front_end.encode().ljust(8)[:8], front_end)
     for number, key in enumerate(keys):
         digest = compute_key_digest(name.encode(), key.encode())
         tracker.record_rejection(get_window_id(60, now_ms), digest, name, key, 100, units - number)
     entries = [StickEntry(key, data) for key, data in zip(*tracker.collect_entries(now_ms, 2.0), strict=True)]
-    _put_stick_entries(node, REJECTIONS_TABLE, "", entries)
+    _put_stick_entries(node, REJECTIONS_TABLE._replace(expire_ms=3_600_000), "", entries)
 
 
 def put_string_keys(node: DemoNode, keys: list[bytes]) -> None:

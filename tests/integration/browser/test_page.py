@@ -328,7 +328,7 @@ def test_views_fit_viewport_and_pass_accessibility_checks(page: DemoPage) -> Non
         ("keys", "#keys-list .key"),
         ("log", "#log-rows tr"),
     ):
-        if view == "limits":  # the web UI drops rejections when their one-minute window ends
+        if view == "limits":
             put_rejections(page.node, LONG_HOST_NAME.format(0), XSS_PAYLOAD, LONG_HOST_NAME.format(1))
         elif view == "backends":
             put_fleet(page.node)

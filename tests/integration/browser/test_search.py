@@ -25,6 +25,7 @@ def test_search_for_backend_address_shows_its_flows(page: DemoPage) -> None:
 
 
 def test_search_opens_single_match(page: DemoPage) -> None:
+    put_rejections(page.node, "lb1", "user=ann")
     page.open()
     for text, expected_hash in (
         ("ann", "#/limits?rule=shop.user"),
@@ -35,7 +36,6 @@ def test_search_opens_single_match(page: DemoPage) -> None:
         ("10.9.0.0/24", "#/flows?backend=10.9.0.0/24"),
         (str(make_flows(1)[0].original), "#/flows?address=10.0.0.1&port=32768&protocol=tcp"),
     ):
-        put_rejections(page.node, "lb1", "user=ann")
         submit_search(page, text)
         page.wait_until(
             lambda expected_hash=expected_hash: page.run_script(GET_LOCATION_HASH) == expected_hash,
