@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from selenium.common.exceptions import (
     ElementClickInterceptedException,
     ElementNotInteractableException,
     StaleElementReferenceException,
+    WebDriverException,
 )
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
@@ -76,6 +78,17 @@ class Browser:
             lambda: text in self.text(element_id),
             lambda: f"{text!r} in #{element_id}, which contains {self.text(element_id)!r}",
         )
+
+    def wait_document(self, selector: str) -> None:
+        """Waits until a script has navigated to a document with this element. The driver does not expect such a
+        navigation, which aborts a running poll."""
+
+        def has_loaded() -> bool:
+            with suppress(WebDriverException):
+                return self.count(selector) > 0
+            return False
+
+        self.wait_until(has_loaded, f"a document with {selector}")
 
     def wait_dialog(self, text: str) -> None:
         """Waits until the topmost open dialog contains `text`."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import signal
 import socket
-from contextlib import closing, suppress
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import pytest
-from selenium.common.exceptions import WebDriverException
 
 from tests.integration.dev.dev_run import DevRun
 from tests.support.browser import Browser
@@ -26,11 +25,6 @@ def is_listening(url):
         return probe.connect_ex((urlsplit(url).hostname, urlsplit(url).port)) == 0
 
 
-def has_loaded(page):
-    with suppress(WebDriverException):  # a starting node's page reloads itself, which aborts a script
-        return page.count("#health-text") > 0
-
-
 def looks_healthy(page):
     """Also accepts the warnings that are correct on an overloaded test host, if there is no other."""
     if "Healthy" in page.text("health-text"):
@@ -45,7 +39,7 @@ def test_new_cluster_looks_healthy_and_shows_its_sample_service(chromium, tmp_pa
         page = Browser(chromium, url)
         wait_until(lambda: is_listening(url), "the node's port")
         chromium.get(url)  # possibly before the node is ready, and never again
-        page.wait_until(lambda: has_loaded(page), "the web UI")
+        page.wait_document("#health-text")  # a starting node's page reloads itself
         page.wait_until(lambda: looks_healthy(page), lambda: f"a healthy cluster: {page.run_script(LIST_CONCERNS)}")
         page.wait_text("timeline-title", "Since the start")
         page.wait_text("balancers", "sample")

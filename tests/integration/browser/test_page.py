@@ -400,6 +400,7 @@ def test_session_ends_on_logout_or_token_removal(page: DemoPage) -> None:
     log_in(page, NEW_TOKEN)
     page.wait_text("login-error", "Invalid access token.")
     log_in(page, OLD_TOKEN)
+    page.wait_document("#health-text")
     page.wait_text("flows-sub", f"{FLOW_COUNT} in the table")
     page.wait_text("connection", "Live")
     assert OLD_TOKEN not in page.driver.current_url + page.run_script(
@@ -417,9 +418,10 @@ def test_session_ends_on_logout_or_token_removal(page: DemoPage) -> None:
     assert page.run_script("return document.getElementById('act-transfer').disabled")
     page.click_text("#notices a", "Log in")
     log_in(page, NEW_TOKEN)
+    page.wait_document("#health-text")
     page.wait_text("connection", "Live")
     page.click_text("#session", "Log out")
-    page.wait_until(lambda: page.count("#login") == 1, "the login form")
+    page.wait_document("#login")
     assert page.console_errors("401") == []
 
 
