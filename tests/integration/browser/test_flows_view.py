@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.integration.browser.demo_node import FLOW_COUNT, make_flows
-from tests.integration.browser.pages import DemoPage
+from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -74,8 +74,8 @@ def test_selection_and_focus_survive_flow_updates(page: DemoPage) -> None:
     source = page.run_script(SELECT_SOURCE)
     before = page.run_script(GET_FIRST_TRAFFIC)
     flows = make_flows(FLOW_COUNT)
+    page.node.delete_flows([flows.pop(4), flows.pop(1)])  # first, so that a poll with the new counters lacks them
     page.node.put_flows([replace(flow, bytes_original=7 << 40) for flow in flows])
-    page.node.delete_flows([flows[1], flows[4]])
     page.wait_until(lambda: "7.0 TiB" in page.run_script(GET_FIRST_TRAFFIC) != before, "the updated counters")
     assert page.run_script("return getSelection().toString()") == source
     assert page.count("#flows-rows tr") == 50
@@ -107,6 +107,7 @@ def test_url_preserves_filter_and_page(page: DemoPage) -> None:
     page.driver.refresh()
     page.wait_dialog(third_page[1])
     page.click("dialog .primary")
+    page.wait_until(lambda: "flow=" not in page.run_script(GET_LOCATION_HASH), "the URL without the dialog")
     page.wait_text("flows-range", "101 to 150")
     assert page.run_script(GET_SOURCES) == third_page
     page.driver.back()
