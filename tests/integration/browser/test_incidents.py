@@ -58,7 +58,7 @@ def restore_link(node: DemoNode) -> None:
 
 def fill_disk(node: DemoNode) -> None:
     alarm = "the disk is nearly full (10 MiB free, 512 MiB reserved); writes are rejected, except for deletes"
-    node.peer_alerts["node3"] = (replace(alert_from_alarm("node3", alarm, "/srv/node3"), since_ms=ms_ago(34)),)
+    node.peer_alerts["node3"] = (replace(alert_from_alarm("node3", alarm, "/srv/node3"), since_ms=ms_ago(300)),)
 
 
 def start_flood(node: DemoNode) -> None:
@@ -100,7 +100,7 @@ SCENARIOS = {
     "disk full": IncidentScenario(
         fill_disk,
         "node3 exits when its disk is full",
-        "except for deletes for 3",
+        "except for deletes for 5 min",
         "df -h /srv/node3",
         "node3: the disk is nearly full",
         "node3",
