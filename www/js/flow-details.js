@@ -70,7 +70,7 @@ export async function showFlow(id, origin, store) {
       setEnabled(deleteButton, isLocal || isLinked, isLocal && sessionLabels(flow) ? "write_sessions" : "write_flows");
       setEnabled(cutButton, isLocal && !CLOSED_STATES.includes(flow.tcp_state), "write_flows");
       cutButton.hidden = Boolean(sessionLabels(flow));
-      if (!isLocal && !remoteNote.hasChildNodes()) remoteNote.append(...remoteFlowNote(flow.origin, store));
+      if (!isLocal && !remoteNote.querySelector("a")) remoteNote.replaceChildren(...remoteFlowNote(flow.origin, store)); // the links may load later
       remoteNote.hidden = isLocal || cutButton.hidden;
       setText(statusMessage, "");
       const properties = Object.entries(flowProperties(flow));

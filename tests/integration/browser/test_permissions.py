@@ -70,11 +70,12 @@ def test_caller_limited_to_services_sees_and_changes_only_those(page: DemoPage) 
 
 def test_remote_flow_links_to_its_datacenter(page: DemoPage) -> None:
     page.node.datacenter = "dc2"
-    page.node.links.link_views = (LinkView("dc1", "dc1", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
     page.wait_dialog("This flow belongs to dc1. To cut it, use the web UI of dc1.")
-    link = page.run_script("return document.querySelector('dialog .note a').href")
+    # The page can receive the links after the flow.
+    page.node.links.link_views = (LinkView("dc1", "dc1", LinkState.LIVE, endpoint="192.0.2.20:35001"),)
+    link = page.find("dialog .note a").get_attribute("href") or ""
     assert link.startswith("http://192.0.2.20:35001/#/flows?")
     assert page.run_script("return document.getElementById('flow-cut').disabled")
     page.wait_until(
