@@ -15,6 +15,7 @@ import httpx
 import pytest
 
 from rocinante.client import Client
+from rocinante.error_fragments import Alarm
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.tools.bench.worker_pool import wait_until
 from tests.integration.dev.dev_run import CLI_COMMAND, TIMEOUT_S, DevRun, find_processes_by_command
@@ -45,6 +46,43 @@ def get_status(url: str) -> dict[str, object]:
     return document
 
 
+def is_voting(url: str) -> bool:
+    """A node that starts after the first election must catch up first."""
+    try:
+        status = get_status(url)
+    except (httpx.HTTPError, ValueError):
+        return False
+    return bool(status.get("leader")) and Alarm.CATCHING_UP not in str(status["alarms"])
+
+
+def transfer_leadership(run: DevRun, number: int, url: str) -> None:
+    """Repeats the command, because the leader abandons a transfer to a node that stalls for an election timeout."""
+
+    def try_transfer() -> bool:
+        run.send_command(f"t {number}")
+        has_moved = run.wait_for_line(rf"^(node{number} is now the leader)$|^leadership transfer to node{number} ")[1]
+        return bool(has_moved) and get_status(url)["role"] == "leader"
+
+    wait_until(try_transfer, f"node{number} is the leader")
+
+
+def kill_leader(run: DevRun, urls: dict[int, str], command: str = "k leader") -> int:
+    """Checks that the command kills the current leader, and returns its number. Repeats it while the launcher knows
+    none, as after one slow response."""
+    killed: list[int] = []
+
+    def try_kill() -> bool:
+        if leaders := [number for number, url in urls.items() if get_status(url)["role"] == "leader"]:
+            run.send_command(command)
+            if number := run.wait_for_line(r"^node(\d) killed$|there is currently no leader$")[1]:
+                assert int(number) in leaders
+                killed.append(int(number))
+        return bool(killed)
+
+    wait_until(try_kill, "the leader is killed", pause_s=0.1)
+    return killed[0]
+
+
 def test_interactive_commands_control_nodes(start_dev: Callable[..., DevRun]) -> None:
     run = start_dev("--storage", "memory")
     urls = [run.wait_for_line(rf"^node{n}: .*web UI (\S+)")[1] for n in (1, 2, 3)]
@@ -53,13 +91,12 @@ def test_interactive_commands_control_nodes(start_dev: Callable[..., DevRun]) ->
     leader = int(run.wait_for_line(r"^node(\d): leader in term \d")[1])
     other, third = [number for number in (1, 2, 3) if number != leader]
 
-    run.send_command(f"t {other}")
-    run.wait_for_line(rf"^node{other} is now the leader$")
-    assert get_status(urls[other - 1])["role"] == "leader"
+    wait_until(lambda: all(map(is_voting, urls)), "all nodes vote", pause_s=0.1)
+    transfer_leadership(run, other, urls[other - 1])
 
     run.send_command(f"k {other}")
     run.wait_for_line(rf"^node{other} killed$")
-    leader = int(run.wait_for_line(rf"^node({leader}|{third}): leader in term \d")[1])
+    run.wait_for_line(rf"^node({leader}|{third}): leader in term \d")
     run.send_command(f"k {other}")
     run.wait_for_line(rf"^node{other} is not running$")
     run.send_command(f"s {other}")
@@ -83,10 +120,9 @@ def test_interactive_commands_control_nodes(start_dev: Callable[..., DevRun]) ->
     run.send_command("?")
     run.wait_for_line("to simulate a crash")
 
-    run.send_command("k leader")
-    run.wait_for_line(rf"^node{leader} killed$")
-    run.send_command(f"p {other}")  # a paused process is the hardest to terminate
-    run.wait_for_line(rf"^node{other} paused$")
+    survivor = kill_leader(run, dict(enumerate(urls, 1))) % 3 + 1
+    run.send_command(f"p {survivor}")  # a paused process is the hardest to terminate
+    run.wait_for_line(rf"^node{survivor} paused$")
     assert run.end(signal.SIGTERM) == 0
     assert run.find_processes() == []
 
@@ -120,8 +156,7 @@ def test_datacenters_are_partitioned_and_reconnected(start_dev: Callable[..., De
     ):
         run.send_command(invalid_command)
         run.wait_for_line(message)
-    run.send_command("k leader dc2")
-    run.wait_for_line("^node2 killed$")
+    kill_leader(run, {2: urls[1]}, "k leader dc2")
     run.send_command("s dc2")
     run.wait_for_line("^node2 started")
     run.send_command("k dc1")
