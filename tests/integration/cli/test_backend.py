@@ -13,6 +13,7 @@ import pytest
 
 from rocinante.cli import backend_wait
 from rocinante.client import Client, RestClient, aio
+from rocinante.client.connection import Connection
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, EXIT_USAGE, FailedPrecondition, Reason
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import StatusKind
@@ -21,7 +22,7 @@ from rocinante.formats.backend_votes import BackendEntry, Vote
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.cli.runner import split_columns
 from tests.support.cluster import Cluster
-from tests.support.polling import wait_until
+from tests.support.polling import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
 A, B = "192.0.2.1:80", "192.0.2.2:80"
@@ -96,13 +97,20 @@ class Service:
 def service(cluster, cli, monkeypatch):
     monkeypatch.setenv("ROCINANTE_CLUSTER", ",".join(cluster.endpoints()))
     pause = backend_wait.Wait.pause
-    with Client(cluster.endpoints()) as client:
+    with Client(cluster.endpoints(), timeout_s=TIMEOUT_S) as client:
         service = Service(client, cli)
         monkeypatch.setattr(backend_wait, "POLL_INTERVAL_S", 0.05)
         monkeypatch.setattr(backend_wait.Wait, "pause", lambda *args, **kw: (service.pause(), pause(*args, **kw)))
         yield service
 
 
+@pytest.fixture
+def patient_clients(monkeypatch):
+    """Keeps new clients from retrying a slow change. The retry would find it applied, and report no change."""
+    monkeypatch.setitem(Connection.__init__.__kwdefaults__, "try_timeout_s", TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("patient_clients")
 def test_json_says_what_changed(service):
     change = {"service": service.name, "address": A, "state": "draining", "deadline_ms": 0}
     for previous, changed in ("enabled", True), ("draining", False):
@@ -227,6 +235,7 @@ def test_status_mentions_backend_that_no_balancer_lists(service, cli):
     assert item in json.loads(cli("status", "-o", "json").out)["backends_out_of_service"]
 
 
+@pytest.mark.usefixtures("patient_clients")
 def test_rest_and_asynchronous_clients_make_the_same_changes(service, cluster):
     options = {"service": service.name, "owner": "ci", "deadline_s": 3600}
 

@@ -13,7 +13,7 @@ from rocinante.formats.health import BACKEND_STATE
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.node.helpers import run_cli
 from tests.support.cluster import Cluster
-from tests.support.polling import wait_until
+from tests.support.polling import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
 FIRST = "192.0.2.1:80"
@@ -37,7 +37,7 @@ def list_state_events(client):
 
 
 def test_verdicts_and_events_survive_the_leader(tmp_path):
-    with Cluster(tmp_path) as cluster, Client(cluster.endpoints()) as client:
+    with Cluster(tmp_path) as cluster, Client(cluster.endpoints(), timeout_s=TIMEOUT_S) as client:
         cluster.start()
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         write_report(client, Vote.DEAD)
