@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -58,9 +58,13 @@ def test_lost_datacenter_blocks_only_its_services_until_it_is_excluded(tmp_path)
         sites.heal("dc1", "dc2")
 
 
-def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(site, cluster, capsys):
+def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(
+    site, cluster, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr(constants, "WITHDRAW_WAIT_S", TIMEOUT_S)
     old, _ = apps = site.start_apps(2)
-    agent = site.start_agent(cluster.endpoints(), web_service(apps))
+    agent = site.enter_context(ExitStack())
+    agent.enter_context(run_agent(site.enter_context(Client(cluster.endpoints())), tmp_path, web_service(apps)))
     rest = site.enter_context(RestClient(cluster.url(1)))
     port = int(cluster.url(1).rpartition(":")[2])
 
@@ -75,7 +79,7 @@ def test_stopped_agent_with_a_connection_blocks_a_drain_until_it_is_forgotten(si
     with closing(socket.create_connection(("127.0.0.1", int(old.address.rpartition(":")[2])))):
         rest.backends.set_state(old.address, "draining")
         wait_until(lambda: "open connections: 1" in query_hook().text, lambda: query_hook().text, poll_s=0.1)
-        agent.stop()
+        agent.close()
     response = query_hook()
     assert response.status == 503
     assert response.headers["Rocinante-Reason"] == "BACKEND_IN_USE"

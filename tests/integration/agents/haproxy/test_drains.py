@@ -123,6 +123,8 @@ def test_agent_ends_only_its_own_states(site, client):
     set_state("enabled", second)
     wait_servers(("UP", 0), ("UP", 1), ("MAINT", 0))
     assert {site.request(balancer)[1] for _ in range(6)} == {second}
+    # The agent does not report its stop if the write of an earlier report takes long.
+    wait_until(lambda: [get_status(client, address).connections for address in (first, unused)] == [0, 0])
     agent.process.terminate()
     assert agent.process.wait(TIMEOUT_S)
     wait_until(lambda: "stopped for" in str(client.backends.list("web")[0].unconfirmed))
