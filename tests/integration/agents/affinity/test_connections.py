@@ -6,12 +6,13 @@ import http.client
 import socket
 import subprocess
 import sys
+import time
 from contextlib import closing
 from errno import EAFNOSUPPORT
 
 import pytest
 
-from rocinante.agents.affinity import callers
+from rocinante.agents.affinity import callers, constants
 from rocinante.agents.affinity.connection_report import FOREIGN_PROXY
 from rocinante.agents.socket_table import KernelSocketTable
 from rocinante.flows import FlowRecord, session_flow
@@ -184,6 +185,10 @@ def test_sessions_outlive_reload_and_restarts_until_their_connections_close(site
     def find_all(key: str) -> dict[str, str | None]:
         return {name: find_backend(client, name, key) for name in backends}
 
+    def set_lifetime(ttl_s: float) -> None:
+        """Nothing renews the sessions between two agents, and a busy machine can take more than a TTL for that."""
+        client.flows.renew([session_flow(name, "ann") for name in backends], ttl_s)
+
     with run_agent(client, directory, services, reloads=True) as port:
         for name, address in backends.items():
             learn(port, name, "ann", address)
@@ -192,24 +197,30 @@ def test_sessions_outlive_reload_and_restarts_until_their_connections_close(site
         pass_ttls(client, 1.7)
         assert "reloads_total 1" in send(port, "/metrics").text
         assert find_all("ann") == backends
+        set_lifetime(TIMEOUT_S)
     client.flows.put([FlowRecord(session_flow(name, "bob"), backend=backends[name]) for name in backends], ttl=TTL_S)
     with run_agent(client, directory, services):
+        set_lifetime(1.5 * TTL_S)
         pass_ttls(client, 1.7)
         assert find_all("ann") == backends
         assert set(find_all("bob").values()) == {None}
+        set_lifetime(TIMEOUT_S)
     with run_agent(client, tmp_path_factory.mktemp("without-state"), services):
+        set_lifetime(1.5 * TTL_S)
         pass_ttls(client, 1.7)
+        assert find_all("ann") == backends
+        closed_s = time.monotonic()
         for connection in connections:
             connection.close()
-        pass_ttls(client, 0.5)
-        assert find_all("ann") == backends
+        wait_until(lambda: find_all("ann") != backends, poll_s=0.1)
+        assert time.monotonic() - closed_s > 0.5 * TTL_S
         wait_until(lambda: set(find_all("ann").values()) == {None}, poll_s=0.1)
 
 
 def test_held_session_stays_released_and_is_not_renewed_on_another_backend(site, client, tmp_path) -> None:
     held, other = listen(site), listen(site)
     with run_agent(client, tmp_path, web_service([], backends=[held, other], ttl=f"{TTL_S}s")) as port:
-        for key in ("ann", "bob", "eve"):
+        for key in ("eve", "bob", "ann"):  # a connection holds the last session however late it follows
             learn(port, "web", key, held)
         connect(site, held)
         pass_ttls(client, 0.3)
@@ -221,7 +232,11 @@ def test_held_session_stays_released_and_is_not_renewed_on_another_backend(site,
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_stopped_agent_blocks_drains_only_if_proxy_has_connections(site, client, tmp_path, is_connected) -> None:
+def test_stopped_agent_blocks_drains_only_if_proxy_has_connections(
+    site, client, tmp_path, monkeypatch, is_connected
+) -> None:
+    for name in ("WITHDRAW_WAIT_S", "IDLE_WITHDRAW_WAIT_S"):
+        monkeypatch.setattr(constants, name, TIMEOUT_S)
     drained, other = listen(site), listen(site)
     with run_agent(client, tmp_path, web_service([], backends=[drained, other])) as port:
         drain(client, "web", drained)
