@@ -20,6 +20,7 @@ from rocinante.flows.session import listing_flow
 from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header
 from rocinante.server.auth.policy import hash_token
+from tests.integration.agents.affinity.drains import find_backend
 from tests.integration.agents.affinity.harness import load_recipe, run_agent, send, web_service
 from tests.support.cluster import Cluster
 from tests.support.polling import TIMEOUT_S, wait_until
@@ -105,10 +106,15 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
     grant(cluster, haproxy=["sticks: write", "sessions: write web"], proxy=[*CALLERS["proxy"], "sessions: write blog"])
     wait_problem(haproxy_agent, "")
     wait_problem(agent, "")
+
+    def is_stored(name):
+        """Repeats the request, because a session of `web` can expire before it is read."""
+        assigned = agent.call("assign", "ann", service=name).headers["X-Affinity-Backend"]
+        stored = find_backend(operator, name, "ann")
+        return stored and stored == assigned == agent.call("lookup", "ann", service=name).headers["X-Affinity-Backend"]
+
     for name in services:
-        backend = agent.call("assign", "ann", service=name).headers["X-Affinity-Backend"]
-        wait_until(lambda name=name: operator.flows.get([session_flow(name, "ann")])[0] is not None)
-        assert agent.call("lookup", "ann", service=name).headers["X-Affinity-Backend"] == backend
+        wait_until(lambda name=name: is_stored(name), f"the session of {name}", poll_s=0.1)
 
     affinity = site.enter_context(client.flows.affinity(address=service_address("web"), name="web", ttl="2s"))
     tracker = site.enter_context(client.backends.track("web", addresses, counts_connections=True))

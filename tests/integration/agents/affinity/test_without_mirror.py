@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
@@ -28,6 +30,23 @@ def outage(cluster):
 
 def wait_served(agent, sessions):
     wait_until(lambda: agent.backends(sessions, "lookup") == sessions, "the agent to serve the sessions", poll_s=0.1)
+
+
+@contextmanager
+def keep_busy(agent, key):
+    stopped = threading.Event()
+
+    def send_requests():
+        while not stopped.wait(0.2):
+            agent.call("assign", key)
+
+    with ThreadPoolExecutor(1) as pool:
+        requests = pool.submit(send_requests)
+        try:
+            yield
+        finally:
+            stopped.set()
+    requests.result()
 
 
 def test_served_sessions_follow_changes_and_need_no_cluster(site, cluster, client):
@@ -110,9 +129,9 @@ def test_idle_sessions_expire_but_a_listing_in_use_lasts_until_it_is_deleted(sit
     flows = [listing, session_flow("web", "busy"), session_flow("web", "idle")]
     client.flows.put([FlowRecord(flow, backend=guest.address) for flow in flows], ttl="1h")
     wait_served(agent, {"busy": guest.address, "idle": guest.address})
+    site.enter_context(keep_busy(agent, "busy"))  # opening a database syncs it, which can take more than the TTL
 
     def list_saved():
-        agent.call("assign", "busy")
         shutil.rmtree(tmp_path / "copy", ignore_errors=True)
         with closing(StateDatabase()) as database:
             database.open(shutil.copytree(agent.directory / "state", tmp_path / "copy"), client.endpoints)
