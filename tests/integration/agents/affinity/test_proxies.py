@@ -171,13 +171,13 @@ def test_nginx_stream_routes_tcp_and_udp_by_source(site: Site, client: Client) -
     recipe = extend_timeouts(load_recipe("nginx.conf", port, agent.port, ports)).replace("/etc/nginx", str(directory))
     recipe = recipe.replace("proxy_pass", "deny 127.0.0.99; proxy_pass")
     site.start_nginx(directory, port, main=recipe, modules=["ngx_stream", "ngx_stream_js"])
+    assert ask_stream(port, socket.SOCK_STREAM, "127.0.0.99") == ""  # nginx responds only after binding the UDP port
     kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
     for source in (f"127.0.0.{number}" for number in range(2, 20)):
         answers = [ask_stream(port, kind, source) for kind in kinds]
         (entry,) = client.flows.get([session_flow("game", source)])
         assert entry is not None
         assert answers == [entry.record.backend] * 2
-    assert ask_stream(port, socket.SOCK_STREAM, "127.0.0.99") == ""
     agent.kill()
     assert {ask_stream(port, kind, "127.0.0.2") for kind in kinds} < set(backends[:2])
 
@@ -192,6 +192,7 @@ def test_udp_client_keeps_its_source_port_behind_several_nginx_workers(site: Sit
     (directory / "affinity.js").write_text(load_recipe("affinity.js", proxy_port, agent.port))
     recipe = load_recipe("nginx.conf", proxy_port, agent.port, [port, port]).replace("/etc/nginx", str(directory))
     site.start_nginx(directory, proxy_port, main=recipe, modules=["ngx_stream", "ngx_stream_js"], workers=4)
+    assert ask_stream(proxy_port, socket.SOCK_STREAM, "127.0.0.1")  # a worker responds only after all sockets are bound
     users = [site.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(30)]
     seen = set()
     for _ in range(20):
