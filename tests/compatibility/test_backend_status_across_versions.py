@@ -6,10 +6,12 @@ import json
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from rocinante import __version__
+from rocinante.cli.backend_wait import Wait
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
 from rocinante.errors import EXIT_FAILED, InvalidArgument
@@ -257,7 +259,8 @@ def test_new_options_fail_until_upgrade_is_finalized(
     with RestClient(cluster.url(1)) as rest, pytest.raises(InvalidArgument, match="is not a field"):
         rest.backends.change_states(target, "enabled", owner="ci")
     assert command("drain", last)[0] == 0
-    assert "waiting for another backend" in command("drain", first, "--wait", "0.5")[1]
+    with mock.patch.object(Wait, "has_ended", mock.PropertyMock(side_effect=[False, True])):
+        assert "waiting for another backend" in command("drain", first, "--wait", "1m")[1]
     assert command("enable", last)[0] == 0
 
     restart_with_version(cluster, 1, None)

@@ -230,7 +230,8 @@ def test_agent_without_cluster_substitutes_late_and_stores_nothing(site, cluster
 
 def test_other_hosts_backend_is_checked_first_and_used_only_with_failover(site, client):
     local, remote, dead = site.start_apps(3)
-    site.start_agent(client.endpoints, web_service([remote, dead], check=RARE_CHECKS))
+    patient_checks = RARE_CHECKS | {"timeout": "30s"}  # a request waits this long for the verdict
+    site.start_agent(client.endpoints, web_service([remote, dead], check=patient_checks))
     wait_confirmed(client, 1)
     plain = site.start_agent(client.endpoints, web_service([local]))
     store(client, dead, "ann")
