@@ -66,6 +66,7 @@ class Transfer:
     def poll_output(self) -> bool:
         """Reads new output from the download process. Returns whether the transfer is still running."""
         assert self._process.stdout is not None
+        has_exited = self._process.poll() is not None  # checked first, because its last line precedes the exit
         while chunk := self._process.stdout.read():
             self._buffer += chunk
         *lines, self._buffer = self._buffer.split(b"\n")
@@ -74,7 +75,7 @@ class Transfer:
                 self.end = json.loads(line)
             else:
                 self.bytes.append(int(line))
-        if self.end is None and self._process.poll() is not None:
+        if self.end is None and has_exited:
             self.end = {"why": "the download failed to start", "bytes": 0, "gap_s": 0.0}
         return self.end is None
 

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.agents.control_client import send_control_request
 from tests.e2e.demo.drain import DrainScene
 from tests.e2e.demo.scenes import TRANSFER_SPECS, DemoLab
+from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl")]
@@ -20,13 +22,21 @@ def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
         stage.add_datacenters("dc1")
         first, _ = stage.add_gateways("", "", agents=False)
         result = stage.run_failover(
-            first.power_off, specs=TRANSFER_SPECS[:3], megabytes=0.7, after_s=0.5, idle_timeout_s=1.5
+            first.power_off, specs=TRANSFER_SPECS[:3], megabytes=8.0, after_s=0.5, idle_timeout_s=1.5
         )
         assert not any(transfer.is_complete for transfer in result.transfers), "connections survived without the agent"
         stage.remove_gateways()
 
         first, second = stage.add_gateways("dc1", "dc1")
-        result = stage.run_failover(first.power_off, megabytes=0.9, after_s=0.5, idle_timeout_s=8.0)
+
+        def count_replicated() -> int:
+            return int(send_control_request(second.control_socket, "GET", "/status", TIMEOUT_S)[1]["others"])
+
+        def fail_after_replication() -> None:
+            wait_until(lambda: count_replicated() >= len(TRANSFER_SPECS), second.read_agent_log)
+            first.power_off()
+
+        result = stage.run_failover(fail_after_replication, megabytes=0.9, after_s=0.5, idle_timeout_s=30.0)
         assert all(transfer.is_complete for transfer in result.transfers), [
             transfer.end for transfer in result.transfers
         ] + [second.read_agent_log()]
