@@ -33,6 +33,7 @@ pytestmark = [
 def test_clients_keep_backend_when_datacenter_is_lost(tmp_path: Path) -> None:
     with ServiceLab(tmp_path) as lab:
         first, second = start_proxy(lab, 1), start_proxy(lab, 2)
+        first.start_keepalived()
         lab.wait_for("the agents are ready", lambda: is_agent_ready(first) and is_agent_ready(second))
         lab.wait_for_backends()
         lab.wait_for_active(first)
@@ -49,6 +50,7 @@ def test_clients_keep_backend_when_datacenter_is_lost(tmp_path: Path) -> None:
 
         before, backends = lab.clients.read(), lab.clients.read_backends()
         lab.wait_for("dc2 has all sessions", lambda: count_sessions(lab) == len(backends))
+        second.start_keepalived()  # only now, because it takes the address if the first one stalls for 0.4 s
         lab.lose_dc1()
         lab.clients.wait_for_new_sessions(before, backends)
         assert {name: set(state.backends) for name, state in lab.clients.read().items()} == {
@@ -57,7 +59,7 @@ def test_clients_keep_backend_when_datacenter_is_lost(tmp_path: Path) -> None:
 
 
 def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
-    """Starts the affinity agent, nginx with two workers, and keepalived."""
+    """Starts the affinity agent, and nginx with two workers."""
     proxy = lab.add_balancer_host(number)
     host, directory = proxy.host, proxy.directory
     command = ["-m", "rocinante", "-c", lab.endpoint(f"dc{number}"), "agent", "affinity", "--timeout=20", "--wait=60"]
@@ -74,7 +76,6 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     config = directory / "nginx.conf"
     config.write_text(modules + main + load_example("/etc/nginx/nginx.conf").replace("/etc/nginx", str(directory)))
     host.start("nginx", "-p", str(directory), "-e", "stderr", "-c", str(config), log=directory / "nginx.log")
-    proxy.start_keepalived()
     return proxy
 
 
