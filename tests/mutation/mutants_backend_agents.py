@@ -236,6 +236,11 @@ _MONITOR_RULES: Final = _define(
         "member_of_a_large_group_confirms_a_drain_with_its_first_count",
     ),
     (
+        "an enable is confirmed with a check from before the restart",
+        *(_STATUS, " or is_verifying or", " or"),
+        "enable_is_confirmed_only_with_a_new_check",
+    ),
+    (
         "the agent does not pass on a loss of its votes",
         *(_STATUS, "disruptions=self._view.disruptions", "disruptions=0"),
         "disruption_reaches_the_publisher",

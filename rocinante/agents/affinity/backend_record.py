@@ -116,6 +116,8 @@ class BackendRecord:
     """Whether its last response to a check of this host had the `drainStatus`."""
 
     state: BackendState = BackendState.ENABLED
+    is_newly_enabled: bool = False
+    """Whether it has been enabled since its last check, whose result may be that of a process that has ended."""
     verdict: BackendVerdict = NO_FAILURE
     has_responded: bool = False
     """Whether it has passed a check since another observer reported its failure."""

@@ -319,7 +319,15 @@ class BackendPool:
     def apply_states(self, states: Mapping[Backend, BackendState]) -> None:
         self.states = states
         for backend, record in self._records.items():
+            was_enabled = record.state is BackendState.ENABLED
             record.state = states.get(backend, BackendState.ENABLED)
+            record.is_newly_enabled |= record.state is BackendState.ENABLED and not was_enabled
+
+    def list_unverified(self) -> list[Backend]:
+        """Returns the backends that are up only according to a check from before they were enabled."""
+        if self.config.check is None:
+            return []
+        return [item.backend for item in self._list_enabled() if item.is_newly_enabled and item.health is Health.UP]
 
     def apply_verdicts(self, verdicts: Mapping[Backend, BackendVerdict], *, is_alone: bool) -> list[Backend]:
         """Applies current verdicts. Returns the backends to check now, because another observer's result is new."""
@@ -373,6 +381,7 @@ class BackendPool:
         for backend, result in results.items():
             if (record := self._records.get(backend)) is None:
                 continue
+            record.is_newly_enabled &= kind is CheckKind.CONNECTION
             if result.is_failure:
                 self._record_failure(record, result, kind, now)
             elif result.is_pass and kind is not CheckKind.CONNECTION:

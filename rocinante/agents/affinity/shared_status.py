@@ -46,8 +46,8 @@ class KernelRules(Protocol):
 
 
 class SharedStatus:
-    """Runs on the event loop. `check` is called with the backends on which another observer has a new result, and
-    `on_states` after the operator's states have changed."""
+    """Runs on the event loop. `check` is called with the backends on which another observer has a new result, or
+    that have been enabled, and `on_states` after the operator's states have changed."""
 
     def __init__(
         self,
@@ -125,6 +125,8 @@ class SharedStatus:
         if view.states != previous.states or not previous.is_loaded:
             self._pool.apply_states(_parse_keys(view.states))
             self._on_states()
+            if self._find_group_to_rely_on(compute_check_group(self._pool)) is None:
+                self._check(self._pool.list_unverified())
         if view.is_current:
             is_alone = view.verdict.sole_observer == self._instance
             self._check(self._pool.apply_verdicts(_parse_keys(view.verdict.backends), is_alone=is_alone))
@@ -154,7 +156,8 @@ class SharedStatus:
             leased |= self._rules.select_targeted(self._connections.list_backends())
         self._connections.add_counts(entries, now_s, leased)
         digest = self._view.intents_digest
-        if not leased.isdisjoint(self._pool.states) or (self._rules and not self._rules.is_in_effect):
+        is_verifying = group is None and bool(self._pool.list_unverified())
+        if not leased.isdisjoint(self._pool.states) or is_verifying or (self._rules and not self._rules.is_in_effect):
             digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
         elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members

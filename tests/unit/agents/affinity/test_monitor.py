@@ -145,6 +145,39 @@ async def test_member_of_a_large_group_confirms_a_drain_with_its_first_count(wor
         assert world.get_entry(A).connections == 0
 
 
+@pytest.mark.parametrize("vote", [Vote.UP, Vote.FAILING], ids=["running", "restarting"])
+@on_event_loop
+async def test_enable_is_confirmed_only_with_a_new_check(world, vote):
+    def list_confirmed_votes():
+        reports = (call.args for call in world.publisher.publish.call_args_list)
+        return [entries[str(B)].vote for entries, digest in reports if digest == 2]
+
+    async with world.run(A, B):
+        if vote is Vote.FAILING:
+            world.dead.add(B)
+        world.show(states={}, intents_digest=2)
+        await wait_until(list_confirmed_votes)
+        assert set(list_confirmed_votes()) == {vote}
+        assert world.checks == {A: 1, B: 2}
+
+
+@on_event_loop
+async def test_enable_is_confirmed_at_once_without_checks(world):
+    async with world.run(A, B, check=None) as monitor:
+        monitor.pool.apply_states({})
+        assert monitor.pool.list_unverified() == []
+
+
+@on_event_loop
+async def test_member_of_a_large_group_leaves_the_check_after_an_enable_to_the_checkers(world):
+    async with world.run(A, B):
+        group = world.publisher.publish.call_args.kwargs["check_group"]
+        world.show(verdict=ServiceVerdict(groups={group: CheckGroup({1}, 1024)}))
+        world.show(states={}, intents_digest=2)
+        await wait_until(lambda: world.publisher.publish.call_args.args[1] == 2)
+        assert world.checks == {A: 1, B: 1}
+
+
 @on_event_loop
 async def test_failure_without_checks_lasts_until_the_backend_accepts_if_sessions_wait_for_it(world):
     world.dead = {A}
