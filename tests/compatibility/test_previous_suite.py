@@ -1,7 +1,7 @@
 """Runs the previous release's own tests of the public interfaces against the current code.
 
-A change of behavior usually comes with a change to its test, so only the released tests notice it. CI runs their fast
-tests, and `make previous-tests` also the slow ones."""
+A change of behavior usually comes with a change to its test, so only the released tests notice it. The release gate
+runs their fast tests, and `make previous-tests` also the slow ones."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_excluded_tests_exist(tree: Path) -> None:
         assert f"def {test.partition('[')[0]}" in (tree / "tests" / file).read_text(), name
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("suite", SUITES)
 def test_fast_tests_of_previous_release_pass(tree: Path, suite: str) -> None:
     run_suite(tree, suite, "not slow and not extended and not root")

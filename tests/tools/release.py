@@ -38,6 +38,9 @@ GATE: Final = {
     "simulate": Suite("make simulate SEEDS={seed}-{last_seed}", "every simulator, with new seeds"),
     "regression-seeds": Suite("make regression-seeds", "every simulator, with the seeds that once failed"),
     "mutants": Suite("make all-mutants", "the tests detect every injected bug"),
+    "previous-fast": Suite(
+        """make previous-tests ARGS="-k test_fast" """, "the previous release's own fast tests pass against this code"
+    ),
     "old-releases": Suite("make old-releases", "upgrades from, and links with, releases before the previous one"),
     "logins-grpcio": Suite("make logins-grpcio", "real logins through faults, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
