@@ -31,7 +31,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -156,7 +156,7 @@ conformance: setup-dev ## Run the Raft core tests and require 100 % branch cover
 mutations: setup-dev ## Run mutation tests (ARGS="--seeds 300 --only vote")
 	nice $(PY) -m tests.mutation $(ARGS)
 
-all-mutants: setup-dev ## Check that every mutant is detected; CI checks a quarter of them
+all-mutants: setup-dev ## Check that every mutant is detected
 	nice $(PY) -m pytest -p no:cacheprovider -m extended tests/mutation $(ARGS)
 
 chaos: setup-dev ## Kill the leader under load, then compare restarts with etcd (5 minutes)
@@ -205,10 +205,12 @@ operations: setup-dev ## Run random operator actions on real gateways and HAProx
 	@$(BOOTSTRAP) apt conntrack
 	nice $(PY) -m tests.e2e.operator $(ARGS)
 
-logins-grpcio: setup-dev current-proxies ## Run the scenario with real logins, with nodes on grpcio and all else on h2
+logins: setup-dev current-proxies ## Keep the users of real applications logged in through faults and a deployment
 	@$(BOOTSTRAP) apt-test
-	ROCINANTE_TEST_TRANSPORT=grpcio ROCINANTE_HTTP2=h2 $(PY) -m pytest -p no:cacheprovider \
-		tests/integration/agents/affinity/test_real_logins.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/affinity/test_real_logins.py $(ARGS)
+
+logins-grpcio: ## Run `make logins` with nodes on grpcio and all else on h2
+	@ROCINANTE_TEST_TRANSPORT=grpcio ROCINANTE_HTTP2=h2 $(MAKE) --no-print-directory logins
 
 patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)
 	@$(BOOTSTRAP) apt patroni postgresql

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from pathlib import Path
 
 import pytest
@@ -21,13 +20,11 @@ def test_every_patch_applies() -> None:
         patch_sources(mutant.patches)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("share", [pytest.param(4, id="sample"), pytest.param(1, id="all", marks=pytest.mark.extended)])
-def test_mutants_are_detected(share: int) -> None:
-    """The scripts, tests and seeds are not run without a mutant here, because other tests cover that. A hash of the
-    name selects the sample, so that a new mutant does not change it for the others."""
-    mutants = [mutant for mutant in MUTANTS.values() if zlib.crc32(mutant.name.encode()) % share == 0]
+def test_mutants_are_detected() -> None:
+    """The scripts, tests and seeds are not run without a mutant here, because other tests cover that."""
+    mutants = MUTANTS.values()
     jobs = [
         MutationJob(mutant.name, mutant.script, () if mutant.script else (mutant.seed,), mutant.simulator)
         for mutant in mutants

@@ -42,7 +42,8 @@ GATE: Final = {
         """make previous-tests ARGS="-k test_fast" """, "the previous release's own fast tests pass against this code"
     ),
     "old-releases": Suite("make old-releases", "upgrades from, and links with, releases before the previous one"),
-    "logins-grpcio": Suite("make logins-grpcio", "real logins through faults, with nodes on grpcio and no ngh2"),
+    "logins": Suite("make logins", "real logins through faults and a deployment"),
+    "logins-grpcio": Suite("make logins-grpcio", "the same, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
         "make molecule SCENARIO=upgrade", "deployment, upgrades and rollbacks under load; the conntrack agent"
     ),

@@ -2,7 +2,9 @@
 
 nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents have different weights, so that they
 cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy, and
-users hold WebSockets and event streams (deployment.py)."""
+users hold WebSockets and event streams (deployment.py).
+
+CI runs a short form: the loss of a datacenter, a proxy and a backend, and the deployment. `make logins` runs it all."""
 
 from __future__ import annotations
 
@@ -140,16 +142,20 @@ class Scenario:
             users.browsers += lost
 
 
-def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path):
+@pytest.mark.parametrize(
+    "is_complete", [pytest.param(False, id="short"), pytest.param(True, id="complete", marks=pytest.mark.extended)]
+)
+def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path, is_complete):
     scenario = Scenario(site, tmp_path)
     scenario.log_in_everywhere()
     if USE_GRPCIO:  # `make logins-grpcio`
         assert all(is_served_by_grpcio(scenario.sites[name].nodes[1]) for name in scenario.sites)
         assert not find_ngh2_processes()
-    scenario.restart_and_kill_agents()
-    scenario.add_backend()
-    scenario.stop_cluster()
-    for disk in ("unchanged", "empty", "backup"):
+    if is_complete:
+        scenario.restart_and_kill_agents()
+        scenario.add_backend()
+        scenario.stop_cluster()
+    for disk in ("unchanged", "empty", "backup") if is_complete else ("empty",):
         scenario.lose_and_restore_datacenter(disk)
     with scenario.deployment.running(scenario.sites, scenario.agents):
         scenario.kill_proxy()
