@@ -48,6 +48,7 @@ def test_leadership_moves_at_most_once_to_least_impaired_node(levels: tuple[Impa
 @pytest.mark.parametrize(
     ("levels", "down", "needed"),
     [
+        ((HEALTHY, HEALTHY, HEALTHY), (2,), {}),
         ((HEALTHY, HEALTHY, NO_WRITES), (), {}),
         ((HEALTHY, HEALTHY, NO_WRITES), (2,), {3: NO_WRITES}),
         ((NO_WRITES, HEALTHY, HEALTHY), (3,), {1: NO_WRITES}),
@@ -66,6 +67,18 @@ def test_leader_finds_the_impaired_voters_that_its_quorum_needs(levels, down, ne
     cluster.tick(5 * ELECTION_TICKS)
     assert list_leaders(cluster) == [1]
     assert cluster.nodes[1].raft.role_state.find_quorum_impairments() == needed
+    assert cluster.nodes[2].raft.role_state.find_quorum_impairments() == {}
+
+
+def test_leader_that_is_losing_its_quorum_blames_no_impaired_voter() -> None:
+    cluster = create_cluster(HEALTHY, HEALTHY, HEALTHY, HEALTHY, HEALTHY)
+    cluster.tick(5 * ELECTION_TICKS)
+    impair(cluster, HEALTHY, NO_WRITES, HEALTHY, HEALTHY, HEALTHY)
+    leader = cluster.nodes[1].raft.role_state
+    for number in (3, 4, 5):
+        progress = leader.replication.peers[number]
+        progress.recent_active = progress.previously_active = False
+    assert leader.find_quorum_impairments() == {}
 
 
 def test_first_node_to_recover_takes_over_and_stays() -> None:
