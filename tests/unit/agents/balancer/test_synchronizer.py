@@ -64,6 +64,9 @@ class Gateway(Surroundings):
         digest = self.follower.view.intents_digest + 2
         self.show(states={str(key): value for key, value in states.items()}, intents_digest=digest)
         await asyncio.sleep(0)
+        async with asyncio.timeout(TIMEOUT_S):
+            while self.monitor.pool.list_unverified():  # so that only the rules can delay a confirmation
+                await asyncio.sleep(0)
 
     @asynccontextmanager
     async def pause_in(self, operation, seconds=0.0):
