@@ -256,7 +256,7 @@ FAILOVER: Final = (
     ),
     _failover_bug(
         "recovery keeps flows from a backup that have since ended",
-        2,
+        11,
         ("state/datacenter_links/recovery.py", "        outdated |= store.are_stale(rows)\n", "        pass\n"),
         (
             "state/datacenter_links/export.py",
