@@ -13,8 +13,8 @@ from tests.sim.runner import RunResult, run_seeds
 
 pytestmark = pytest.mark.slow
 
-MUTANT_SEEDS = (1, 8, 26, 76, 11, 21, 31, 58, 88, 71, 104)
-"""These find each mutant in tests/mutation/mutants_affinity.py."""
+MUTANT_SEEDS = (1, 8, 12, 26, 76, 11, 21, 31, 58, 88, 71, 104)
+"""These find each mutant in tests/mutation that names this simulation."""
 SEEDS = (*MUTANT_SEEDS, *range(2, 8), 174)
 OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121)
 REGRESSION_SEEDS = {
