@@ -120,7 +120,7 @@ def check_node(
     if not status.leader:
         alerts.append(create_alert(NO_LEADER, name, f"{name} has no leader"))
     elif status.awaits_first_read and not status.stall:
-        alerts.append(create_alert(STARTING, name, f"{name} has not served a read since it started"))
+        alerts.append(_starting_alert(name))
     alerts += _check_node_load(name, load)
     unreachable_peers = [
         peer for peer in status.peers if not (peer.connected or _is_awaiting_first_contact(status, peer))
@@ -159,6 +159,24 @@ def is_transient(alert: Alert, now_ms: int) -> bool:
     This applies to a recent loss of the leader: a new one is usually elected before the peers read the report. A start
     time of 0 means that the node has just started and does not know it."""
     return alert.kind == NO_LEADER and (not alert.since_ms or now_ms - alert.since_ms < constants.ELECTION_GRACE_MS)
+
+
+def select_reported_alerts(status: NodeStatus, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
+    """Returns the alerts that a node reports to its peers, which exclude the transient ones.
+
+    A node that has not served a read yet reports that in their place. Its peers would otherwise show it as healthy
+    while it waits for its first leader."""
+    reported = []
+    for alert in alerts:
+        if not is_transient(alert, now_ms):
+            reported.append(alert)
+        elif status.awaits_first_read:
+            reported.append(_starting_alert(status.name))
+    return reported
+
+
+def _starting_alert(name: str) -> Alert:
+    return create_alert(STARTING, name, f"{name} has not served a read since it started")
 
 
 def should_record_alert(alert: Alert, uptime_ms: int) -> bool:

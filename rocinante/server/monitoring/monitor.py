@@ -51,9 +51,9 @@ from rocinante.server.monitoring.health_checks import (
     check_balancers,
     check_datacenter_links,
     check_node,
-    is_transient,
     mark_report_stale,
     merge_alerts,
+    select_reported_alerts,
     should_record_alert,
 )
 from rocinante.server.monitoring.health_reports import HealthReport, decode_report, encode_report, truncate_text
@@ -171,7 +171,7 @@ class ClusterMonitor:
         peer_reports = {peer: report for peer, report in self._get_peer_reports(status).items() if report is not None}
         failure_alert = create_alert("not-ready", status.name, text, level=HealthLevel.BAD)
         # Assume that peers without a report have no events.
-        self._build_report([failure_alert], peer_reports or {self._node_id: HealthReport()})
+        self._build_report(status, [failure_alert], peer_reports or {self._node_id: HealthReport()})
 
     def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO, subject: str = "") -> None:
         """Queues an event of this node for recording. Thread-safe and very cheap."""
@@ -231,7 +231,7 @@ class ClusterMonitor:
         if busiest and status.leader == status.id:
             name, text = busiest
             self._record_event(BUSIEST_BACKEND, HealthLevel.INFO, text, name)
-        self._build_report(own_alerts, peer_reports)
+        self._build_report(status, own_alerts, peer_reports)
         self._save_if_due()
 
     def _read_clock_ms(self) -> int:
@@ -444,25 +444,27 @@ class ClusterMonitor:
             }
         return reporting_elsewhere
 
-    def _alerts_to_report(self, alerts: Sequence[Alert]) -> tuple[Alert, ...]:
+    def _alerts_to_report(self, status: NodeStatus, alerts: Sequence[Alert]) -> tuple[Alert, ...]:
         active_alerts = map(self._own_tracker.with_start_time, alerts)
         return tuple(
             replace(alert, text=truncate_text(alert.text))
-            for alert in active_alerts
-            if not is_transient(alert, self._last_check_at[0])
+            for alert in select_reported_alerts(status, active_alerts, self._last_check_at[0])
         )
 
     def refresh_report(self) -> None:
         """Updates the alerts in the health report. May be called from any thread, because the thread that runs the
         checks may have stalled."""
-        alerts = self._alerts_to_report(self._evaluate_own_alerts(self._node.status(), self._node.now_ms()))
+        status = self._node.status()
+        alerts = self._alerts_to_report(status, self._evaluate_own_alerts(status, self._node.now_ms()))
         self.report = encode_report(replace(decode_report(self.report) or HealthReport(), alerts=alerts))
 
-    def _build_report(self, alerts: Sequence[Alert], peer_reports: Mapping[int, HealthReport | None]) -> None:
+    def _build_report(
+        self, status: NodeStatus, alerts: Sequence[Alert], peer_reports: Mapping[int, HealthReport | None]
+    ) -> None:
         silent = [view.instance for view in self._node.agents.list_reports() if view.state is AgentState.SILENT]
         self.report = encode_report(
             HealthReport(
-                self._alerts_to_report(alerts),
+                self._alerts_to_report(status, alerts),
                 self._metrics,
                 self._events.events_missing_from_peers(
                     [report.latest_event_ms for report in peer_reports.values() if report is not None]

@@ -118,6 +118,19 @@ def test_no_leader_reported_after_election_grace_period(monkeypatch: pytest.Monk
         assert reported_alert_kinds() == ["no-leader"]
 
 
+def test_restarted_node_without_leader_is_not_healthy_for_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalNode() as node:
+        status = node.status()
+        restarted = replace(status, name="node2", role="follower", leader=0, uptime_ms=0, awaits_first_read=True)
+        monkeypatch.setattr(node, "status", lambda: restarted)
+        monitor = ClusterMonitor(node, 2)
+        monitor.run_checks()
+        peer = make_peer(decode_report(monitor.report))
+        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(peer,)))
+        summary = ClusterMonitor(node, node.member.id).health_summary()
+    assert [(alert.kind, alert.subject) for alert in summary.concerns] == [("starting", "node2")]
+
+
 def test_overdue_peer_report_makes_health_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     """With packet loss, a peer reconnects occasionally, but its reports do not arrive."""
     with LocalNode() as node:
