@@ -359,18 +359,9 @@ class DevLauncher:
         if self._transfer is not None and self._transfer.is_alive():
             raise ValueError("another leadership transfer is in progress")
         endpoints = [other.layout.endpoint for other in self._nodes_in(node.layout.datacenter) if other.child.alive]
-        target = server_id(layout.ADDRESS, node.layout.port)
-
-        def request_leader_transfer() -> None:
-            try:
-                with Client(endpoints) as client:
-                    client.cluster.transfer(target, timeout_s=TRANSFER_TIMEOUT_S)
-            except RocinanteError as error:
-                self._messages.put(f"leadership transfer to {node.layout.name} failed: {error.message}")
-            else:
-                self._messages.put(f"{node.layout.name} is now the leader")
-
-        self._transfer = threading.Thread(target=request_leader_transfer, name="transfer", daemon=True)
+        self._transfer = threading.Thread(
+            target=lambda: self._messages.put(_request_transfer(endpoints, node.layout)), name="transfer", daemon=True
+        )
         self._transfer.start()
 
     def _child_processes(self) -> list[ChildProcess]:
@@ -450,6 +441,19 @@ def _start_forwarder(routes: Sequence[ForwardedPort]) -> DatacenterLinkProxy:
             "or use --fresh or another --dir"
         ) from error
     return forwarder
+
+
+def _request_transfer(endpoints: Sequence[str], target: NodeLayout) -> str:
+    """Transfers leadership to `target`, and returns the message for the user."""
+    target_id = server_id(layout.ADDRESS, target.port)
+    try:
+        with Client(endpoints) as client:
+            if client.cluster.transfer(target_id, timeout_s=TRANSFER_TIMEOUT_S) == target_id:
+                return f"{target.name} is now the leader"
+        cause = "another node has won the election"
+    except RocinanteError as error:
+        cause = error.message
+    return f"leadership transfer to {target.name} failed: {cause}"
 
 
 def _describe_crash(child: ChildProcess) -> str:

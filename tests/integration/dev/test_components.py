@@ -1,4 +1,5 @@
-"""Tests the components of `rocinante dev`: the capability check, the command input, and the live and plain views."""
+"""Tests the components of `rocinante dev`: the capability check, leadership transfers, the command input, and the live
+and plain views."""
 
 from __future__ import annotations
 
@@ -7,16 +8,20 @@ import pty
 import re
 import termios
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import pytest
 
 from rocinante.cli.dev import LiveDevView, PlainDevView
+from rocinante.client.cluster import ClusterClient
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.tools.dev.launcher import can_capture_packets
+from rocinante.tools.dev.launcher import _request_transfer, can_capture_packets
+from rocinante.tools.dev.layout import NodeLayout
 from rocinante.tools.dev.line_editor import CommandInput
 from rocinante.tools.dev.process import ProcessState
 from rocinante.tools.dev.status_poller import PolledNodeStatus
 from rocinante.tools.dev.view import DatacenterLinkRow, NodeRow
+from tests.support.ports import free_ports
 
 
 @pytest.mark.parametrize(
@@ -25,6 +30,13 @@ from rocinante.tools.dev.view import DatacenterLinkRow, NodeRow
 )
 def test_cap_net_raw_is_detected(capabilities: str, expected: bool) -> None:
     assert can_capture_packets(f"Name:\tx\nCapPrm:\t000001ffffffffff\nCapEff:\t{capabilities}\n") is expected
+
+
+def test_transfer_that_another_node_wins_is_reported_as_failed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(ClusterClient, "transfer", lambda _self, to, timeout_s: to + 1)
+    target = NodeLayout(2, *free_ports(2), tmp_path)
+    message = _request_transfer([target.endpoint], target)
+    assert message == "leadership transfer to node2 failed: another node has won the election"
 
 
 @pytest.fixture
