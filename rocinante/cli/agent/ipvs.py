@@ -49,9 +49,14 @@ GroupOption = Annotated[
 FollowedServicesOption = Annotated[
     str, option("--services FILE", "YAML file whose TCP and UDP services follow drains and health (default: none).")
 ]
+# Only the unit's user can read the default directory, which `config` and an agent without --services do not open.
 StateOption = Annotated[
     Path,
-    option("--state-dir DIR", "With --services, the directory for the agent's state and keepalived's track files."),
+    option(
+        "--state-dir DIR",
+        "With --services, the directory for the agent's state and keepalived's track files.",
+        readable=False,
+    ),
 ]
 MethodOption = Annotated[
     ForwardingMethod,

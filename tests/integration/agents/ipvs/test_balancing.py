@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 from collections.abc import Callable
@@ -57,6 +58,15 @@ def test_config_refuses_what_the_agent_refuses(cli: RunCli, tmp_path: Path, sett
     result = cli("agent", "ipvs", "config", "--services", str(path))
     assert result.status == 2
     assert setting.partition(":")[0] in result.err
+
+
+def test_config_needs_no_access_to_state_directory(
+    cli: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The unit makes the directory private. Root can read it regardless, so the test simulates the denial."""
+    access = os.access
+    monkeypatch.setattr(os, "access", lambda path, mode: Path(path) != tmp_path and access(path, mode))
+    assert str(tmp_path) in generate(cli, tmp_path, SERVICES)
 
 
 def test_setup_changes_expiry_only_with_services(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
