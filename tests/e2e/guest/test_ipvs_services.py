@@ -116,6 +116,7 @@ def test_director_follows_drain_disable_and_health(
 ) -> None:
     """There is one director and no VRRP, because a busy host leaves the guest too little CPU for more."""
     directors = Directors(lab, datacenters, "services")
+    directors.client.flows.delete_where(origin="*", everything=True)  # other tests' templates would count as sessions
     lab.boot_director(NAME, datacenters["dc1"].nodes[1].grpc)
     include = start_director(directors, lab, cli, tmp_path)
     assert lab.connect("ipv6")["ipv6"][1] == "server1"
