@@ -274,6 +274,8 @@ class Lab:
             self.power_off(name)
         for server in self._servers.values():
             server.run("nft", "flush", "ruleset")
+        for host in (self._client, *self._servers.values()):
+            host.run_ip_batch("neighbor flush all")  # the next director has another MAC address, and may lack VRRP
         logs = ""
         for path in sorted(_STATE.glob("*/*.log")):
             logs += f"--- {path}\n{path.read_text()[-2000:]}"
