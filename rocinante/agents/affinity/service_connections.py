@@ -75,6 +75,8 @@ class ServiceConnections:
         self._older_sessions: dict[Backend, Collection[bytes]] = {}
         self._renewals: deque[Renewals] = deque()
         self._renewer: asyncio.Task[None] | None = None
+        self._lister: asyncio.Task[None] | None = None
+        """Lists the older sessions. That can wait for the cluster for longer than the renewals may."""
         self._renewed_affinity: object = None
         """The affinity that has been given all held sessions. A reload can replace it."""
         self._has_failed_renewal = False
@@ -102,8 +104,9 @@ class ServiceConnections:
         """Returns the scan that is due, if any. Unless it `is_affordable`, only a first count is, or one that
         sessions depend on."""
         service = self._service
-        if self._renewer is not None and self._renewer.done():
-            self._renewer.result()
+        for task in (self._renewer, self._lister):
+            if task is not None and task.done():
+                task.result()
         ttl_s = service.config.ttl_s
         interval_s = min(HOLD_SCAN_TTLS * ttl_s, HOLD_SCAN_INTERVAL_S_MAX)
         is_replaced = self._renewed_affinity is not service.store.affinity
@@ -149,10 +152,15 @@ class ServiceConnections:
         if report.record_failure(problem) if problem else report.record_scan(scan.connections, scan.started_s):
             self._service.monitor.status.publish()
         self.may_have_connections = bool(report.problem) or any(scan.connections.values())
-        if renewals is not None and any(renewals):
+        if renewals is None:
+            return
+        if renewals.sessions or renewals.first_visits:
             self._renewals.append(renewals)
             if self._renewer is None or self._renewer.done():
                 self._renewer = asyncio.create_task(self._run_renewals())
+        unknown = [backend for backend in renewals.unknown if backend not in self._older_sessions]
+        if unknown and (self._lister is None or self._lister.done()):
+            self._lister = asyncio.create_task(self._hold_older_sessions(unknown))
 
     def was_used_recently(self, now_s: float) -> bool:
         return bool(self._report.list_recently_used(now_s))
@@ -181,8 +189,10 @@ class ServiceConnections:
                 await store.claim(unpack_key(flow_id, reverse=True), backend)
         for backend, flow_ids in renewals.sessions:
             await self._keep_alive(backend, flow_ids)
-        if unknown := [backend for backend in renewals.unknown if backend not in self._older_sessions]:
-            older = await store.list_sessions(unknown, HELD_SESSIONS_MAX)
+
+    async def _hold_older_sessions(self, backends: Collection[Backend]) -> None:
+        with suppress(RocinanteError):  # the next scan names the backends again
+            older = await self._service.store.list_sessions(backends, HELD_SESSIONS_MAX)
             self._older_sessions |= older
             for backend, flow_ids in older.items():
                 await self._keep_alive(backend, flow_ids)
@@ -209,9 +219,10 @@ class ServiceConnections:
     async def close(self, *, saves: bool) -> None:
         """Stops renewing and watching. With `saves`, completes the state of `save_holds` with the requests since."""
         await self._service.watches.close()
-        if self._renewer is not None:
-            self._renewer.cancel()
-            await asyncio.gather(self._renewer, return_exceptions=True)
+        tasks = [task for task in (self._renewer, self._lister) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         if saves and self._is_restored:
             logs = [{key.hex(): str(backend) for key, backend in log.items()} for log in self._service.take_requests()]
             self._state.save_last_requests({"boot_s": _read_boot_time(), "time_s": time.time(), "logs": logs})

@@ -16,6 +16,7 @@ SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67, 237)
 REGRESSION_SEEDS = (
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
     1202163555,  # a lease starts with the response to a request that waited for a verdict
+    384230640,  # connections renew their sessions while the listing of older sessions waits for the cluster
 )
 EVENTS = (
     "agent crashed",

@@ -11,7 +11,7 @@ import pytest
 from rocinante.formats.backends import BackendState
 from tests.sim.affinity.backends.operators import Operator
 from tests.sim.affinity.backends.plan import Plan, SessionKind
-from tests.sim.affinity.backends.script import Script
+from tests.sim.affinity.backends.script import USERS, Script
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +116,27 @@ def test_connections_keep_their_sessions_across_a_crash_without_the_cluster() ->
 
 def test_connections_keep_their_sessions_across_a_crash_without_the_cluster_or_a_mirror() -> None:
     crash_during_fault(cut_off, has_mirror=False)
+
+
+def test_new_connections_keep_their_sessions_while_the_older_sessions_cannot_be_listed() -> None:
+    async def script(run: Script) -> None:
+        (host,) = run.world.hosts
+        ttl_s = run.plan.ttl_s
+        await run.add_user(run.rng).send_request(math.inf)
+        await asyncio.sleep(ttl_s)
+        cut_off(run, True)
+        await run.world.apply(host.kill)
+        await run.world.apply(host.start)
+        await asyncio.sleep(2 * ttl_s)
+        users = [run.add_user(run.rng) for _ in range(USERS)]
+        connections = [await user.send_request(3 * ttl_s) for user in users]
+        homes = [user.server for user in users]
+        await asyncio.gather(*filter(None, connections))
+        for user in users:
+            await user.send_request()
+        assert [user.server for user in users] == homes
+
+    Script(Plan(agents=(1,), kind=SessionKind.LEARNED, has_state_directory=False), script, users=0).run()
 
 
 def test_connections_keep_their_sessions_across_a_crash_without_the_socket_table() -> None:
