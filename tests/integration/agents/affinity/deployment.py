@@ -74,11 +74,17 @@ def restart(server: Server) -> None:
 
 
 def end_streams(streams: list[Stream]) -> tuple[list[Stream], list[Stream]]:
-    """Closes the streams, and sends each user's next request. Returns those that were cut, and those logged out."""
-    for stream in streams:
+    """Closes the streams, and sends each user's next request. Returns those that were cut, and those logged out.
+
+    No user waits for another, because a session outlives its connection only by the `ttl`."""
+
+    def end(stream: Stream) -> tuple[bool, bool]:
         stream.close()
-    cut = [stream for stream in streams if stream.was_cut()]
-    return cut, [stream for stream in streams if not stream.is_logged_in()]
+        return stream.was_cut(), not stream.is_logged_in()
+
+    with ThreadPoolExecutor(len(streams)) as pool:
+        were_cut, were_logged_out = zip(*pool.map(end, streams), strict=True)
+    return list(itertools.compress(streams, were_cut)), list(itertools.compress(streams, were_logged_out))
 
 
 class Deployment:
