@@ -82,7 +82,8 @@ class Users:
     def assert_logged_in(self, kinds: Sequence[str] = ()) -> None:
         visits = itertools.product(kinds or self.kinds, self.browsers)
         assert [(kind, user.service) for kind, user in visits if not self.is_logged_in(user, kind)] == []
-        assert self.query_realtime() == self.realtime_backends
+        backends = self.query_realtime()
+        assert backends == self.realtime_backends, list(zip(self.realtime_backends, backends, strict=True))
 
     @contextmanager
     def browsing(self, *kinds: str) -> Iterator[None]:

@@ -5,7 +5,7 @@ import asyncio
 import json
 import os
 import sys
-from contextlib import suppress
+import time
 
 import aiohttp
 import mcp
@@ -23,7 +23,7 @@ async def use_socketio(url, transport, requests):
         client = socketio.AsyncClient(reconnection=False, http_session=http, request_timeout=60)
         await client.connect(url, transports=[transport], wait_timeout=60)
         session = asyncio.current_task()
-        client.on("disconnect", lambda _reason: session.cancel())
+        client.on("disconnect", session.cancel)  # with the reason
         while result := await requests.get():
             result.set_result(await client.call("get_address"))
 
@@ -34,9 +34,15 @@ async def query(session, requests):
     await asyncio.wait([session, result], timeout=60, return_when=asyncio.FIRST_COMPLETED)
     if result.done():
         return result.result()
-    with suppress(asyncio.CancelledError, asyncio.InvalidStateError):
-        print(repr(session.exception()), file=sys.stderr)
+    print(f"{session.get_name()}: {session.result() if session.done() else 'no response'}", file=sys.stderr)
     return None
+
+
+async def explain_end(session):
+    try:
+        await session
+    except (asyncio.CancelledError, Exception) as error:  # noqa: BLE001
+        return f"ended at {time.strftime('%T')}: {error!r}"
 
 
 async def main():
@@ -45,7 +51,7 @@ async def main():
         url = f"http://127.0.0.1:{port}"
         requests = asyncio.Queue()
         session = use_mcp(url, requests) if kind == "mcp" else use_socketio(url, kind, requests)
-        sessions.append((asyncio.create_task(session), requests))
+        sessions.append((asyncio.create_task(explain_end(session), name=f"{kind} through port {port}"), requests))
     while await asyncio.to_thread(sys.stdin.readline):
         print(json.dumps(await asyncio.gather(*(query(*session) for session in sessions))), flush=True)
     os._exit(0)
