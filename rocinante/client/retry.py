@@ -239,6 +239,8 @@ class RetryingCall:
     _tried: set[str] = field(default_factory=set, init=False)
     _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
     """The last error message from each node."""
+    _replaced_error: str = field(default="", init=False)
+    """The node of the last attempt with its previous error message, if that was a different one."""
     _unavailable_reason: str = field(default="", init=False)
     """The last `Reason` with which a node was unavailable."""
     _backoff: Backoff | None = field(default=None, init=False)
@@ -290,7 +292,7 @@ class RetryingCall:
         """Waits for the backoff delay before the next round of attempts on all nodes."""
         self._backoff = self._backoff or self.caller.create_backoff()
         pause_s = self._backoff.next_delay_s()
-        if pause_s >= self.deadline.remaining_s():
+        if self.deadline.remaining_s() - pause_s < ATTEMPT_TIMEOUT_S_MIN:
             raise self._build_timeout_error()
         if self.caller._closed.wait(pause_s):
             raise self._build_closed_error()
@@ -301,6 +303,8 @@ class RetryingCall:
         retried."""
         router, is_pinned = self.caller.router, self.endpoint is not None
         self.last_error = failed.error
+        previous = self._errors_by_node.get(endpoint, failed.error.message)
+        self._replaced_error = "" if previous == failed.error.message else f"{endpoint}: {previous}"
         self._errors_by_node[endpoint] = failed.error.message
         if isinstance(failed.error, Unavailable):
             self._unavailable_reason = failed.error.reason or self._unavailable_reason
@@ -347,7 +351,11 @@ class RetryingCall:
 
     @property
     def _error_summary(self) -> str:
-        return "; ".join(f"{endpoint}: {reason}" for endpoint, reason in self._errors_by_node.items())
+        errors = [f"{endpoint}: {reason}" for endpoint, reason in self._errors_by_node.items()]
+        # The timeout of an attempt that the deadline has cut short must not hide the cause.
+        if self._replaced_error and self.deadline.remaining_s() < ATTEMPT_TIMEOUT_S_MIN:
+            errors.append(f"before that, {self._replaced_error}")
+        return "; ".join(errors)
 
     def _build_timeout_error(self) -> RocinanteError:
         """Returns the error to raise when the deadline has expired."""

@@ -57,6 +57,7 @@ class ScriptedTransport:
     each attempt."""
 
     script: list[AttemptFailed | str]
+    latency_s: float = 0.001
     clock_s: float = 0.0
     attempts: list[AttemptParams] = field(default_factory=list)
     opened: int = 0
@@ -82,7 +83,9 @@ class ScriptedTransport:
     def send(self, attempt: AttemptParams) -> str:
         self.attempts.append(attempt)
         step = self.script[min(len(self.attempts), len(self.script)) - 1]
-        self.clock_s += attempt.timeout_s if step is TIMED_OUT else 0.001
+        if attempt.timeout_s < self.latency_s:
+            step = TIMED_OUT
+        self.clock_s += attempt.timeout_s if step is TIMED_OUT else self.latency_s
         if isinstance(step, AttemptFailed):
             raise step
         return step
@@ -203,6 +206,27 @@ def test_attempt_timeouts_grow_within_deadline() -> None:
         transport.run("read")
     assert [round(attempt.timeout_s) for attempt in transport.attempts[:2]] == [2, 4]
     assert sum(attempt.timeout_s for attempt in transport.attempts) <= 10
+
+
+@pytest.mark.parametrize("kind", ["write", "read", "pinned node"])
+def test_rejection_is_reported_wherever_the_last_backoff_ends(kind: str) -> None:
+    for timeout_ms in range(200, 3000, 7):
+        transport = ScriptedTransport([NO_LEADER], latency_s=0.02)
+        transport.caller.timeout_s = timeout_ms / 1000
+        with pytest.raises(Unavailable) as raised:
+            transport.run(kind)
+        assert "timed out" not in str(raised.value), timeout_ms
+
+
+@pytest.mark.parametrize(("kind", "outcome"), [("write", OutcomeUnknown), ("read", Unavailable)])
+def test_attempt_cut_short_by_deadline_does_not_hide_the_cause(kind: str, outcome: type[RocinanteError]) -> None:
+    transport = ScriptedTransport([NO_LEADER], latency_s=0.4)
+    transport.caller.timeout_s = 1.5
+    with pytest.raises(outcome) as raised:
+        transport.run(kind)
+    node = transport.attempts[-1].endpoint
+    assert f"{node}: timed out waiting for a response" in str(raised.value)
+    assert f"before that, {node}: no leader" in str(raised.value)
 
 
 def test_closed_client_raises_closed() -> None:
