@@ -50,7 +50,7 @@ class FreshHost:
         self._machine = machine
         files = Path(f"/proc/{machine.init_pid()}/root")
         self._network_variables = share_network_settings(files)
-        shutil.copytree(clone_checkout(machine.directory / "src"), files / "src")
+        shutil.copytree(clone_checkout(machine.directory / "src"), files / "src", symlinks=True)
         self.run("apt-get -q update; apt-get -q -y install --no-install-recommends make git", downloads=True)
 
     def run(self, script: str, user: str = "root", *, downloads: bool = False) -> str:
