@@ -67,13 +67,16 @@ def test_rejection_carries_server_status_and_metadata(channel: ClientChannel) ->
     assert "rocinante-leader" in dict(end.metadata)
 
 
-def test_call_fails_at_deadline(single_node: InProcessCluster, channel: ClientChannel) -> None:
-    single_node.node.be_slow()
+@pytest.mark.parametrize("is_background_read", [False, True])
+def test_call_fails_at_deadline(single_node: InProcessCluster, is_background_read: bool) -> None:
     request = rpc_pb2.PutRequest(key=b"a").SerializeToString()
-    for is_background_read in (False, True):
-        end = start_call(channel, PUT, request, timeout_s=0.05, is_background_read=is_background_read).receive()
-        assert isinstance(end, CallEnded)
-        assert end.status is GrpcStatus.DEADLINE_EXCEEDED
+    with closing(Network()) as network:
+        route = network.forward(single_node.grpc_ports[0])
+        with closing(ClientChannel.open(f"127.0.0.1:{route.port}", WAIT_TIMEOUT_S, HostResolver())) as channel:
+            network.stall([route])  # a slow node would report its own timeout at the same moment
+            end = start_call(channel, PUT, request, timeout_s=0.05, is_background_read=is_background_read).receive()
+    assert isinstance(end, CallEnded)
+    assert end.status is GrpcStatus.DEADLINE_EXCEEDED
 
 
 @pytest.mark.parametrize("readers", [1, 3])
