@@ -96,7 +96,15 @@ def test_affinity_writes_back_new_session_if_stream_saw_only_the_release(fleet: 
     assert [stored(fleet, 0)] == known(balancer, 1) == [B]
 
 
-def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet) -> None:
+_READ_IS_TRUSTED = pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="a read that reaches the rolled-back cluster first replaces the move"
+)
+
+
+@pytest.mark.parametrize(
+    "reads_first", [pytest.param(False, id="stream first"), pytest.param(True, id="read first", marks=_READ_IS_TRUSTED)]
+)
+def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet, reads_first: bool) -> None:
     balancer = start(fleet, ttl=60, mirror=False)
     balancer.assign(0, A)
     fleet.run(40)
@@ -110,6 +118,8 @@ def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet) -> None:
         fleet.crash_site(fleet.sites[0])
     fleet.run(6)
     fleet.restart_site(fleet.sites[0], Disk.OLDER_COPY, 0)
+    if reads_first:
+        fleet.run(5)
     resume_stream(fleet, balancer)
     assert [stored(fleet, 0)] == known(balancer, 1) == [B]
 
