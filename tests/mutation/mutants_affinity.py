@@ -148,9 +148,17 @@ AFFINITY: Final = (
     _situation_mutant(
         "a restarted agent takes a lost record for a released one",
         "response_history",
-        "self.is_inherited_lost = True",
-        "pass",
+        "return any(results.values())",
+        "return False",
         "test_restarted_agent_writes_back_saved_sessions",
+        file="rollback",
+    ),
+    _situation_mutant(
+        "a read from a rolled-back cluster replaces what the stream has reported",
+        "response_history",
+        "{self._stream_token, *self._tokens.values()}",
+        "{*self._tokens.values()}",
+        "test_move_survives_rollback_while_stream_is_down_beyond_ttl",
         file="rollback",
     ),
     _situation_mutant(

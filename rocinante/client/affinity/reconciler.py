@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from itertools import islice
+from typing import NamedTuple
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import ChangeCause, ChangeNotice, ConflictReason, FlowAssignment
@@ -62,6 +63,16 @@ class StreamHistory(Enum):
     """The cluster was wiped, restored or rolled back."""
     UNKNOWN = auto()
     """The node is too old to tell."""
+
+
+class Refresh(NamedTuple):
+    """The result of a linearizable read, a renewal or a hold."""
+
+    response: BatchResponse
+    stream_index: int
+    """The stream's position when the request was sent. A response with a lower index comes from another history."""
+    follows_loss: bool
+    """Whether the cluster has lost data that this process knows, and the stream has not reloaded since."""
 
 
 class AssignmentReconciler:
@@ -236,12 +247,13 @@ class AssignmentReconciler:
         if assignment.notice is not None and self.table.is_current(assignment):
             self._process_notice(assignment)
 
-    def on_refreshed(self, response: BatchResponse, stream_index: int, *, is_read: bool) -> PendingHolds:
-        """Applies the response to a linearizable read or a renewal that was sent when the stream was at
-        `stream_index`. A response with a lower index comes from another history.
+    def on_refreshed(self, refresh: Refresh, *, is_read: bool) -> PendingHolds:
+        """Applies the response to a read or a renewal. After a loss, it applies only to flows that are marked for
+        repair. The reload marks the others, except those of a previous process, whose callers may be waiting.
 
         Returns the flows for which this process must become a holder. Each is read again until `on_held`."""
         table = self.table
+        response, stream_index, follows_loss = refresh
         holds: PendingHolds = {}
         now_s = self._now_s()
         index = response.log_index
@@ -254,7 +266,9 @@ class AssignmentReconciler:
                 is_readable = isinstance(assignment.state, Readable) and table.is_current(assignment)
                 if not is_readable or is_outdated(assignment, stored, index, now_s, has_mirror=table.has_mirror):
                     continue
-                if self.response_history.is_inherited_lost and not table.is_ready and _is_inherited(assignment):
+                if follows_loss and not isinstance(assignment.state, Unverified):
+                    if not _is_inherited(assignment):
+                        continue
                     assignment.notice = ChangeNotice(index, self._explain_gap(assignment, StreamHistory.LOST))
                     table.apply(assignment, Event(On.LOST, now_s))
                 event = self._classify(assignment, stored, now_s)
@@ -270,10 +284,11 @@ class AssignmentReconciler:
                     table.defer_read(assignment)
         return holds
 
-    def on_held(self, holds: PendingHolds, response: BatchResponse, stream_index: int) -> None:
+    def on_held(self, holds: PendingHolds, refresh: Refresh) -> None:
         """Applies the response to a write by which this process holds flows. A flow that it has not found was deleted
         or has expired since the read."""
-        self.on_refreshed(response, stream_index, is_read=False)
+        self.on_refreshed(refresh, is_read=False)
+        response = refresh.response
         with self.table.lock:
             for assignment, stored, _ in response.outcomes():
                 is_applied = stored is not None and assignment.index == response.log_index

@@ -7,6 +7,9 @@ A token is an epoch's ID followed by a big-endian log index (`state/log_epochs.p
 stands for all others. The latest token alone is not enough, because a write can reach the rolled-back cluster before
 the stream does.
 
+So can a read, and its result must not replace what has to be written back. A response from another epoch than the
+known tokens is therefore checked against them.
+
 A state store keeps the tokens behind its records, so that the next process detects a loss in the same way."""
 
 from __future__ import annotations
@@ -24,16 +27,14 @@ EPOCHS_MAX: Final = 64
 
 
 class ResponseHistory:
-    """Any thread may call `add`, `verify_inherited` and `resume_saves`. The stream's thread calls the others."""
+    """Any thread may call `add`, `follows_loss` and `resume_saves`. The stream's thread calls the others."""
 
     def __init__(self, store: AffinityStateStore | None = None) -> None:
         self._lock = threading.Lock()
         self._store = store
         saved = b"" if store is None else store.load_history()
-        self._inherited = [saved[end - _TOKEN_BYTES : end] for end in range(_TOKEN_BYTES, len(saved) + 1, _TOKEN_BYTES)]
-        """The previous process's tokens, until `verify_inherited` has succeeded."""
-        self.is_inherited_lost = False
-        self._saved_tokens = {token[:_EPOCH_ID_BYTES]: token for token in self._inherited}
+        inherited = [saved[end - _TOKEN_BYTES : end] for end in range(_TOKEN_BYTES, len(saved) + 1, _TOKEN_BYTES)]
+        self._saved_tokens = {token[:_EPOCH_ID_BYTES]: token for token in inherited}
         self._tokens = dict(self._saved_tokens)
         """The greatest token of each epoch, unless the stream has passed it."""
         self._saver: object = None
@@ -43,6 +44,12 @@ class ResponseHistory:
         self._is_new_stream = True
         self._verified_epochs: set[bytes] = set()
         """The epochs whose tokens the current stream's node has confirmed ahead of the stream."""
+        self._stream_token = b""
+        """The position up to which the stream has reported changes."""
+        self._awaits_reload = False
+        """Whether the stream has detected a loss, and has yet to mark the flows."""
+        self._lost_by_epoch: dict[tuple[bytes, bytes], bool] = {}
+        """The results of the last `follows_loss`, by the response's epoch and the known token."""
 
     def add(self, token: bytes) -> None:
         """Records the token of a response. Nodes up to 0.6.0 send an empty one."""
@@ -53,11 +60,27 @@ class ResponseHistory:
             if self._store is not None and _merge_token(self._saved_tokens, token):
                 self._store.save_history(b"".join(self._saved_tokens.values()))
 
-    def verify_inherited(self, is_lost: Callable[[bytes], bool]) -> None:
-        """Sets `is_inherited_lost`. Reads need it, because they can reach the cluster before the stream does."""
-        if any(map(is_lost, self._inherited)):
-            self.is_inherited_lost = True
-        self._inherited = []
+    def follows_loss(self, response_token: bytes, is_lost: Callable[[bytes], bool]) -> bool:
+        """Returns whether a response comes after a loss that the stream has not handled yet. `is_lost` queries the
+        cluster, which is needed only after an election, and once per token."""
+        epoch = response_token[:_EPOCH_ID_BYTES]
+        with self._lock:
+            if self._awaits_reload:
+                return True
+            tokens = {self._stream_token, *self._tokens.values()}
+        previous = self._lost_by_epoch
+        self._lost_by_epoch = results = {
+            (epoch, token): previous[epoch, token] if (epoch, token) in previous else is_lost(token)
+            for token in sorted(tokens)
+            if token and token[:_EPOCH_ID_BYTES] != epoch
+        }
+        return any(results.values())
+
+    def on_progress(self, stream_token: bytes, *, is_reload: bool = False) -> None:
+        """Records that the stream has reported all changes up to this position."""
+        with self._lock:
+            self._stream_token = stream_token
+            self._awaits_reload &= not is_reload
 
     def on_mirror_saved(self, stream_token: bytes) -> None:
         """Records that the state store has the mirror's records up to this position, or will at `resume_saves`."""
@@ -113,6 +136,7 @@ class ResponseHistory:
             elif needs_query:
                 self._verified_epochs.add(epoch)
         self._is_new_stream = False
+        self._awaits_reload |= has_loss
         for epoch, token in settled:
             self._verified_epochs.discard(epoch)
             with self._lock:

@@ -179,6 +179,7 @@ class AffinityMirror(LocalFlowMirror):
         if self._loading_table is None:
             self._had_history = bool(self._history)
             self._reconciler.on_progress(self._position)
+            self._reconciler.response_history.on_progress(self._history)
             if response.events and self._assignments.store is not None:
                 self._reconciler.response_history.on_mirror_saved(self._history)
 
@@ -210,6 +211,7 @@ class AffinityMirror(LocalFlowMirror):
         lookup = self.find if self.is_mirroring else None
         self._reconciler.on_loaded(lookup, table.index, self._fresh_as_of_s, self._history_of_load)
         history = self._reconciler.response_history
+        history.on_progress(self._history, is_reload=True)
         if self.is_mirroring and (store := self._assignments.store) is not None:
             self._saver = MirrorSaver(self._assignments, history, self.find, lambda: self._table is not table)
             self._saver.start(store, _iter_keys(table))

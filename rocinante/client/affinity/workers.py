@@ -18,9 +18,10 @@ from typing import Any, NamedTuple
 
 from rocinante.client import blocking_primitives, constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
-from rocinante.client.affinity.reconciler import AssignmentReconciler, PendingHolds
+from rocinante.client.affinity.reconciler import AssignmentReconciler, PendingHolds, Refresh
 from rocinante.client.affinity.requests import (
     AffinityRequests,
+    BatchResponse,
     PreparedUpdate,
     QueuedRelease,
     QueuedWrite,
@@ -415,8 +416,7 @@ class AffinityWorkers:
         if unknown := list(filter(table.needs_read, group)) if table.has_mirror else group:
             holds = self._read_flows(unknown, constants.AFFINITY_REQUEST_TIMEOUT_S)
             if holds:
-                stream_index = table.stream_index
-                self._reconciler.on_held(holds, self._requests.hold(list(holds)), stream_index)
+                self._hold_flows(holds)
         for lifetime_s, due in self._group_renewals(group).items():
             self._renew_flows(due, lifetime_s, constants.AFFINITY_REQUEST_TIMEOUT_S)
 
@@ -433,14 +433,24 @@ class AffinityWorkers:
         self._reconciler.on_releases_checked(self._requests.read(group))
 
     def _read_flows(self, group: list[FlowAssignment], timeout_s: float) -> PendingHolds:
-        if not self._table.is_ready:
-            self._reconciler.response_history.verify_inherited(partial(self._requests.is_lost, timeout_s=timeout_s))
-        stream_index = self._table.stream_index
-        return self._reconciler.on_refreshed(self._requests.read(group, timeout_s), stream_index, is_read=True)
+        refresh = self._send_refresh(partial(self._requests.read, group, timeout_s), timeout_s)
+        return self._reconciler.on_refreshed(refresh, is_read=True)
+
+    def _hold_flows(self, holds: PendingHolds) -> None:
+        request = partial(self._requests.hold, list(holds))
+        self._reconciler.on_held(holds, self._send_refresh(request, constants.AFFINITY_REQUEST_TIMEOUT_S))
 
     def _renew_flows(self, group: list[FlowAssignment], lifetime_s: float, timeout_s: float) -> None:
+        refresh = self._send_refresh(partial(self._requests.renew, group, lifetime_s, timeout_s), timeout_s)
+        self._reconciler.on_refreshed(refresh, is_read=False)
+
+    def _send_refresh(self, request: Callable[[], BatchResponse], timeout_s: float) -> Refresh:
+        """Sends a request, and determines which history its response comes from."""
         stream_index = self._table.stream_index
-        self._reconciler.on_refreshed(self._requests.renew(group, lifetime_s, timeout_s), stream_index, is_read=False)
+        response = request()
+        is_lost = partial(self._requests.is_lost, timeout_s=timeout_s)
+        follows_loss = self._reconciler.response_history.follows_loss(response.history, is_lost)
+        return Refresh(response, stream_index, follows_loss)
 
     def _report_conflicts(self) -> None:
         while self._table.conflicts:

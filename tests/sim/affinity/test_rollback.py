@@ -36,10 +36,10 @@ def balancer(fleet: Fleet, request: pytest.FixtureRequest) -> Balancer:
     return balancer
 
 
-def stop_stream_and_save(fleet: Fleet, balancer: Balancer) -> None:
+def stop_stream_and_save(fleet: Fleet, balancer: Balancer, disk: Disk = Disk.OLDER_COPY) -> None:
     balancer.network.blocks_streams = True
     balancer.network.close()
-    fleet.sites[0].save(Disk.OLDER_COPY)
+    fleet.sites[0].save(disk)
 
 
 def restart(fleet: Fleet, disk: Disk = Disk.OLDER_COPY, log_index: int = 0) -> None:
@@ -96,32 +96,48 @@ def test_affinity_writes_back_new_session_if_stream_saw_only_the_release(fleet: 
     assert [stored(fleet, 0)] == known(balancer, 1) == [B]
 
 
-_READ_IS_TRUSTED = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="a read that reaches the rolled-back cluster first replaces the move"
-)
-
-
-@pytest.mark.parametrize(
-    "reads_first", [pytest.param(False, id="stream first"), pytest.param(True, id="read first", marks=_READ_IS_TRUSTED)]
-)
-def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet, reads_first: bool) -> None:
+@pytest.mark.parametrize("reads_first", [False, True], ids=["stream first", "read first"])
+@pytest.mark.parametrize("disk", [Disk.EMPTY, Disk.BACKUP, Disk.OLDER_COPY])
+def test_affinity_writes_back_move_that_it_has_only_read(fleet: Fleet, disk: Disk, reads_first: bool) -> None:
     balancer = start(fleet, ttl=60, mirror=False)
     balancer.assign(0, A)
     fleet.run(40)
-    stop_stream_and_save(fleet, balancer)
+    stop_stream_and_save(fleet, balancer, disk)
     fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=B)])
     # The response to the write that follows the read would also reveal the loss.
     with mock.patch.object(AffinityRequests, "hold", side_effect=Unavailable("the cluster has stopped")):
         assert known(balancer, 1) == [A]  # the record is read before its renewal
         fleet.run(1)
         assert (known(balancer, 1), balancer.affinity.stats.renewals) == ([B], 0)
+        log_index = fleet.sites[0].log_index
         fleet.crash_site(fleet.sites[0])
     fleet.run(6)
-    fleet.restart_site(fleet.sites[0], Disk.OLDER_COPY, 0)
+    fleet.restart_site(fleet.sites[0], disk, log_index if reads_first else 0)
     if reads_first:
         fleet.run(5)
     resume_stream(fleet, balancer)
     assert [stored(fleet, 0)] == known(balancer, 1) == [B]
+
+
+@pytest.mark.parametrize("disk", [Disk.BACKUP, Disk.OLDER_COPY])
+@pytest.mark.parametrize("kind", _KINDS)
+def test_move_survives_rollback_while_stream_is_down_beyond_ttl(fleet: Fleet, kind: str, disk: Disk) -> None:
+    balancer = start(fleet, ttl=20, **_KINDS[kind])
+    fleet.sites[0].put_flows([FlowRecord(client_flow(0), backend=A)])
+    fleet.run(1)
+    fleet.sites[0].save(disk)
+    assert balancer.assign(0, C) == A
+    balancer.reassign(0, A, B)
+    fleet.run(4)
+    balancer.network.blocks_streams = True
+    balancer.network.close()
+    restart(fleet, disk, fleet.sites[0].log_index)
+    for _ in range(12):
+        assert known(balancer, 1) == [B]
+        fleet.run(4)
+    resume_stream(fleet, balancer)
+    assert [stored(fleet, 0)] == known(balancer, 1) == [B]
+    assert not balancer.conflicts
 
 
 def test_affinity_writes_nothing_back_after_restart_with_intact_disk(fleet: Fleet, balancer: Balancer) -> None:

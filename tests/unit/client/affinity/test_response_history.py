@@ -55,6 +55,27 @@ def test_failed_query_discards_no_token() -> None:
     assert history.detect_loss(ORIGINAL.get_token(10), is_lost)
 
 
+def test_response_follows_loss_until_stream_has_reloaded() -> None:
+    history = create_history(ORIGINAL.get_token(300))
+    assert history.follows_loss(FORKED.get_token(400), is_lost)
+    assert history.detect_loss(FORKED.get_token(400), is_lost)
+    assert history.follows_loss(FORKED.get_token(400), is_lost)
+    history.on_progress(FORKED.get_token(400), is_reload=True)
+    assert not history.follows_loss(FORKED.get_token(400), is_lost)
+
+
+@pytest.mark.parametrize(("stream_index", "follows_loss"), [(255, False), (256, True)])
+def test_responses_are_checked_against_stream_once_per_epoch(stream_index: int, follows_loss: bool) -> None:
+    history = create_history()
+    history.on_progress(ORIGINAL.get_token(stream_index))
+    query = mock.Mock(wraps=is_lost)
+    assert not history.follows_loss(ORIGINAL.get_token(300), query)
+    for index in range(300, 310):
+        assert history.follows_loss(FORKED.get_token(index), query) == follows_loss
+        history.add(FORKED.get_token(index))
+    assert query.call_count == 1
+
+
 def test_number_of_tokens_is_bounded() -> None:
     history = create_history(*(ORIGINAL.after_entry(term, term, b"", 0).get_token(term) for term in range(2, 200)))
     query = mock.Mock(return_value=False)
