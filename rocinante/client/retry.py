@@ -292,7 +292,7 @@ class RetryingCall:
         """Waits for the backoff delay before the next round of attempts on all nodes."""
         self._backoff = self._backoff or self.caller.create_backoff()
         pause_s = self._backoff.next_delay_s()
-        if pause_s >= self.deadline.remaining_s():
+        if self.deadline.remaining_s() - pause_s < ATTEMPT_TIMEOUT_S_MIN:
             raise self._build_timeout_error()
         if self.caller._closed.wait(pause_s):
             raise self._build_closed_error()

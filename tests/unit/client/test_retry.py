@@ -208,6 +208,16 @@ def test_attempt_timeouts_grow_within_deadline() -> None:
     assert sum(attempt.timeout_s for attempt in transport.attempts) <= 10
 
 
+@pytest.mark.parametrize("kind", ["write", "read", "pinned node"])
+def test_rejection_is_reported_wherever_the_last_backoff_ends(kind: str) -> None:
+    for timeout_ms in range(200, 3000, 7):
+        transport = ScriptedTransport([NO_LEADER], latency_s=0.02)
+        transport.caller.timeout_s = timeout_ms / 1000
+        with pytest.raises(Unavailable) as raised:
+            transport.run(kind)
+        assert "timed out" not in str(raised.value), timeout_ms
+
+
 @pytest.mark.parametrize(("kind", "outcome"), [("write", OutcomeUnknown), ("read", Unavailable)])
 def test_attempt_cut_short_by_deadline_does_not_hide_the_cause(kind: str, outcome: type[RocinanteError]) -> None:
     transport = ScriptedTransport([NO_LEADER], latency_s=0.4)
