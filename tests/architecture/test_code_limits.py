@@ -9,6 +9,8 @@ import pytest
 
 from tests.architecture.source import ROOT, SourceFile, package_sources, sources_of_tests
 
+pytestmark = pytest.mark.slow
+
 FUNCTION_LINES_MAX = 70
 TEST_FUNCTION_LINES_MAX = 120
 

@@ -16,6 +16,8 @@ from packaging.utils import canonicalize_name
 
 from tests.architecture.source import PACKAGE, ROOT, ImportedName, SourceFile, package_sources, sources_of_tests
 
+pytestmark = pytest.mark.slow
+
 COMMON = {
     "enums", "errors", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver", "net.tls",
     "net.tokens", "pb", "error_fragments", "runtime_env", "version",

@@ -8,6 +8,8 @@ import pytest
 
 from tests.architecture.source import ROOT, ImportedName, sources_of_tests
 
+pytestmark = pytest.mark.slow
+
 EXEMPT_MODULE: Final = "tests/integration/client/test_aio_parity.py"
 """The only exempt module. It imports the test modules of the blocking client to rerun them with the asyncio client."""
 

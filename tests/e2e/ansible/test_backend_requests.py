@@ -98,6 +98,7 @@ def test_invalid_option_is_rejected(options, message):
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", [None, NO_LEADER, UNKNOWN_TOKEN, (302, ""), (200, ["another application"])])
 def test_failed_node_is_skipped_for_rest_of_task(serve, failure):
     servers = serve(failure), serve(NO_SERVICES, UNCHANGED)

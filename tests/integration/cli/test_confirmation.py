@@ -75,6 +75,7 @@ def get_cluster_state(cluster: InProcessCluster) -> tuple[int, int, int, int, li
         return keys, entries, len(members), flows, [action for _, action in cluster.node.links.control_calls]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "prompt"), DESTRUCTIVE_COMMANDS.values(), ids=DESTRUCTIVE_COMMANDS)
 def test_declined_prompt_changes_nothing(
     populated_cluster: InProcessCluster,

@@ -28,6 +28,7 @@ def put_sample_flows(cluster: InProcessCluster, origin: str = "") -> None:
         client.flows.put(flows, origin=origin)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "deleted"),
     [
@@ -56,6 +57,7 @@ def test_delete_removes_matching_flows(
     assert json.loads(cluster_cli("flow", "delete", *arguments, "-o", "json").out)["deleted"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "cut"),
     [

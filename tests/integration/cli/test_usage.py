@@ -264,6 +264,7 @@ def test_completion_script_is_printed(shell: str, expected: str, tmp_path: Path)
     assert expected in process.stdout.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
@@ -287,6 +288,7 @@ def test_completion_suggests_subcommands_and_options(line: str, expected: str, t
     assert expected in process.stdout.decode().split()
 
 
+@pytest.mark.slow
 def test_completion_suggests_member_names(spawn_cli: Callable[..., subprocess.Popen[bytes]]) -> None:
     environment = {
         "COMP_WORDS": "rocinante leader transfer ",

@@ -164,6 +164,7 @@ def test_affinity_serves_known_flow_without_cluster(client: Client, single_node:
         assert affinity.get_or_assign(make_flow().turned(), choose=must_not_choose) == B
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", ["at startup", "down", "hanging"])
 def test_affinity_assigns_locally_during_outage_and_reconciles_later(
     client: Client, single_node: InProcessCluster, outage: str

@@ -138,6 +138,7 @@ def test_put_counts_already_expired_records(any_client: Client | RestClient) -> 
     assert any_client.flows.put(FlowRecord(FLOW)).ended == 0
 
 
+@pytest.mark.slow
 def test_prefix_reduces_page_size_for_large_values(any_client: Client | RestClient) -> None:
     value = b"v" * VALUE_BYTES_MAX
     names = [f"large/{number:02}" for number in range(12)]

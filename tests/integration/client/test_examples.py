@@ -106,6 +106,7 @@ def test_nat_example_keeps_translation_after_failover(cluster: InProcessCluster,
     assert str(entry.record.reply) == "tcp 10.0.0.9:5353 > 192.0.2.1:443"
 
 
+@pytest.mark.slow
 def test_web_example_returns_client_backends(cluster: InProcessCluster, client: Client) -> None:
     client.flows.put([FlowRecord(FLOW, backend="10.0.0.5:8443"), FlowRecord("tcp 192.0.2.1:2 > 198.51.100.7:443")])
     port = free_port()
@@ -117,6 +118,7 @@ def test_web_example_returns_client_backends(cluster: InProcessCluster, client: 
             urllib.request.urlopen(f"http://127.0.0.1:{port}/nobody", timeout=WAIT_TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_dashboard_example_prints_flows(cluster: InProcessCluster, client: Client) -> None:
     client.flows.put(FlowRecord(FLOW, backend="10.0.0.5:8443", bytes_original=1000, bytes_reply=1))
     with running_example(cluster, "dashboard.py") as program:

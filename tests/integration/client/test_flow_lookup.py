@@ -30,6 +30,7 @@ def make_columns(count: int) -> FlowColumns:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stale", [False, True])
 def test_bulk_lookup_returns_flows_in_columnar_and_object_form(client: Client, stale: bool) -> None:
     stored = [make_record(number, updated_ms=1) for number in range(3_000) if number % 3]

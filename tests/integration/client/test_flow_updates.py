@@ -73,6 +73,7 @@ def test_put_if_absent_returns_results_in_order_for_mixed_record_types(flows):
     assert list(flows.put([], if_absent=True)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [list, bytes, decode_columns])
 def test_put_if_absent_splits_large_batch(client, form):
     records = [make_record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX + 50)]

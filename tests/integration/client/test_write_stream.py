@@ -84,6 +84,7 @@ def test_affinities_share_one_stream_and_close_it(client: Client, single_node: I
     wait_until(lambda: count_calls(single_node, "Write", "in_flight") == 0)
 
 
+@pytest.mark.slow
 def test_async_affinity_streams_small_and_large_batches(client: Client, single_node: InProcessCluster) -> None:
     async def assign() -> None:
         async with aio.Client(single_node.endpoints) as own, own.flows.affinity(timeout_s=WAIT_TIMEOUT_S) as affinity:
@@ -96,6 +97,7 @@ def test_async_affinity_streams_small_and_large_batches(client: Client, single_n
     assert (unary, client.flows.count().flows) == ([], 1501)
 
 
+@pytest.mark.slow
 def test_concurrent_callers_get_their_own_responses(client: Client) -> None:
     client.flows.put([FlowRecord(make_flow(number), backend=f"10.1.0.1:{number + 1}") for number in range(0, 400, 2)])
     affinities = [open_affinity(client, mirror=False) for _ in range(3)]

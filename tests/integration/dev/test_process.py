@@ -87,6 +87,7 @@ time.sleep(60)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("child_state", ["running", "paused"])
 def test_child_dies_with_killed_launcher(child_state: str, tmp_path: Path) -> None:
     launcher = subprocess.Popen(

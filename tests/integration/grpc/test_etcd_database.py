@@ -43,6 +43,7 @@ def stream_snapshot(machine: StateMachine) -> Iterator[bytes]:
         stream.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20])
 def test_snapshot_and_hash_match_across_backends(cache_bytes_max: int, is_flushed: bool, tmp_path: Path) -> None:

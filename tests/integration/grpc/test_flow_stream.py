@@ -136,6 +136,7 @@ async def reject(call):
     call.finish(GrpcStatus.INTERNAL)
 
 
+@pytest.mark.slow
 @either_transport
 def test_bad_request_fails_alone(grpc_client):
     stream = RawWriteStream(grpc_client)

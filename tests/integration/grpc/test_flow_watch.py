@@ -226,6 +226,7 @@ def test_slow_watcher_catches_up_from_history(grpc_client: RawGrpcClient) -> Non
     assert len(watch.flows(40 * 300)) == 40 * 300
 
 
+@pytest.mark.slow
 def test_slow_watcher_falls_behind_when_history_is_discarded(node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
     node.watch_events_max = 10
     server = serve(node)

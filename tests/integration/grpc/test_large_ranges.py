@@ -67,6 +67,7 @@ def test_large_range_is_complete_and_in_requested_order(
     assert not node.state._state.store.pins
 
 
+@pytest.mark.slow
 @either_transport
 def test_range_can_exceed_the_message_limit(grpc_client: RawGrpcClient, server: GrpcServer) -> None:
     for number in range(22):

@@ -282,6 +282,7 @@ def slow_watcher(node: LocalNode, serve: Callable[..., GrpcServer]) -> Iterator[
     grpc_client.close()
 
 
+@pytest.mark.slow
 def test_slow_watcher_catches_up_from_history(slow_watcher: tuple[RawGrpcClient, WatchClient]) -> None:
     grpc_client, watch_client = slow_watcher
     for _ in range(2):

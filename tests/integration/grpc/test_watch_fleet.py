@@ -41,6 +41,7 @@ def read_until(watch, condition):
     return next(response for response in watch.responses if condition(response))
 
 
+@pytest.mark.slow
 @either_transport
 def test_many_watches_with_different_views_get_exactly_their_flows(grpc_client, node):
     views = [

@@ -345,6 +345,7 @@ def test_delete_by_key_matches_across_apis(rest: RestHarness, wire: RawGrpcClien
         assert grpc_result.deleted == rest_result["deleted"] == {"dc3": 0, "*": 2}.get(origin, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ORIGINS)
 def test_delete_by_filter_matches_across_apis(rest: RestHarness, wire: RawGrpcClient, origin: str) -> None:
     for name, (fields, query) in FILTERS.items():

@@ -75,6 +75,7 @@ INVALID_FILES: dict[str, tuple[MakeFiles, str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("make_files", "expected_error"), INVALID_FILES.values(), ids=INVALID_FILES)
 def test_reload_rejects_invalid_files(
     make_files: MakeFiles, expected_error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -3,6 +3,7 @@ flow."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -84,7 +85,7 @@ class RecordBufferModel(RuleBasedStateMachine):
         assert self.pending.in_flight_bytes == sum(len(outgoing.batch) for outgoing, _ in self.in_flight)
 
 
-TestRecordBuffer = RecordBufferModel.TestCase
+TestRecordBuffer = pytest.mark.slow(RecordBufferModel.TestCase)
 TestRecordBuffer.settings = settings(
     max_examples=60, stateful_step_count=25, deadline=None, suppress_health_check=list(HealthCheck)
 )

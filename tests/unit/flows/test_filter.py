@@ -114,6 +114,7 @@ def test_invalid_condition_error_reports_field(conditions: dict[str, Any], field
     assert caught.value.field == field
 
 
+@pytest.mark.slow
 @given(flow_records(), flow_records(), st.integers(0, 32))
 def test_encoded_matching_agrees_with_record_fields(record: FlowRecord, other: FlowRecord, bits: int) -> None:
     flow, key_value = record.original, encode_pair(record)

@@ -125,6 +125,7 @@ def test_explicit_deadline_is_preserved() -> None:
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), min_size=1, max_size=40))
 def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):
@@ -146,6 +147,7 @@ def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) ->
             )
 
 
+@pytest.mark.slow
 @given(st.lists(flow_records(), min_size=1, max_size=40))
 def test_only_update_time_is_filled_when_no_timeouts_are_configured(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):

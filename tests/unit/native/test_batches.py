@@ -87,6 +87,7 @@ def encode_explicit_put(batch: bytes) -> bytes:
     return encode_deadline_sources(ALL_EXPLICIT) + encode_put("dc1", batch)
 
 
+@pytest.mark.slow
 @given(flows=st.lists(flow_records(), min_size=1, max_size=4), has_times=st.booleans(), data=st.data())
 def test_complete_batch_is_accepted_unchanged(flows: list[FlowRecord], has_times: bool, data: st.DataObject) -> None:
     """The fast path agrees with full validation, even after random bit flips."""

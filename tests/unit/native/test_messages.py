@@ -77,11 +77,13 @@ def test_message_codec_matches_protobuf(sent: list[Message]) -> None:
         assert decoded == expected, "common messages must be decoded in C"
 
 
+@pytest.mark.slow
 @given(messages(NUMBERS_WITH_INVALID))
 def test_backends_agree_on_out_of_range_integers(sent: Message) -> None:
     compare_backends(lambda: encode_messages(sent), ValueError)
 
 
+@pytest.mark.slow
 @given(messages(), st.integers(0, 120), st.binary(max_size=3), st.integers(0, 3))
 def test_corrupt_message_decoding_matches_protobuf(
     sent: Message, offset: int, replacement: bytes, removed_bytes: int

@@ -44,6 +44,7 @@ def test_dial_fails_without_listener() -> None:
     run_async(scenario)
 
 
+@pytest.mark.slow
 def test_large_and_small_messages_round_trip_concurrently_over_tls(tmp_path: Path) -> None:
     """Each large message spans many TLS records and reads, while a second connection sends small messages."""
     tls = CertificateAuthority(tmp_path).tls()

@@ -32,6 +32,7 @@ def test_server_survives_arbitrary_bytes(parts: list[bytes]) -> None:
     feed_servers([PREFACE, SETTINGS_FRAME, *parts])
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(FRAME, max_size=12))
 def test_server_survives_arbitrary_frames(frames: list[bytes]) -> None:

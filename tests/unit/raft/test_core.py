@@ -208,6 +208,7 @@ def test_responsive_peer_stays_active_across_quorum_checks() -> None:
         cluster.stabilize()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_batched_idle_ticks_match_single_ticks(seed: int) -> None:
     def state(node: InMemoryNode) -> tuple[object, ...]:
@@ -371,6 +372,7 @@ def test_options_are_updated_at_runtime() -> None:
     assert leader.role is RaftRole.LEADER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [LeaderRotationPolicy.DELAY_HEARTBEATS, LeaderRotationPolicy.TRANSFER])
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_rotation_makes_every_node_leader(mode: LeaderRotationPolicy, size: int) -> None:

@@ -48,6 +48,7 @@ def sites(site: Site) -> tuple[Site, Site]:
 # --- partitions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "long with restarts"])
 @pytest.mark.parametrize("later_site", [0, 1])
 @pytest.mark.parametrize(("initial", "earlier", "later"), list(product([None, *BackendState], *[BackendState] * 2)))

@@ -44,6 +44,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return MemoryKeyStoreManager() if request.param == "memory" else KeyStoreManager(tmp_path / "keys")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [0, 4000, 1 << 20])
 @pytest.mark.parametrize("seed", range(3))
 def test_disk_store_matches_memory_store(stores: Any, cache_bytes: int, seed: int) -> None:
@@ -68,6 +69,7 @@ def run_deferred_deletions(pair: MachinePair) -> None:
     assert deferred
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_deferred_deletion_matches_immediate_deletion_in_memory(seed: int) -> None:
     run_deferred_deletions(MachinePair(None, 0, Random(seed)))

@@ -174,6 +174,7 @@ def model_update(table, options, backend, names, records):
     return [(passes, get_live(requested.key)) for passes, requested in zip(applied, records, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_random_updates_match_model(seed, monkeypatch):
     rng, cluster, table = random.Random(seed), new_cluster(), {}

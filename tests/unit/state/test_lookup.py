@@ -135,6 +135,7 @@ def test_invalid_packed_keys_error_names_position(packed: bytes, message: str) -
         Driver().machine.lookup_packed_flows(packed, NOW_MS)
 
 
+@pytest.mark.slow
 def test_oversized_lookup_response_is_rejected() -> None:
     table = Driver()
     records = [make_record(number, False, application_data=bytes(1024)) for number in range(9_000)]

@@ -248,6 +248,7 @@ def test_active_session_survives_large_clock_jumps() -> None:
     assert driver.machine.sessions_count() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_batched_outcomes_are_cached_like_single_ones(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 8)

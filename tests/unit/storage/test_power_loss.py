@@ -209,6 +209,7 @@ def test_log_matches_model() -> None:
 PERSISTED_FRACTIONS = {"lost": 0.0, "partly kept": 0.5, "kept": 1.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["power", "kill, then power", "failed call, then power"])
 @pytest.mark.parametrize("unsynced", PERSISTED_FRACTIONS)
 def test_crash_at_any_call_keeps_acknowledged_writes(unsynced: str, failure: str) -> None:

@@ -191,6 +191,7 @@ def test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never() -> None:
     assert model.store.find_expired(0, 99, 5).tolist() == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_find_expired_matches_full_scan(backend: str) -> None:
     """Covers deadlines that move earlier or later after a scan. A superseded flow is kept until the deadline in its

@@ -151,6 +151,7 @@ def test_entries_are_sent_again_when_server_is_added(flow_server: FlowServer, ne
     wait_until(lambda: [entry.key for entry in second.kernel.table.received[2:]] == [template().key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virtual", [VIP, "127.0.0.1"], ids=["standby", "permanent address"])
 def test_director_is_ready_after_keepalived_restart_only_with_own_entries(
     flow_server: FlowServer, new_director: NewDirector, virtual: str

@@ -50,6 +50,7 @@ def post(port: int, source: str, headers: dict[str, str]) -> tuple[int, bytes]:
         connection.close()
 
 
+@pytest.mark.slow
 @requires("nginx")
 @pytest.mark.parametrize("block", BLOCKS)
 @pytest.mark.parametrize("rules", ACCESS_RULES)

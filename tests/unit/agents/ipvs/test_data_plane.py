@@ -130,6 +130,7 @@ def test_plan_fails_until_kernel_shows_it(host: Host, plan: Plan, difference: st
     assert host.plane.is_intact()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("configured", "difference"),
     [

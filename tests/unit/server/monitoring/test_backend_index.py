@@ -78,6 +78,7 @@ def change_randomly(node, rng):
     node.now_s += rng.choice([0, 0, 0, 0.5, 2, 12, -1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_incremental_index_equals_a_rebuild(seed):
     rng = random.Random(seed)
