@@ -34,6 +34,8 @@ CONNECTION_SCAN_INTERVAL_S: Final = 0.5
 CONNECTION_SCAN_CPU_SHARE: Final = 0.01
 """Share of one core that the scans may take, so that few requests coincide with one. They become rarer if there are
 many sockets."""
+OLDER_SESSION_TTLS: Final = 2
+"""Exceeds the lifetime of a session that only a previous process has renewed."""
 UNSCANNED_HOLD_S_MAX: Final = 900.0
 """Time for which a request holds its session while the scans fail. If they never work, sessions must still expire."""
 CONNECTION_SETTLE_S: Final = 0.5

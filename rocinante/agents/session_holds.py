@@ -11,7 +11,9 @@ socket table form a *cohort*. A connection *holds* these cohorts of its backend:
    reuses a connection keeps sending, so rule 2 would lose it. This ends after about one TTL, or when the connection
    sends data without any request, which a pooled one never does.
 4. If it is older than the agent's knowledge, as after a crash, all sessions that its backend had at that time. The same
-   applies if it may have been opened under a lease of the crashed process.
+   applies if it may have been opened under a lease of the crashed process. A backend's first scan cannot tell the age
+   of its connections. They count as older unless a request explains them, and the agent has run for longer than the
+   session of an older one can have lasted.
 
 While the scans fail, any request may have opened a connection. The cohorts since the last successful scan are then
 held, each for up to `UNSCANNED_HOLD_S_MAX`. Until the first scan succeeds, rule 4 applies to every backend, for
@@ -242,9 +244,10 @@ class SessionHolds:
         interval = _Interval(self._scanned_s, scan.started_s, known_s - lead_s, idle_ms_max, ttl_s, scan.has_failed)
         self._add_cohorts(requests, interval)
         was_scanned = defaultdict(bool, {backend: holds.is_scanned for backend, holds in self._backends.items()})
+        is_young = self._is_first_scan or scan.started_s - self._started_s < constants.OLDER_SESSION_TTLS * ttl_s
         for backend, connections in scan.connections.items():
             holds = self._backends.setdefault(backend, _BackendHolds())
-            are_older = not holds.is_scanned and (self._is_first_scan or not holds.cohorts)
+            are_older = not holds.is_scanned and (is_young or not holds.cohorts)
             holds.update_groups(connections, interval, are_older=are_older or known_s < self._unseen_until_s)
         is_starting = self._is_first_scan and scan.started_s - self._started_s < constants.UNSCANNED_HOLD_S_MAX
         unscanned = dict.fromkeys(scan.unscanned if is_starting else ())
@@ -289,6 +292,7 @@ class SessionHolds:
     def to_document(self) -> dict[str, Any]:
         """Returns the state for JSON. It is valid until the host reboots."""
         return {
+            "started_s": self._started_s,
             "scanned_s": self._scanned_s,
             "is_first_scan": self._is_first_scan,
             "backends": {
@@ -306,6 +310,7 @@ class SessionHolds:
 
     def restore(self, document: Mapping[str, Any]) -> None:
         """Continues from the result of `to_document` in the previous process."""
+        self._started_s = document["started_s"]
         self._scanned_s = document["scanned_s"]
         self._unseen_until_s = -math.inf
         self._is_first_scan = document["is_first_scan"]

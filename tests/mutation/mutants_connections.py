@@ -196,7 +196,7 @@ _HELD_SESSIONS: Final = _define(
     (
         "a new guest's sessions are all held",
         _HOLDS,
-        " and (self._is_first_scan or not holds.cohorts)",
+        " and (is_young or not holds.cohorts)",
         "",
         "first_connection_to_new_guest_holds_only_its_cohort",
     ),

@@ -2,7 +2,8 @@
 hold. Runs on the event loop, apart from the methods that say otherwise.
 
 A clean stop saves the holds for the next process. After a crash, that process holds all stored sessions of each backend
-that has a connection, until those connections close."""
+that has a connection, until those connections close. Without any saved state, it also looks for connections to the
+backends of other hosts, which the previous process may have used as guests."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ from rocinante.agents.constants import (
     HOLD_SCAN_TTLS,
 )
 from rocinante.agents.session_holds import Renewals, RequestLog, Scan, SessionHolds
-from rocinante.errors import RocinanteError
+from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend
 from rocinante.flows.key import unpack_key
 from rocinante.formats.backend_records import parse_backend_address
@@ -77,6 +78,9 @@ class ServiceConnections:
         self._renewer: asyncio.Task[None] | None = None
         self._lister: asyncio.Task[None] | None = None
         """Lists the older sessions. That can wait for the cluster for longer than the renewals may."""
+        self._guest_finder: asyncio.Task[None] | None = None
+        self._possible_guests: set[Backend] = set()
+        """The backends that the previous process may have used, until a scan has covered them."""
         self._renewed_affinity: object = None
         """The affinity that has been given all held sessions. A reload can replace it."""
         self._has_failed_renewal = False
@@ -104,8 +108,10 @@ class ServiceConnections:
         """Returns the scan that is due, if any. Unless it `is_affordable`, only a first count is, or one that
         sessions depend on."""
         service = self._service
-        for task in (self._renewer, self._lister):
-            if task is not None and task.done():
+        if self._guest_finder is None and not service.monitor.has_saved_state:
+            self._guest_finder = asyncio.create_task(self._find_possible_guests())
+        for task in self._list_tasks():
+            if task.done():
                 task.result()
         ttl_s = service.config.ttl_s
         interval_s = min(HOLD_SCAN_TTLS * ttl_s, HOLD_SCAN_INTERVAL_S_MAX)
@@ -114,7 +120,7 @@ class ServiceConnections:
         is_due = is_affordable and (elapsed_s >= interval_s or is_replaced)
         if is_due or elapsed_s >= HOLD_SCAN_DELAY_TTLS_MAX * ttl_s:
             has_requests = any(service.requests)
-            if has_requests or self._report.problem or self._holds.needs_scan(self._report.list_backends()):
+            if has_requests or self._report.problem or self._holds.needs_scan(self._list_backends()):
                 return self.plan_full_scan(now_s)
             self._holds_scanned_s = now_s
             self._renewed_affinity = service.store.affinity
@@ -126,7 +132,7 @@ class ServiceConnections:
     def plan_full_scan(self, now_s: float) -> ScanOrder:
         service = self._service
         requests = service.take_requests()
-        backends = self._report.list_backends().union(self._holds.backends)
+        backends = self._list_backends().union(self._holds.backends)
         renews_all = self._has_failed_renewal or self._renewed_affinity is not service.store.affinity
         order = ScanOrder(backends, service.config, requests, self._older_sessions, renews_all)
         self._older_sessions = {}
@@ -134,6 +140,12 @@ class ServiceConnections:
         self._holds_scanned_s = now_s
         self._renewed_affinity = service.store.affinity
         return order
+
+    def _list_backends(self) -> set[Backend]:
+        return self._report.list_backends() | self._possible_guests
+
+    def _list_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for task in (self._renewer, self._lister, self._guest_finder) if task is not None]
 
     def update_holds(self, order: ScanOrder, scan: Scan) -> Renewals | None:
         """Runs in the scanner's thread, during which the event loop does not use the holds."""
@@ -154,6 +166,7 @@ class ServiceConnections:
         self.may_have_connections = bool(report.problem) or any(scan.connections.values())
         if renewals is None:
             return
+        self._possible_guests -= scan.connections.keys()
         if renewals.sessions or renewals.first_visits:
             self._renewals.append(renewals)
             if self._renewer is None or self._renewer.done():
@@ -197,6 +210,17 @@ class ServiceConnections:
             for backend, flow_ids in older.items():
                 await self._keep_alive(backend, flow_ids)
 
+    async def _find_possible_guests(self) -> None:
+        service = self._service
+        while True:
+            try:
+                self._possible_guests = set(filter(service.config.allows_guest, await service.store.list_backends()))
+                return
+            except (Unavailable, ResourceExhausted):
+                await asyncio.sleep(min(HOLD_SCAN_TTLS * service.config.ttl_s, HOLD_SCAN_INTERVAL_S_MAX))
+            except RocinanteError:
+                return  # a request for a guest still reveals it
+
     async def _keep_alive(self, backend: Backend, flow_ids: Collection[bytes]) -> None:
         """Renews sessions, and the listing of their backend."""
         service = self._service
@@ -219,7 +243,7 @@ class ServiceConnections:
     async def close(self, *, saves: bool) -> None:
         """Stops renewing and watching. With `saves`, completes the state of `save_holds` with the requests since."""
         await self._service.watches.close()
-        tasks = [task for task in (self._renewer, self._lister) if task is not None]
+        tasks = self._list_tasks()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

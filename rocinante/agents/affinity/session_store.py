@@ -9,6 +9,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -20,9 +21,10 @@ from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.client.backends.session_counts import fetch_session_counts
 from rocinante.errors import RocinanteError, Unavailable
-from rocinante.flows import Backend, FlowTuple, service_address
+from rocinante.flows import Backend, FlowError, FlowTuple, service_address
 from rocinante.flows.key import unpack_key
 from rocinante.flows.session import is_status_key
+from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.backends import SessionCounts
 
 AFFINITY_COUNTERS: Final = ("claims", "reassignments", "releases", "renewals", "fallbacks", "conflicts")
@@ -181,6 +183,18 @@ class SessionStore:
         )
         flow_ids = (bytes.fromhex(entry.id) for entry in islice(flows, limit))
         return await run_in_greenlet(lambda: [key for key in flow_ids if not is_status_key(key, with_listings=True)])
+
+    async def list_backends(self) -> list[Backend]:
+        """Returns the backends that any host reports for the service. Raises RocinanteError."""
+        await self._startup_ended.wait()
+        services = await run_in_greenlet(
+            lambda: self.client.backends.list(self._name, sessions=False, stale=True, timeout_s=constants.STATES_WAIT_S)
+        )
+        backends = []
+        for status in (item for service in services for item in service.backends):
+            with suppress(FlowError):  # a HAProxy server can have a name instead
+                backends.append(parse_backend_address(status.address))
+        return backends
 
     async def fetch_session_counts(self) -> SessionCounts:
         """Queries a node for the number of each backend's sessions. Raises RocinanteError."""

@@ -268,11 +268,25 @@ def test_brief_connection_at_start_holds_no_stored_sessions() -> None:
         assert holds.record_scan(Scan({A: connections}, now_s, now_s), RequestLog({}, {}), TTL_S).unknown == []
 
 
+def meet_guest(holds: SessionHolds, met_s: float) -> list[Backend]:
+    """Records a first request for B and two scans that find a connection. Returns the backends to be listed."""
+    holds.record_scan(Scan({A: {}}, met_s - 1, met_s - 1), RequestLog({}, {}), TTL_S)
+    assert holds.record_scan(Scan({B: {1: 0}}, met_s, met_s), RequestLog({b"user": B}, {}), TTL_S).unknown == []
+    return holds.record_scan(Scan({B: {1: 0}}, met_s + 1, met_s + 1), RequestLog({}, {}), TTL_S).unknown
+
+
 def test_first_connection_to_new_guest_holds_only_its_cohort() -> None:
-    holds = SessionHolds("web", 0.0)
-    holds.record_scan(Scan({A: {}}, 1.0, 1.0), RequestLog({}, {}), TTL_S)
-    for now_s, sessions in ((2.0, {b"user": B}), (3.0, {})):
-        assert holds.record_scan(Scan({B: {1: 0}}, now_s, now_s), RequestLog(sessions, {}), TTL_S).unknown == []
+    assert meet_guest(SessionHolds("web", 0.0), 2 * TTL_S) == []
+
+
+def test_connection_to_guest_may_be_older_than_young_agent() -> None:
+    assert meet_guest(SessionHolds("web", 0.0), 1.5 * TTL_S) == [B]
+
+
+def test_restored_state_keeps_age_of_agent() -> None:
+    holds = SessionHolds("web", 2 * TTL_S)
+    holds.restore(SessionHolds("web", 0.0).to_document())
+    assert meet_guest(holds, 2 * TTL_S + 2) == []
 
 
 def test_restored_state_holds_same_sessions() -> None:

@@ -17,6 +17,7 @@ REGRESSION_SEEDS = (
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
     1202163555,  # a lease starts with the response to a request that waited for a verdict
     384230640,  # connections renew their sessions while the listing of older sessions waits for the cluster
+    893455284,  # an agent without saved state meets a backend with an older connection after its first scan
 )
 EVENTS = (
     "agent crashed",

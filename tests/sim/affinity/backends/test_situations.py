@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import ExitStack
 from functools import partial
 
@@ -97,6 +98,29 @@ def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
         assert run.list_moved() == []
 
     Script(Plan(kind=SessionKind.KNOWN), script).run()
+
+
+@pytest.mark.parametrize("has_mirror", [True, False])
+def test_connection_to_guest_keeps_its_session_after_restart_without_saved_state(has_mirror: bool) -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        home, other = world.hosts
+        user = run.add_user(run.rng)
+        user.host = home
+        await user.send_request()
+        guest = user.server
+        await asyncio.sleep(2.0)
+        user.host = other
+        await user.send_request(math.inf)
+        await asyncio.sleep(5.0)
+        await world.apply(other.kill)
+        await world.apply(other.start)
+        await asyncio.sleep(3 * run.plan.ttl_s)
+        await user.send_request()
+        assert user.server is guest
+
+    plan = Plan(agents=(1, 1), has_separate_lists=True, has_mirror=has_mirror, has_state_directory=False)
+    Script(plan, script, users=0).run()
 
 
 def test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped() -> None:
