@@ -31,6 +31,13 @@ BACKEND_SIMULATION: Final = (
         seed=38,
     ),
     _mutant(
+        "an agent without saved state scans only its own backends",
+        "agents/affinity/service_connections.py",
+        " | self._possible_guests",
+        "",
+        test="test_situations.py::test_connection_to_guest_keeps_its_session_after_restart_without_saved_state",
+    ),
+    _mutant(
         "a partial DNS response removes a backend",
         _POOL,
         "if has_enough_responses and now_s - record.absent_since_s >= constants.DNS_ABSENCE_S:",

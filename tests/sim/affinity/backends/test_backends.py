@@ -11,7 +11,7 @@ from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 63, 67, 237)
+SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 55, 63, 67, 237)
 """A cheap selection that has all of `LABELS`."""
 REGRESSION_SEEDS = (
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
