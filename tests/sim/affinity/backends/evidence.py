@@ -137,7 +137,7 @@ class Evidence:
 
     def _is_protected(self, host: ProxyHost, server: Server) -> bool:
         """Returns whether a server has failed its HTTP check since the start of a common failure, and either that or
-        the first recovery was less than a minute ago."""
+        the first recovery from a failure of all servers was less than a minute ago."""
         now_s = self._world.scheduler.now
         condition, since_s = self._conditions[host, server]
         if condition is not Condition.UNHEALTHY or not host.listed[server].is_true:
@@ -159,7 +159,8 @@ class Evidence:
         )
         if recovered_s - start_s < 2 * ROUND_S or host.failing[server].since_s > start_s + 2 * ROUND_S:
             return False  # the agent may have missed it
-        has_other = any(self.unwell[host, other].end_s < start_s for other in others)
-        delay_s = 3 * ROUND_S if has_other else 0.0
+        had_all_failed = all(
+            self.unwell[host, other].find_start(recovered_s - _MARGIN_S) < recovered_s - 2 * ROUND_S for other in others
+        )
         hold_s = COMMON_FAILURE_HOLD_S - 2 * _MARGIN_S
-        return now_s < start_s + hold_s or recovered_s + delay_s <= now_s < recovered_s + hold_s
+        return now_s < start_s + hold_s or (recovered_s <= now_s < recovered_s + hold_s and had_all_failed)

@@ -18,6 +18,7 @@ REGRESSION_SEEDS = (
     1202163555,  # a lease starts with the response to a request that waited for a verdict
     384230640,  # connections renew their sessions while the listing of older sessions waits for the cluster
     893455284,  # an agent without saved state meets a backend with an older connection after its first scan
+    407585688,  # a recovery starts no second hold if one backend has never failed
 )
 EVENTS = (
     "agent crashed",
