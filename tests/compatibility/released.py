@@ -15,6 +15,7 @@ from typing import Final
 
 import pytest
 
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.support.tools import ROOT
 
 COMMITS: Final = {
@@ -25,19 +26,21 @@ COMMITS: Final = {
     "0.5.0": "dc9d1ef5a70958d4b5d7894917c96af9344b7e26",
     "0.6.0": "f14024905bcf2094e98772703ab8279a6a817d41",
     "0.7.0": "033195267ac5d9b0bf37d0a4eda2b6926dea29b8",
+    "0.8.0": "f2d00357e4c4a7bca4cfe5e1250641eb61e82c98",
 }
 """Maps each release to the commit that it was built from, oldest first."""
 PREVIOUS_RELEASE: Final = list(COMMITS)[-1]
-CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7}
+CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 8}
 """Maps each release to the highest cluster version that it supports."""
+HELD_RELEASE: Final = [name for name, number in CLUSTER_VERSIONS.items() if number < LATEST_CLUSTER_VERSION.number][-1]
+"""The last release with an older cluster version. Only an upgrade that raises the cluster version can be held."""
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
 
 def defer_old_releases(*versions: str) -> list[object]:
-    """Returns test parameters, of which those before the previous release run only in `make old-releases`."""
-    return [
-        pytest.param(version, marks=() if version == PREVIOUS_RELEASE else pytest.mark.extended) for version in versions
-    ]
+    """Returns test parameters, of which the older releases run only in `make old-releases`."""
+    recent = (HELD_RELEASE, PREVIOUS_RELEASE)
+    return [pytest.param(version, marks=() if version in recent else pytest.mark.extended) for version in versions]
 
 
 def extract_release(version: str) -> Path:

@@ -16,7 +16,7 @@ from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
 from rocinante.errors import EXIT_FAILED, InvalidArgument
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, extract_release
 from tests.integration.agents.affinity.harness import Agent, Site, web_service
 from tests.integration.links.sites import TIMERS
 from tests.integration.node.helpers import FAST_TIMERS
@@ -28,7 +28,7 @@ from tests.support.tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-HELD = CLUSTER_VERSIONS[PREVIOUS_RELEASE]
+HELD = CLUSTER_VERSIONS["0.7.0"]
 LATEST = LATEST_CLUSTER_VERSION.number
 POLL_S = 0.05
 
@@ -137,7 +137,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Yields a node of the previous release, whose upgrade will be held."""
     with Cluster(tmp_path, 1, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster:
-        select_version(cluster, 1, extract_release(PREVIOUS_RELEASE))
+        select_version(cluster, 1, extract_release("0.7.0"))
         cluster.start()
         cluster.wait_cluster_version(HELD)
         yield cluster
@@ -151,7 +151,7 @@ def client(cluster: Cluster) -> Iterator[Client]:
 
 @pytest.mark.parametrize("nodes", ["previous", "held", "finalized"])
 def test_mixed_agents_follow_states_and_failures(cluster: Cluster, client: Client, fleet: Fleet, nodes: str) -> None:
-    fleet.start_agent(client, PREVIOUS_RELEASE)
+    fleet.start_agent(client, "0.7.0")
     if nodes != "previous":
         restart_with_version(cluster, 1, None)
     fleet.start_agent(client, __version__)
@@ -165,7 +165,7 @@ def test_mixed_agents_follow_states_and_failures(cluster: Cluster, client: Clien
 def test_states_of_held_upgrade_survive_rollback(cluster: Cluster, client: Client, fleet: Fleet) -> None:
     enabled, drained, disabled = fleet.addresses
     restart_with_version(cluster, 1, None)
-    for release in (PREVIOUS_RELEASE, __version__):
+    for release in ("0.7.0", __version__):
         fleet.start_agent(client, release)
     fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
     staying = fleet.create_sessions(drained)
@@ -176,7 +176,7 @@ def test_states_of_held_upgrade_survive_rollback(cluster: Cluster, client: Clien
     client.admin.snapshot()  # the previous release reads one state from a snapshot, and one from the log
     client.backends.set_state(disabled, "disabled")
 
-    restart_with_version(cluster, 1, extract_release(PREVIOUS_RELEASE))
+    restart_with_version(cluster, 1, extract_release("0.7.0"))
     fleet.wait_confirmed([client], "enabled", "draining", "disabled")
     assert fleet.find_backends(fleet.make_keys(20)) == {enabled}
     assert fleet.find_backends(staying) == {drained}
@@ -191,12 +191,12 @@ def test_states_of_held_upgrade_survive_rollback(cluster: Cluster, client: Clien
 
 def test_states_and_failures_cross_link_between_releases(tmp_path: Path, fleet: Fleet) -> None:
     with Datacenters(tmp_path, nodes=1, timers=TIMERS) as sites:
-        select_version(sites["dc1"], 1, extract_release(PREVIOUS_RELEASE))
+        select_version(sites["dc1"], 1, extract_release("0.7.0"))
         sites.start()
         sites["dc2"].wait_cluster_version(LATEST)
         sites.wait_links()
         old, new = sites.clients("dc1"), sites.clients("dc2")
-        fleet.start_agent(old, PREVIOUS_RELEASE)
+        fleet.start_agent(old, "0.7.0")
         fleet.start_agent(new, __version__)
         fleet.check_states(old, new)
         fleet.check_states(new, old)
@@ -241,7 +241,7 @@ def test_new_options_fail_until_upgrade_is_finalized(
         fleet.wait_confirmed([client], "enabled", "disabled", "enabled")
 
     first, target, last = fleet.addresses
-    fleet.start_agent(client, PREVIOUS_RELEASE)
+    fleet.start_agent(client, "0.7.0")
     fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
     status, output = command("drain", target, "--wait", "1m")
     assert status == 0

@@ -21,11 +21,7 @@ SUITES: Final = ("unit/flows", "integration/client", "integration/rest", "integr
 CURRENT_DIRECTORIES: Final = ("rocinante", "www", "proto")
 CURRENT_HELPERS: Final = ("tests/support/local_node.py", "tests/support/local_links.py")
 """The in-process node, which implements internal interfaces."""
-EXCLUDED: Final[dict[str, str]] = {
-    "integration/rest/test_openapi.py::test_conformance_scenario_covers_every_documented_operation": (
-        "fails for every new route"
-    ),
-}
+EXCLUDED: Final[dict[str, str]] = {}
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
 

@@ -1,4 +1,4 @@
-"""Tests that the files of a node and an affinity agent of 0.7.0 open with their sessions and their drain.
+"""Tests that the files of a released node and affinity agent open with their sessions and their drain.
 
 `sessions.tar.xz` has the data directory and a backup of the node, the agent's state directory, their configurations,
 and a list of the 40 sessions. The service has no checks, so nothing connects to its backends."""
@@ -32,9 +32,9 @@ DRAINED: Final = "127.0.0.2:19470"
 ENABLED: Final = {"127.0.0.3:19470", "127.0.0.4:19470"}
 
 
-@pytest.fixture
-def files(tmp_path: Path) -> Path:
-    with tarfile.open(RELEASES / "0.7.0" / "sessions.tar.xz") as archive:
+@pytest.fixture(params=sorted(RELEASES.glob("*/sessions.tar.xz")), ids=lambda path: path.parent.name)
+def files(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    with tarfile.open(request.param) as archive:
         extract_archive(archive, tmp_path / "files")
     return tmp_path / "files"
 

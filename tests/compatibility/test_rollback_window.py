@@ -15,7 +15,7 @@ from rocinante.errors import EXIT_DATA, EXIT_USAGE, FailedPrecondition
 from rocinante.flows import FlowRecord
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.version import LATEST_VERSION_FEATURES
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, HELD_RELEASE, extract_release
 from tests.compatibility.write_load import WriteLoad
 from tests.integration.links.sites import wait_equal
 from tests.integration.node.helpers import (
@@ -34,15 +34,13 @@ from tests.support.node_versions import HOLD_UPGRADES, restart_with_version, sel
 
 pytestmark = pytest.mark.slow
 
-HELD: Final = CLUSTER_VERSIONS[PREVIOUS_RELEASE]
+HELD: Final = CLUSTER_VERSIONS[HELD_RELEASE]
 LATEST: Final = LATEST_CLUSTER_VERSION.number
 
 
 @pytest.fixture
 def previous() -> Path:
-    if HELD == LATEST:
-        pytest.skip("the cluster version has not changed since the previous release")
-    return extract_release(PREVIOUS_RELEASE)
+    return extract_release(HELD_RELEASE)
 
 
 def list_versions(cluster: Cluster) -> set[tuple[object, object]]:

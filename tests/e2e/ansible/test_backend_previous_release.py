@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.client import Client
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import CLUSTER_VERSIONS, extract_release
 from tests.e2e.ansible.modules import run_module
 from tests.integration.agents.affinity.drains import get_backend
 from tests.integration.agents.affinity.harness import Site, web_service
@@ -19,9 +19,9 @@ pytestmark = pytest.mark.extended
 @pytest.fixture
 def cluster(tmp_path):
     with Cluster(tmp_path, 1, environment=HOLD_UPGRADES) as cluster:
-        select_version(cluster, 1, extract_release(PREVIOUS_RELEASE))
+        select_version(cluster, 1, extract_release("0.7.0"))
         cluster.start()
-        cluster.wait_cluster_version(CLUSTER_VERSIONS[PREVIOUS_RELEASE])
+        cluster.wait_cluster_version(CLUSTER_VERSIONS["0.7.0"])
         yield cluster
 
 
