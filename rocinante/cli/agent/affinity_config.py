@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 DEFAULT_SERVICES_FILE: Final = Path("/etc/rocinante/services.yaml")
 ServicesOption = Annotated[Path, option("--services FILE", "YAML file with the services and their backends.")]
 
+_TRY_FILES_WARNING: Final = (
+    "this output is for sites with `try_files`, which can expose the application's files and let clients forge "
+    "headers; use --part upstreams with `proxy_pass` instead (docs/nginx.md)"
+)
+
 
 class ProxyKind(StrEnum):
     NGINX = "nginx"
@@ -128,6 +133,8 @@ def print_proxy_config(
     if no_queue and part is not NginxPart.STREAM:
         raise InvalidArgument("--no-queue", "applies only to nginx with --part stream")
     selected, warnings = _select_served(selected, proxy, part)
+    if part in (NginxPart.HTTP, NginxPart.SERVER):
+        warnings.append(_TRY_FILES_WARNING)
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), agent_timeout, fallback)
         if part in (NginxPart.STREAM, NginxPart.SCRIPT):

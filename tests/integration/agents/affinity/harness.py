@@ -34,7 +34,8 @@ PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
 RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
-"""The configurations in the manual of 0.6.0, and the `stream` recipe of 0.7.0, to which `reuseport` was added."""
+"""The configurations in the manual of 0.6.0, and the `try_files` site and `stream` recipe of 0.7.0. `reuseport` was
+added to the latter."""
 INHERIT_SOCKET = """
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as manager:

@@ -18,6 +18,7 @@ from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
 NGINX_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -66,6 +67,9 @@ def load_documented_config(language: str, **ports: str) -> str:
     """Returns a configuration block from docs/limits.md with its ports replaced. Each keyword names a documented port,
     such as `p8081`."""
     (text,) = re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / "limits.md").read_text(), re.M | re.S)
+    if language == "nginx":
+        text += (ROOT / "docs" / "examples" / "limiter.conf").read_text()
+        ports["p8079"] = str(free_port())
     for old, new in ports.items():
         text, count = re.subn(rf"\b{old[1:]}\b", new, text)
         assert count

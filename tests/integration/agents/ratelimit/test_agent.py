@@ -225,7 +225,7 @@ def test_documented_nginx_config_enforces_limits(cluster: InProcessCluster, tmp_
         assert "100ms" in text
         text = text.replace("100ms", "60s")  # a busy host may exceed the documented timeout
         backend = f"server {{ listen 127.0.0.1:{app}; return 200 hello; }}"
-        text = text.replace("    location / {\n", "    location / {\n        deny 127.0.0.9;\n")
+        text = text.replace("    location / {\n", "    location / {\n        deny 127.0.0.9;\n", 1)
         with run_nginx(tmp_path, f"{text} {backend}"):
             wait_until(lambda: get_status(port, "/") == 200)
             assert [get_status(port, "/", **{"x-user": "ann"}) for _ in range(5)] == [200] * 3 + [429] * 2

@@ -65,7 +65,7 @@ def test_nginx_recipe_enforces_access_rules_and_limit(tmp_path: Path, rules: str
         )
         assert BLOCKS[block] in text
         text = text.replace(BLOCKS[block], f"{BLOCKS[block]}{directives}\n", 1)
-        text = text.replace("location = /_limit", f"{LOGIN_LOCATION}\nlocation = /_limit")
+        text = text.replace("location / {", f"{LOGIN_LOCATION}\nlocation / {{", 1)
         text += f'server {{ listen 127.0.0.1:{app}; return 200 "$request_method $request_uri $content_length"; }}'
         with run_nginx(tmp_path, text):
             wait_until(lambda: get_status(port, "/") != 0)

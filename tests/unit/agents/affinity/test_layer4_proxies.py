@@ -59,6 +59,14 @@ def test_http_output_omits_layer4_services_with_a_warning(generate, arguments):
     assert "plain has no cookie or header" in warnings
 
 
+@pytest.mark.parametrize("part", ["", "--part=http", "--part=server", "--part=upstreams"])
+def test_only_the_form_for_try_files_has_a_security_warning(generate, part):
+    status, text, warnings = generate(f"nginx {part}", ["web"])
+    assert status == 0
+    assert "warning" not in text
+    assert ("can expose the application's files" in warnings) == (part != "--part=upstreams")
+
+
 def test_stream_output_has_only_layer4_services(generate):
     _, text, warnings = generate("nginx --part=stream")
     assert [name for name in SERVICES if f'"name": "{name}"' in text] == ["mqtt", "game"]
