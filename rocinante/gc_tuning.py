@@ -14,6 +14,19 @@ _GC_THRESHOLDS: Final = (2_000, 0, 2_400)
 """Garbage collector thresholds. The youngest generation is collected after every 2,000 new objects, and every second
 run also includes the previous run's survivors, so pauses last a few milliseconds. A full collection runs after 10
 million new objects, so that garbage cannot accumulate."""
+_STARTUP_THRESHOLD: Final = 100_000
+"""More objects than the imports of a command create."""
+
+
+@contextmanager
+def short_process() -> Iterator[None]:
+    """Avoids the collections during a command's imports and at its exit, which free almost nothing. A process that
+    keeps running calls `freeze_existing_objects`."""
+    gc.set_threshold(_STARTUP_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.freeze()
 
 
 @contextmanager

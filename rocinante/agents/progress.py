@@ -5,13 +5,14 @@ from __future__ import annotations
 
 import time
 from math import isfinite
-from typing import TextIO
-
-from rich.console import Console
-from rich.live import Live
-from rich.text import Text
+from typing import TYPE_CHECKING, Final, TextIO
 
 from rocinante.agents.metrics import AgentMetrics
+
+if TYPE_CHECKING:
+    from rich.live import Live
+
+_CURSOR_CONTROLS: Final = str.maketrans("", "", "\a\b\v\f\r")
 
 
 class ProgressPrinter:
@@ -21,19 +22,30 @@ class ProgressPrinter:
     exit."""
 
     def __init__(self, stream: TextIO, *, interval_s: float, live_interval_s: float = 0.5) -> None:
-        self.console = Console(file=stream, highlight=False)
-        self._live = (
-            Live(Text(""), console=self.console, auto_refresh=False)
-            if self.console.is_terminal and isfinite(interval_s)
-            else None
-        )
+        self._stream: TextIO | None = stream
+        self._live = _create_live_line(stream) if stream.isatty() and isfinite(interval_s) else None
         self._interval_s = live_interval_s if self._live else interval_s
         self._last: tuple[float, tuple[int, ...]] | None = None
         self._due_s = 0.0
 
+    def redirect(self, stream: TextIO) -> None:
+        self._stream = stream
+        if self._live:
+            self._live.console.file = stream
+
+    def mute(self) -> None:
+        """Discards all further output, because the terminal has closed."""
+        self._stream = None
+        if self._live:
+            self._live.console.quiet = True
+
     def print_line(self, line: str) -> None:
         """Prints a message on its own line, above the live progress line."""
-        self.console.print(line, soft_wrap=True, markup=False)
+        if live := self._live:
+            live.console.print(line, soft_wrap=True)
+        elif stream := self._stream:
+            stream.write(f"{line.translate(_CURSOR_CONTROLS)}\n")
+            stream.flush()
 
     def start(self, title: str) -> None:
         now_s = time.monotonic()
@@ -54,7 +66,9 @@ class ProgressPrinter:
             *((count - previous_count) / seconds for count, previous_count in zip(counters, previous, strict=True))
         )
         if self._live:
-            self._live.update(Text(text, overflow="ellipsis", no_wrap=True), refresh=True)
+            line = self._live.console.render_str(text, overflow="ellipsis")
+            line.no_wrap = True
+            self._live.update(line, refresh=True)
         else:
             self.print_line(text)
         self._last = (now_s, counters)
@@ -67,3 +81,14 @@ class ProgressPrinter:
             self._live = None
         if metrics is not None:
             self.print_line("done: " + ", ".join(f"{value:,} {name}" for name, value in metrics.totals().items()))
+
+
+def _create_live_line(terminal: TextIO) -> Live:
+    from rich.console import Console  # slow to import, and a service has no terminal
+    from rich.live import Live
+
+    console = Console(file=terminal, highlight=False, markup=False, emoji=False)
+    # rich imports its renderers and character widths on first use, when an upgrade may have replaced their files.
+    with console.capture():
+        console.print("\N{HORIZONTAL ELLIPSIS}\N{HIRAGANA LETTER A}")
+    return Live("", console=console, auto_refresh=False)

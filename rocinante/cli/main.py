@@ -34,6 +34,7 @@ from rocinante.cli.output import (
     set_output_format,
     write_stdout,
 )
+from rocinante.gc_tuning import short_process
 from rocinante.version import __version__
 
 PROGRAM: Final = "rocinante"
@@ -385,7 +386,8 @@ def main() -> None:
     # Nothing uses linear algebra, but numpy would start a thread per core for it, which delays each start.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     try:
-        status = run()
+        with short_process():
+            status = run()
     except KeyboardInterrupt:
         status = 128 + signal.SIGINT
     raise SystemExit(status)

@@ -5,12 +5,17 @@ accessor for a parameter's type, so the type is read from the annotations of the
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import lru_cache, partial
 from inspect import unwrap
+from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
+
+_NUMBER_PATTERNS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,18}(\.[0-9]+)?")}
 
 
 class ParameterDeclaration(NamedTuple):
@@ -59,14 +64,31 @@ def _read_parameter_declarations(function: Callable[..., Any]) -> dict[str, Para
 
 
 def _convert_parameter_value(parameter: Any, ctx: Any, value: Any) -> Any:
-    """Converts a value in place of Typer's `process_value`. Lists, ranges and missing required values are delegated to
-    Typer."""
+    """Converts a value in place of Typer's `process_value`. Unusual and invalid values are delegated to Typer, which
+    also reports the errors."""
     declared = get_declaration(parameter)
     is_list = parameter.multiple or parameter.nargs == -1
     if value is None and not parameter.required:
-        value = () if is_list else None
+        converted: Any = () if is_list else None
     elif value is not None and not is_list and declared.parser is not None:
-        value = declared.parser(value)
-    elif is_list or type(value) is not declared.kind or (declared.minimum, declared.maximum) != (None, None):
+        converted = declared.parser(value)
+    elif declared.parser is not None or (converted := _convert_plain_value(declared, value)) is None:
         return type(parameter).process_value(parameter, ctx, value)
-    return value if parameter.callback is None else parameter.callback(ctx, parameter, value)
+    return converted if parameter.callback is None else parameter.callback(ctx, parameter, converted)
+
+
+def _convert_plain_value(declared: ParameterDeclaration, value: Any) -> Any:
+    """Returns the converted value if it is certainly valid, and otherwise None."""
+    kind = declared.kind
+    if get_origin(kind) is list and isinstance(value, list | tuple):
+        items = [_convert_plain_value(declared._replace(kind=get_args(kind)[0]), item) for item in value]
+        return items if items and None not in items else None
+    if kind is Path and isinstance(value, str | Path):
+        return Path(value) if os.access(value, os.R_OK) or not os.access(value, os.F_OK) else None
+    if kind in _NUMBER_PATTERNS and _NUMBER_PATTERNS[kind].fullmatch(str(value)):
+        number = kind(value)
+        is_too_small = declared.minimum is not None and number < declared.minimum
+        return None if is_too_small or (declared.maximum is not None and number > declared.maximum) else number
+    if type(value) is kind and (declared.minimum, declared.maximum) == (None, None):
+        return value
+    return next((choice for choice in declared.choices if choice.value == value), None)

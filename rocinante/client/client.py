@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 
 from rocinante.client import atfork
 from rocinante.client.connection import ClosingContext, Connection, Options
-from rocinante.client.kv import KvClient
 
 if TYPE_CHECKING:
     from rocinante.client.backends.api import BackendClient
     from rocinante.client.cluster import AdminClient, ClusterClient
     from rocinante.client.flows import FlowTableClient
+    from rocinante.client.kv import KvClient
     from rocinante.client.rate_limits import RateLimitClient
     from rocinante.client.stick_tables import StickTableClient
     from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
@@ -131,6 +131,8 @@ class Client(CommonClient):
     @_LazySubclient
     def kv(self) -> KvClient:
         """The key-value API: keys, locks and transactions with etcd's semantics."""
+        from rocinante.client.kv import KvClient
+
         return KvClient(self._connection)
 
     @_LazySubclient

@@ -7,7 +7,6 @@ on the DNS servers."""
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import threading
 import time
@@ -56,6 +55,8 @@ class HostResolver:
 
     async def resolve(self, host: str) -> IpAddresses:
         """Returns the current IP addresses of a host name. Raises OSError."""
+        import asyncio  # slow to import, and blocking clients do not need it
+
         lookup = self._get_or_start_lookup(host)
         try:
             return await asyncio.wrap_future(lookup.future)

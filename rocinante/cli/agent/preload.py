@@ -4,20 +4,21 @@ A package upgrade replaces the files of a running agent. A later import would fa
 
 from __future__ import annotations
 
-import io
 import pkgutil
 from importlib import import_module
 from typing import Final
 
-from rich.console import Console
+from rocinante.gc_tuning import permanent_allocations
 
 _PACKAGES: Final = ("rocinante.client", "rocinante.config", "rocinante.flows", "rocinante.formats")
 """The packages whose modules import each other lazily, to keep short commands fast."""
+_REST_CLIENT: Final = ("rocinante.client.rest", "rocinante.client.rest_transport")
+"""Agents use only gRPC, and the REST client's HTTP library is slow to import."""
 
 
 def preload_modules() -> None:
-    for name in _PACKAGES:
-        for module in pkgutil.walk_packages(import_module(name).__path__, f"{name}."):
-            import_module(module.name)
-    # rich imports its renderers and its table of character widths when it first needs them.
-    Console(file=io.StringIO()).print("\N{HORIZONTAL ELLIPSIS}\N{HIRAGANA LETTER A}")
+    with permanent_allocations():
+        for name in _PACKAGES:
+            for module in pkgutil.walk_packages(import_module(name).__path__, f"{name}."):
+                if module.name not in _REST_CLIENT:
+                    import_module(module.name)

@@ -79,7 +79,7 @@ class AgentRunner(Generic[Cluster]):
         self._previous_handler = signal.signal(signal.SIGHUP, self._handle_sighup)
         preload_modules()
         self._output.enter_context(queued_output("stderr"))
-        self.report.console.file = sys.stderr
+        self.report.redirect(sys.stderr)
         return self
 
     def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _traceback: object) -> None:
@@ -183,7 +183,7 @@ class AgentRunner(Generic[Cluster]):
 
     def _handle_sighup(self, _signal: int, _frame: FrameType | None) -> None:
         if self._has_terminal and not _has_terminal():
-            self.report.console.quiet = True
+            self.report.mute()
             self._stop()
         else:
             self.reload_files()

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 from rocinante.client.connection import Connection
 from rocinante.client.methods import ClientMethod
 from rocinante.errors import InvalidArgument
-from rocinante.flows import Backend
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.dataclass_convert import message_to_dataclass
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
@@ -16,6 +15,7 @@ from rocinante.pb.v1 import backend_pb2 as pb
 
 if TYPE_CHECKING:
     from rocinante.client.backends.tracker import BackendTracker
+    from rocinante.flows import Backend
 
 _LIST: Final = ClientMethod("/rocinante.v1.Backend/List", pb.ListBackendsRequest, pb.ListBackendsResponse)
 _FORGET: Final = ClientMethod("/rocinante.v1.Backend/Forget", pb.ForgetBalancersRequest, pb.ForgetBalancersResponse)
@@ -96,6 +96,8 @@ class CommonBackends:
 
         With `owner`, raises FailedPrecondition instead of replacing a state that was set with another owner, or with
         none. `deadline_s` disables a drained backend after that time; the same value again keeps the deadline."""
+        from rocinante.flows import Backend  # loads NumPy, which `list` does not need
+
         if deadline_s is not None and not 0 < deadline_s <= DRAIN_DEADLINE_S_MAX:
             raise InvalidArgument("deadline_s", f"must be greater than 0 and at most {DRAIN_DEADLINE_S_MAX}")
         request = pb.ChangeBackendsRequest(
