@@ -42,6 +42,11 @@ ORDERS: Final = ("bytes", "packets", "updated", "expires")
 deadline."""
 
 
+FLOW_GROUPS_MAX: Final = 10_000
+"""Maximum number of groups that a response lists by their backend."""
+_REMAINDER_NAME: Final = b"(other)"
+
+
 class FlowGroup(NamedTuple):
     """Grouping key for flows: TCP state and backend. `address` is empty if the flows have no backend or the backend has
     only a name."""
@@ -54,12 +59,15 @@ class FlowGroup(NamedTuple):
 
 def merge_groups(group_counts: Counter[FlowGroup], *, by_backend: bool, by_tcp_state: bool) -> Counter[FlowGroup]:
     """Re-aggregates flow counts by the requested fields and clears the other fields. Returns no groups if neither field
-    is requested."""
+    is requested. The groups beyond the `FLOW_GROUPS_MAX` largest are combined, under the backend name `(other)`."""
     groups: Counter[FlowGroup] = Counter()
     for (state, name, address, port), count in group_counts.items() if by_backend or by_tcp_state else ():
         backend = (name, unmap_address(address), port) if by_backend else (b"", b"", 0)
         groups[FlowGroup(state if by_tcp_state else 0, *backend)] += count
-    return groups
+    largest = Counter(dict(groups.most_common(FLOW_GROUPS_MAX)))
+    for group in groups.keys() - largest.keys():
+        largest[FlowGroup(group.tcp_state, _REMAINDER_NAME, b"", 0)] += groups[group]
+    return largest
 
 
 def count_by_group(

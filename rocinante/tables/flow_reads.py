@@ -13,7 +13,7 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 import numpy as np
 
 from rocinante import limits
-from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
 from rocinante.flows.key import KEY_V6_BYTES, alternate_key, unmap_key
@@ -43,10 +43,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _BULK_LOOKUP_KEYS_MIN: Final = 8
 """Minimum number of keys for a vectorized lookup. Fewer keys are faster to look up individually."""
-
-
-FLOW_GROUPS_MAX: Final = 10_000
-"""Maximum number of distinct (backend, TCP state) groups in one flow aggregation."""
 
 
 def _lookup_chunk(tables: FlowTables, lookup: BulkFlowLookup, origin: str, first: int) -> None:
@@ -208,23 +204,16 @@ class FlowReadMixin:
         return self._call_locked(count_by_group, rows, flow_filter, now_ms, with_listings=with_listings)
 
     def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
-        """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
-        Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
+        """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts
+        once."""
         return sum(self.count_flow_groups_by_origin(flow_filter, now_ms).values(), Counter())
 
     def count_flow_groups_by_origin(self, flow_filter: FlowFilter, now_ms: int) -> dict[str, Counter[FlowGroup]]:
         """Like `count_flows_by_group`, but apart for each datacenter that has the newest record of a flow."""
         counts: dict[str, Counter[FlowGroup]] = {}
-        groups: set[FlowGroup] = set()
         for row_range in self._iter_row_ranges(flow_filter):
             found = self.count_flow_groups_in_range(flow_filter, row_range, now_ms)
             counts.setdefault(row_range.origin, Counter()).update(found)
-            groups.update(found)
-            if len(groups) > FLOW_GROUPS_MAX:
-                raise ResourceExhausted(
-                    f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of "
-                    "backend and TCP state"
-                )
         return counts
 
     def count_backend_flows(self, backends: Collection[Backend], now_ms: int) -> Iterator[BackendFlowGroup]:

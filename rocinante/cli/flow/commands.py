@@ -266,7 +266,8 @@ def count_flows(
 ) -> None:
     """Count flows by backend, source or destination, and by TCP state, largest count first.
 
-    --by source and --by destination read all matching flows, which is slower on a large table.
+    --by source and --by destination read all matching flows, which is slower on a large table. Beyond the 10,000
+    largest combinations of backend and state, flows are counted under the backend name `(other)`.
 
     JSON output: `{flows, counts: [{flows, tcp_state, backend, backend_name}]}`. With --by, `counts` has `{source,
     flows}` or `{destination, flows}`."""

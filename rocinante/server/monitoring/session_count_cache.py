@@ -15,6 +15,7 @@ from rocinante.flows.key import unmap_address
 from rocinante.formats.backends import SessionCounts
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backend_sessions import select_sessions
+from rocinante.tables.aggregation import FLOW_GROUPS_MAX
 from rocinante.tables.flow_reads import FlowReadMixin
 
 _UNKNOWN: Final = SessionCounts(None, constants.SESSION_COUNT_INTERVAL_S_MIN)
@@ -75,6 +76,7 @@ class SessionCountCache:
         all_scans_s = scan_s + sum(entry.scan_s for name, entry in self._entries.items() if name != service)
         pause_s = max(all_scans_s / constants.SESSION_COUNT_TIME_SHARE, constants.SESSION_COUNT_INTERVAL_S_MIN)
         pause_s = min(pause_s, constants.SESSION_COUNT_PAUSE_S_MAX)
+        counts = Counter(dict(counts.most_common(FLOW_GROUPS_MAX)))
         result = SessionCounts(counts, max(pause_s, sum(balancers.values()) / constants.SESSION_COUNT_REQUESTS_PER_S))
         entries = self._entries | {service: _Entry(result, scan_s, self._monotonic() + pause_s)}
         self._entries = {name: entry for name, entry in entries.items() if name in balancers}
