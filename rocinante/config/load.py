@@ -187,7 +187,7 @@ def compose_yaml_file(
         problems.add_error(0, "", f"is larger than {bytes_max} bytes, the limit for a configuration file")
         return None
     try:
-        text = decode_text(content)
+        text = problems.text = decode_text(content)
         if is_large:
             with suppress(yaml.YAMLError):
                 return _compose_with_libyaml(text, values_max)

@@ -37,6 +37,8 @@ class ConfigDiagnostics:
 
     def __init__(self, file: str) -> None:
         self.file = file
+        self.text = ""
+        """The content of the file, once it has been read."""
         self.errors: list[tuple[int, str]] = []
         self.warnings: list[str] = []
 
@@ -205,6 +207,10 @@ class ConfigSection:
         """Returns the string value of a scalar, or None for anything else. Reports no error."""
         node = self._values.get(key)
         return str(node.value) if isinstance(node, yaml.ScalarNode) and node.value and not is_null(node) else None
+
+    def get_source(self, node: yaml.Node) -> str:
+        """Returns a node as it is written in the file, with its quotes and escapes."""
+        return self.problems.text[node.start_mark.index : node.end_mark.index]
 
     def get_string(self, key: str, expected: str) -> str | None:
         """Returns a scalar's literal string value, or None if the key is absent or an error was reported."""

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import yaml
 
@@ -35,9 +35,10 @@ _STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
 _SERVER_NAME_PATTERN: Final = re.compile(r"(?=.{1,253}$)(?:\w[-\w]{0,62}\.)*(?!\d+$)\w[-\w]{0,62}", re.ASCII)
 _CA_PATH_PATTERN: Final = re.compile(r"/[-\w./@+]{1,1023}", re.ASCII)
 """The paths that need no quoting in the configuration of any proxy."""
+_Choice = TypeVar("_Choice", bound=StrEnum)
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
 _HTTP_KEYS: Final = ("cookie", "header", "issued", "learned", "cookieAttributes")
-_LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol")
+_LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol", "balance")
 _SERVICE_KEYS: Final = [
     *("backends", "ttl", *_HTTP_KEYS),
     *("check", "failover", "mirror", "moveAfter", "removal", "networks", "protocol", "tls", *_LAYER4_KEYS),
@@ -149,6 +150,13 @@ class HealthCheckConfig:
 TCP_CHECK: Final = HealthCheckConfig()
 
 
+class Balance(StrEnum):
+    """What a gateway hashes to choose the backend of a new flow."""
+
+    CLIENT = "client"
+    CONNECTION = "connection"
+
+
 class Removal(StrEnum):
     """What happens to the sessions of a backend that leaves the file or DNS."""
 
@@ -187,6 +195,7 @@ class ServiceConfig:
     extra_ports: tuple[int, ...] = ()
     has_proxy_protocol: bool = False
     """Whether a proxy tells the backend the client's address with the PROXY protocol."""
+    balance: Balance = Balance.CLIENT
 
     def allows_guest(self, backend: Backend) -> bool:
         return not self.networks or any(network.contains(backend.address) for network in self.networks)
@@ -273,7 +282,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         has_failover=section.get_bool("failover", default=False),
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
-        removal=_parse_removal(section),
+        removal=_parse_choice(section, "removal", Removal.MOVE),
         networks=_parse_network_list(section),
         protocol=protocol or Protocol.HTTP,
         tls=tls,
@@ -319,7 +328,12 @@ def _add_layer4_settings(section: ConfigSection, config: ServiceConfig) -> Servi
     has_proxy_protocol = section.get_bool("proxyProtocol", default=False)
     if has_proxy_protocol and (check := config.check) and not (check.only_connects or check.port):
         section.report_error("proxyProtocol", "requires check.port, because the check sends no PROXY header")
-    return replace(config, listen=listen, extra_ports=extra_ports, has_proxy_protocol=has_proxy_protocol)
+    balance = _parse_choice(section, "balance", Balance.CLIENT)
+    if balance is Balance.CONNECTION and extra_ports:
+        section.report_error("balance", "connection would send a client's extraPorts to different backends")
+    return replace(
+        config, listen=listen, extra_ports=extra_ports, has_proxy_protocol=has_proxy_protocol, balance=balance
+    )
 
 
 def _parse_protocol(section: ConfigSection, default: Protocol) -> Protocol | None:
@@ -366,13 +380,13 @@ def _find_common_name(backends: Collection[BackendConfig]) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def _parse_removal(section: ConfigSection) -> Removal:
-    expected = " or ".join(Removal)
-    if (text := section.get_string("removal", expected)) is not None:
+def _parse_choice(section: ConfigSection, key: str, default: _Choice) -> _Choice:
+    expected = " or ".join(type(default))
+    if (text := section.get_string(key, expected)) is not None:
         with suppress(ValueError):
-            return Removal(text.lower())
-        section.report_error("removal", f"expected {expected}, got {quote_value(text)}")
-    return Removal.MOVE
+            return type(default)(text.lower())
+        section.report_error(key, f"expected {expected}, got {quote_value(text)}")
+    return default
 
 
 def _parse_network_list(section: ConfigSection) -> tuple[NetworkPrefix, ...]:

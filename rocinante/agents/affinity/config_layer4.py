@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import ipaddress
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -17,6 +19,7 @@ from rocinante.flows import Backend, FlowError, parse_endpoint
 from rocinante.flows.key import PROTOCOL_TCP, unmap_address
 
 _LISTEN_FORMAT: Final = "an IP address and a port, such as 192.0.2.1:1883"
+_BYTE_ESCAPE_PATTERN: Final = re.compile(r"\\x[89a-fA-F]")
 
 
 def parse_listen(service: ConfigSection) -> tuple[Backend, ...]:
@@ -77,7 +80,7 @@ def parse_payload(check: ConfigSection, key: str) -> bytes:
     """Returns the bytes of `send` or `expect`, which are text or a mapping with `hex`."""
     payload = b""
     if not isinstance(check.get_node(key), yaml.MappingNode):
-        payload = (check.get_string(key, "text, or a mapping with hex") or "").encode(errors="replace")
+        payload = _parse_text_payload(check, key)
     elif (section := check.get_section(key)) is not None:
         section.reject_unknown_keys(["hex"])
         expected = "pairs of hexadecimal digits, such as '00 01'"
@@ -91,3 +94,19 @@ def parse_payload(check: ConfigSection, key: str) -> bytes:
     if len(payload) > constants.CHECK_PAYLOAD_BYTES_MAX:
         check.report_error(key, f"expected at most {constants.CHECK_PAYLOAD_BYTES_MAX} bytes, got {len(payload)}")
     return payload
+
+
+def _parse_text_payload(check: ConfigSection, key: str) -> bytes:
+    """Encodes text as UTF-8. YAML reads a hexadecimal escape as a character, but its author means one byte."""
+    text = check.get_string(key, "text, or a mapping with hex")
+    if text is None or not isinstance(node := check.get_node(key), yaml.ScalarNode):
+        return b""
+    if node.tag == "tag:yaml.org,2002:binary":
+        with suppress(ValueError):
+            return base64.b64decode("".join(text.split()), validate=True)
+        check.report_error(key, f"expected Base64 after !!binary, got {quote_value(text)}")
+    elif node.style == '"' and (escapes := _BYTE_ESCAPE_PATTERN.findall(check.get_source(node).replace("\\\\", ""))):
+        if len(escapes) == sum(not character.isascii() for character in text):
+            return text.encode("latin-1")
+        check.report_error(key, "mixes byte escapes with characters outside ASCII: use a mapping with hex")
+    return text.encode(errors="replace")

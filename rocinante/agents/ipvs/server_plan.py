@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from rocinante.agents.affinity.config import Frontend, Protocol, ServiceConfig
+from rocinante.agents.affinity.config import Balance, Frontend, Protocol, ServiceConfig
 from rocinante.agents.balancer.data_plane import Plan
 from rocinante.agents.ipvs.constants import PERSISTENCE_S_MAX
 from rocinante.agents.ipvs.services import RealServer, Services, VirtualService
@@ -33,6 +33,8 @@ def explain_unsupported(config: ServiceConfig) -> str:
     """Returns why a director cannot serve a service, or "" if it can."""
     if config.extra_ports:
         cause = "extraPorts, because it keeps a client's server for each port separately"
+    elif config.balance is Balance.CONNECTION:
+        cause = "balance: connection, because its services are persistent"
     elif config.has_failover:
         cause = "failover, because keepalived knows only the backends in this file"
     elif not all(isinstance(item.address, Backend) for item in config.backends):

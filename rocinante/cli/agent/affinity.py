@@ -158,6 +158,9 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 
     `extraPorts`: up to 16 further ports on each `listen` address. Each leads to the same port of the backend's host.
 
+    `balance`: `client` to send all flows of an address to one backend (the default), or `connection` to hash the source
+    port too. Only a gateway supports `connection`.
+
     `proxyProtocol`: whether a proxy sends the PROXY header to the backends (default false).
 
     `tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and

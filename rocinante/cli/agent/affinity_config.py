@@ -177,8 +177,10 @@ def _select_served(
 
 
 def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: NginxPart | None) -> str:
-    from rocinante.agents.affinity.config import Protocol
+    from rocinante.agents.affinity.config import Balance, Protocol
 
+    if service.balance is Balance.CONNECTION:
+        return "with balance: connection, which requires the conntrack agent with --services"
     if proxy is ProxyKind.NGINX:
         if service.protocol.is_layer4 == (part in (NginxPart.STREAM, NginxPart.SCRIPT)):
             return ""

@@ -115,3 +115,36 @@ def test_services_can_share_a_port_in_another_protocol_or_family(tmp_path: Path)
 def test_unsupported_service_is_rejected_with_its_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"services.yaml:4: services\.s1: no tcp"):
         load_services(write(tmp_path, "ttl: 1h", TCP), lambda config: "no tcp" if config.listen else "")
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+@pytest.mark.parametrize(
+    ("text", "payload"),
+    [
+        (r'"\xff\xFFgetstatus\n"', b"\xff\xffgetstatus\n"),
+        ("!!binary //8A", b"\xff\xff\0"),
+        (r'"é\u00e9\x41"', "ééA".encode()),
+        (r'"\\xff"', rb"\xff"),
+        (r"'\xff'", rb"\xff"),
+    ],
+)
+def test_check_sends_the_bytes_that_the_file_spells(tmp_path: Path, text: str, payload: bytes, line_end: str) -> None:
+    path = write(tmp_path, f"{UDP}, check: {{send: {text}, expect: {text}}}")
+    path.write_text("# ééé\n" * 9 + path.read_text(), encoding="utf-8-sig", newline=line_end)
+    check = load_services(path)["s0"].check
+    assert check.send == check.expect == payload
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        (rf'{UDP}, check: {{send: "é\xff"}}', "use a mapping with hex"),
+        (f"{UDP}, check: {{send: !!binary a}}", "expected Base64"),
+        (f"{TCP}, balance: random", "expected client or connection"),
+        (f"{TCP}, balance: Connection, extraPorts: [4500]", "to different backends"),
+        ("balance: connection", "balance"),
+    ],
+)
+def test_ambiguous_payload_and_unusable_balance_are_refused(tmp_path: Path, settings: str, cause: str) -> None:
+    with pytest.raises(ConfigError, match=cause):
+        load(tmp_path, settings)
