@@ -68,9 +68,9 @@ ForceOption = Annotated[
 def list_backends(ctx: typer.Context, service: ServiceOption = "") -> None:
     """Show the state, health, sessions and connections of each backend.
 
-    Connections are counted only while a backend gets no new sessions. Lines below the table name the agents that report
-    a failure, the backends that are flapping or keep their sessions although they are down, what a deadline has cut,
-    and the balancers that may not follow a drain or cannot count connections.
+    Behind a proxy, connections are counted only while a backend gets no new sessions. Lines below the table name the
+    agents that report a failure, the backends that are flapping or keep their sessions although they are down, what a
+    deadline has cut, and the balancers that may not follow a drain or cannot count connections.
 
     JSON output: the `services` of `GET /v1/backends/status`."""
     with get_settings(ctx).connect() as client:

@@ -103,6 +103,8 @@ class BalancerReport(NamedTuple):
     """Set if the agent has stopped, but its proxy may still serve users. Both times are by the host's clock."""
     cookie_scopes: tuple[int, ...] = ()
     """A hash of each Path and Domain with which it has seen the learned cookie set."""
+    return_addresses: tuple[str, ...] = ()
+    """The source addresses that a gateway gives its balanced flows."""
 
     @property
     def silent_after_ms(self) -> int:
@@ -235,6 +237,7 @@ def decode_report(data: bytes) -> BalancerReport | None:
         return None
     header = {name: getattr(message, name) for name in _HEADER_FIELDS}
     header["cookie_scopes"] = tuple(message.cookie_scopes)
+    header["return_addresses"] = tuple(message.return_addresses)
     for name in _HEADER_FIELDS:
         message.ClearField(name)
     return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)

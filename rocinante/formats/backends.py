@@ -79,7 +79,7 @@ class BackendStatus:
         bool, "Whether its sessions stay although it is down, because of `moveAfter` or because most backends fail"
     ] = False
     connections: Annotated[
-        int | None, "The balancers' open connections to it; null if unknown, or if it is in service"
+        int | None, "The balancers' open connections to it; null if unknown, or if it is in service at a proxy"
     ] = None
     remaining: Annotated[tuple[BackendUsage, ...], "Where its sessions and connections are, the ten largest first"] = ()
     earliest_end_ms: Annotated[
@@ -119,6 +119,7 @@ class ServiceStatus:
     excluded: Annotated[
         tuple[str, ...], "The names in `exclude` that match a host of the service, or a datacenter"
     ] = ()
+    return_addresses: Annotated[tuple[str, ...], "The source addresses that its gateways give their flows"] = ()
 
 
 @dataclass(frozen=True, slots=True)

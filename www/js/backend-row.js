@@ -39,8 +39,9 @@ export function createBackendRow({ service, address }, onAction) {
     const notes = [backend.holds_sessions && "its sessions stay for now, because it may recover", backend.is_flapping && "flapping: no new sessions until it is stable"];
     showLines(failures, [...notes, ...backend.failures.map(({ balancer, since_ms: since, cause }) => `${balancer}: ${cause}, since ${time(since)}`)]);
     setText(sessions, formatKnown(backend.sessions));
-    setText(connections, isInService(backend) ? "–" : formatKnown(backend.connections));
-    setAttribute(connections, "title", isInService(backend) ? "Counted only while the backend is draining or disabled" : null);
+    const isUncounted = isInService(backend) && (backend.connections ?? null) === null;
+    setText(connections, isUncounted ? "–" : formatKnown(backend.connections));
+    setAttribute(connections, "title", isUncounted ? "Counted only while the backend is draining or disabled" : null);
     const counts = backend.sessions === null ? [] : [...backend.session_history, backend.sessions];
     chart.draw(counts.map((value, index) => ({ x: 1 - (counts.length - 1 - index) / HISTORY_POINTS, value })), Math.max(1, ...counts));
     setAttribute(history, "aria-label", counts.length ? `Between ${Math.min(...counts)} and ${Math.max(...counts)} sessions in the last hour` : "No data");

@@ -33,6 +33,7 @@ class KernelRules(Protocol):
     """The rules of a kernel balancer, which follow the pool with a delay. A proxy needs none, because it asks."""
 
     kind: str
+    return_addresses: tuple[str, ...]
 
     def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
         """Notes that the pool may have changed."""
@@ -173,6 +174,7 @@ class SharedStatus:
             skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
             has_failover=config.has_failover,
             cookie_scopes=self.cookie_scopes.own,
+            return_addresses=self._rules.return_addresses if self._rules else (),
             counts_connections=True,
             problem=self._connections.problem,
         )

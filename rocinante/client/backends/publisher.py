@@ -77,6 +77,7 @@ class StatusPublisher:
         counts_connections: bool = False,
         problem: str = "",
         cookie_scopes: tuple[int, ...] = (),
+        return_addresses: tuple[str, ...] = (),
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them."""
@@ -89,6 +90,7 @@ class StatusPublisher:
             has_failover=has_failover,
             counts_connections=counts_connections,
             cookie_scopes=cookie_scopes,
+            return_addresses=return_addresses,
             problem=problem[:_PROBLEM_CHARACTERS_MAX],
         )
         if (report, disruptions) != (self._report, self._disruptions):

@@ -27,20 +27,22 @@ class ListBackendsResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded")
+    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     BACKENDS_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
+    RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     name: str
     balancers: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
     backends: _containers.RepeatedCompositeFieldContainer[BackendStatus]
     warnings: _containers.RepeatedScalarFieldContainer[str]
     excluded: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ...) -> None: ...
+    return_addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
     __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections")
@@ -247,7 +249,7 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses")
     class Entry(_message.Message):
         __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -295,6 +297,7 @@ class BalancerReport(_message.Message):
     STARTED_MS_FIELD_NUMBER: _ClassVar[int]
     STOPPED_MS_FIELD_NUMBER: _ClassVar[int]
     COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
+    RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -311,7 +314,8 @@ class BalancerReport(_message.Message):
     started_ms: int
     stopped_ms: int
     cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ...) -> None: ...
+    return_addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes")

@@ -84,12 +84,16 @@ class SessionCounter:
             *(tally.latest_deadline_ms for tally in self._list_other_flows(address, sources)),
         )
 
+    def count_forwarded_connections(self, address: str) -> Counter[str]:
+        """Returns the open flows of gateways and directors, by datacenter."""
+        return self._other_flows[address][FlowRole.CONNECTION].by_datacenter
+
     def add_forwarded_connections(self, address: str, use: BackendUse) -> BackendUse:
         """Adds the connections of gateways and directors to those of the proxies.
 
         Their reports and their replicated flows describe the same connections, so the larger number counts. Only a
         report has the connections that are not replicated, and only the flows have those of an agent without one."""
-        flows = self._other_flows[address][FlowRole.CONNECTION].by_datacenter
+        flows = self.count_forwarded_connections(address)
         if use.forwarded and use.forwarded.connections >= flows.total():
             forwarded = [use.forwarded]
         else:

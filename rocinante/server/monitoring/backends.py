@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backend_records import IPVS_AGENT, PYTHON_BALANCER
+from rocinante.formats.backend_records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.formats.health import BACKEND_DOWN, Alert
@@ -58,6 +58,8 @@ class _Findings(NamedTuple):
     sources: SessionSources
     use: BackendUse | None
     """None if it is in service."""
+    is_forwarded: bool = False
+    """Whether only gateways and directors serve it, so that the replicated flows have all its connections."""
 
 
 class BackendDirectory:
@@ -211,7 +213,7 @@ class BackendDirectory:
             backend.address
             for status, findings in described
             for backend, item in zip(status.backends, findings, strict=True)
-            if item.sources.flow_roles
+            if item.sources.flow_roles or item.is_forwarded
         }
         counter = SessionCounter(self._node.state, now_ms, server_names, self._flow_counter.count(addresses, now_ms))
         return [_add_sessions(status, findings, counter, self._expiries) for status, findings in described]
@@ -248,11 +250,16 @@ class BackendDirectory:
             status,
             unconfirmed=abridge(evidence.list_unconfirmed()),
             warnings=abridge(evidence.list_warnings()),
+            return_addresses=tuple(
+                sorted({address for item in service.balancers.values() for address in item.report.return_addresses})
+            ),
             excluded=tuple(evidence.list_excluded()),
             backends=tuple(_with_readiness(backend, evidence) for backend in backends),
         )
         uses = (_find_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
-        return status, list(map(_combine_findings, sources, uses))
+        kinds = {balancer.report.kind for balancer in service.balancers.values() if balancer.is_live}
+        is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT}
+        return status, [item._replace(is_forwarded=is_forwarded) for item in map(_combine_findings, sources, uses)]
 
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))
@@ -299,7 +306,7 @@ def _add_sessions(
     status: ServiceStatus, findings: Iterable[_Findings], counter: SessionCounter, expiries: ExpiryTracker
 ) -> ServiceStatus:
     backends = []
-    for backend, (sources, use) in zip(status.backends, findings, strict=True):
+    for backend, (sources, use, is_forwarded) in zip(status.backends, findings, strict=True):
         sessions = counter.count(status.name, backend.address, sources)
         result = replace(backend, sessions=sessions.total)
         if use is not None:
@@ -313,5 +320,7 @@ def _add_sessions(
                 end_ms = counter.find_last_expiry_ms(*key, sources)
                 expiries.record(*key, end_ms)
                 result = replace(result, earliest_end_ms=end_ms)
+        elif is_forwarded:
+            result = replace(result, connections=counter.count_forwarded_connections(backend.address).total())
         backends.append(result)
     return replace(status, backends=tuple(backends))
