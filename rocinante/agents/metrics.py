@@ -60,6 +60,10 @@ class AgentMetrics(ABC):
         move traffic."""
         return self.health()
 
+    def with_fault(self, _fault: str, /) -> AgentMetrics:
+        """Returns the metrics for a host that cannot serve its clients, although the agent itself works."""
+        return self
+
     def format_status(self) -> str:
         """Returns the status text for `systemctl status`."""
         health = self.reported_health()

@@ -95,6 +95,10 @@ class ClientFlowCluster:
             timeout_s=timeout_s, linger_s=0, uncommitted=self.uses_uncommitted, when_unavailable="fail"
         )
 
+    @property
+    def client(self) -> Client:
+        return self._client
+
     def look_up(self, keys: Sequence[bytes], /) -> Future[FlowLookupResult]:
         return self._client.flows.lookup(b"".join(keys), timeout_s=self.timeout_s)
 

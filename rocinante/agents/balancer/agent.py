@@ -87,4 +87,8 @@ class BalancingAgent(Agent[ClusterT]):
         self._balancer.replace_client()
 
     def collect_metrics(self) -> CombinedMetrics:
-        return CombinedMetrics(self._host.collect_metrics(), self._balancer.metrics)
+        host = self._host.collect_metrics()
+        balancer = self._balancer.metrics
+        if balancer.fault or (host.health().ready and not balancer.can_serve):
+            host = host.with_fault(balancer.fault or balancer.why)
+        return CombinedMetrics(host, balancer)

@@ -16,7 +16,7 @@ class DataPlaneError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ServicePlan:
-    """What the data plane must do for one service. The three sets of backends are disjoint."""
+    """What the data plane must do for one service. `targets`, `kept` and `ending` are disjoint."""
 
     config: ServiceConfig
     targets: Mapping[Backend, int]
@@ -27,6 +27,9 @@ class ServicePlan:
     """The backends whose flows must end."""
     former_frontends: tuple[Frontend, ...] = ()
     """The frontends that a reload has removed. They get no new flows, but may still have some."""
+    spared: frozenset[Backend] = frozenset()
+    """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
+    cannot spare them, because it moves persistent clients only by removing their server."""
 
     @property
     def counted_frontends(self) -> tuple[Frontend, ...]:

@@ -18,6 +18,10 @@ class BalancingMetrics(AgentMetrics):
     ] = False
     why: str = "the backends have not been checked yet"
     forwarding: Annotated[bool, Gauge("1 if rules are in effect, even if they are not current.")] = False
+    can_serve: Annotated[
+        bool, Gauge("1 if rules are in effect, and no fault of this host keeps clients from them.")
+    ] = False
+    fault: str = ""
     services: tuple[str, ...] = ()
     targets: tuple[str, ...] = ()
     """The backends that get new flows by the applied rules, as SERVICE/IP:PORT."""
@@ -45,9 +49,9 @@ class BalancingMetrics(AgentMetrics):
         return self.summary
 
     def health(self) -> AgentHealth:
-        """Fails only without rules, because keepalived then moves the address to a host that may have the same
-        problem."""
-        return AgentHealth(self.forwarding, "" if self.forwarding else self.why, self.summary, 0, 0.0)
+        """Fails only if this host cannot serve, because keepalived then moves the address. Any other problem may be
+        the next host's too."""
+        return AgentHealth(self.can_serve, "" if self.can_serve else self.why, self.summary, 0, 0.0)
 
     def reported_health(self) -> AgentHealth:
         return AgentHealth(self.ready, self.why, self.summary, 0, 0.0)

@@ -1,18 +1,24 @@
 """Derives a service's plan from its `BackendPool`. Performs no I/O, and takes the time as an argument.
 
 **A backend's flows end only if it is disabled, removed, or agreed dead**, which is when a session would move. A backend
-that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent."""
+that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent.
+
+A dead backend's established TCP connections are spared while its host responds at all, because that host resets the
+ones that are really gone. A server that stops gracefully refuses the checks, and still completes its downloads."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from typing import Final
 
 from rocinante.agents.affinity.backend_record import BackendRecord, Health
 from rocinante.agents.affinity.backends import BackendPool, Decision
-from rocinante.agents.affinity.config import Frontend, Removal, ServiceConfig
+from rocinante.agents.affinity.config import Frontend, Protocol, Removal, ServiceConfig
+from rocinante.agents.affinity.health_check import CheckOutcome
 from rocinante.agents.affinity.selection import list_family_candidates
-from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.agents.balancer.constants import SILENCE_BEFORE_CUT_S
+from rocinante.agents.balancer.data_plane import Plan, ServicePlan
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 
@@ -29,6 +35,7 @@ class ServicePlanner:
         """The backends that had flows in the last count."""
         self._previous_records: list[BackendRecord] = []
         self._removed: set[Backend] = set()
+        self._silent_since_s: dict[Backend, float] = {}
 
     def configure(self, config: ServiceConfig, all_frontends: Collection[Frontend]) -> None:
         """Applies a reload. A frontend that has left the service is still counted, unless another one has it now."""
@@ -52,11 +59,22 @@ class ServicePlanner:
             pool.record_use(backend)
         self._find_removals(pool)
         healthy_sizes = {len(record.backend.address) for record in chosen if record.health is Health.UP}
-        ending = {*self._removed, *_list_agreed_dead(pool, healthy_sizes, now_s)}
+        dead = frozenset(_list_agreed_dead(pool, healthy_sizes, now_s))
+        spared = dead - self._find_silent(pool, now_s) if self._config.protocol is Protocol.TCP else frozenset()
+        ending = {*self._removed, *dead}
         if has_loaded_states:
             ending.update(backend for backend, state in pool.states.items() if state is BackendState.DISABLED)
         kept = {*pool.records, *pool.states} - targets.keys() - ending
-        return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends)
+        return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends, spared)
+
+    def _find_silent(self, pool: BackendPool, now_s: float) -> set[Backend]:
+        """Returns the backends that have not even refused a check for `SILENCE_BEFORE_CUT_S`."""
+        self._silent_since_s = {
+            backend: self._silent_since_s.get(backend, now_s)
+            for backend, record in pool.records.items()
+            if record.failure and record.failure.outcome is CheckOutcome.UNREACHABLE
+        }
+        return {backend for backend, since_s in self._silent_since_s.items() if now_s - since_s >= SILENCE_BEFORE_CUT_S}
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""
@@ -64,6 +82,20 @@ class ServicePlanner:
             self._removed.update(record.backend for record in self._previous_records if record.is_removed)
         self._removed -= pool.records.keys()
         self._previous_records = list(pool.records.values())
+
+
+def plan_abandoned_flows(name: str, previous: ServicePlan, current: Plan) -> Iterator[ServicePlan]:
+    """Yields plans that end the UDP flows of the frontends that a reload has removed together with their service, or
+    given to another one. A steady sender would otherwise stay forever on a backend that nobody checks."""
+    if previous.config.removal is Removal.DRAIN:
+        return
+    owners = {(item.protocol, item.address): other for other in current for item in current[other].counted_frontends}
+    for frontend in previous.counted_frontends:
+        owner = owners.get((frontend.protocol, frontend.address))
+        if frontend.protocol is Protocol.UDP and owner != name:
+            kept = frozenset((*current[owner].targets, *current[owner].kept) if owner else ())
+            ending = frozenset((*previous.targets, *previous.kept, *previous.ending)) - kept
+            yield ServicePlan(replace(previous.config, listen=()), {}, kept, ending, (frontend,))
 
 
 def _list_agreed_dead(pool: BackendPool, healthy_sizes: Collection[int], now_s: float) -> Iterator[Backend]:

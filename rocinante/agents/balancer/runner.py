@@ -4,6 +4,7 @@ the agent's replication."""
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -22,7 +23,9 @@ from rocinante.agents.affinity.service_runtime import RuntimeOptions, ServiceRun
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.config import load_balanced_services
 from rocinante.agents.balancer.data_plane import DataPlane
+from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.metrics import BalancingMetrics
+from rocinante.agents.balancer.reachability import ReachabilityMonitor
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
 from rocinante.client import Client
@@ -39,6 +42,11 @@ class BalancerOptions:
     """What tells apart several agents of one kind on a host. It must be the same after a restart."""
     state_directory: Path | None = None
     startup_wait_s: float = affinity_constants.STARTUP_WAIT_S
+    control: Path | None = None
+    """The agent's control socket, next to which the fault file is kept."""
+    return_addresses: tuple[str, ...] = ()
+    find_host_fault: Callable[[], str | None] = str
+    """Returns why the host's settings keep it from serving, "", or None if that is not known yet. Must not block."""
 
 
 class BalancerRunner:
@@ -53,7 +61,9 @@ class BalancerRunner:
         make_client: Callable[[], Client],
         report: Callable[[str], None],
     ) -> None:
-        self._kind = options.kind
+        self._options = options
+        self._fault_file = FaultFile(options.control)
+        self._reachability = ReachabilityMonitor()
         self._make_client = make_client
         self._report = report
         load = partial(load_balanced_services, explain_unsupported=plane.explain_unsupported)
@@ -74,9 +84,11 @@ class BalancerRunner:
         self._plan_changed = asyncio.Event()
         self._stepped = asyncio.Event()
         self._stopping = asyncio.Event()
+        self.reaches_backends: bool | None = None
+        """False if this host has lost its path to the backends, and None while that is not known."""
         self.is_started = False
         """Whether the first plan has been applied, has failed, or must wait for the cluster."""
-        self.metrics = BalancingMetrics(services=tuple(self.configs))
+        self.metrics = BalancingMetrics(services=tuple(self.configs), fault=self._fault_file.fault)
 
     @property
     def configs(self) -> dict[str, ServiceConfig]:
@@ -156,6 +168,7 @@ class BalancerRunner:
                 await asyncio.sleep(affinity_constants.TICK_S)
                 await self._file.reload_if_due(self._reload_services, self._report)
                 await self._runtime.maintain(list(self._services.values()))
+                self._update_fault()
                 self._update_metrics()
 
     async def _synchronize(self) -> None:
@@ -214,7 +227,9 @@ class BalancerRunner:
             own = (service.monitor.status.denial or service.monitor.problem) if service else ""
             return self._find_shared_problem() or own
 
-        rules = self._rules[config.name] = ServiceRules(config, self._kind, self._plan_changed.set)
+        rules = self._rules[config.name] = ServiceRules(
+            config, self._options.kind, self._plan_changed.set, self._options.return_addresses
+        )
         service, _ = self._runtime.create_service(config, get_problem, rules)
         service.monitor.connections.record_failure(NOT_COUNTED)
         self._services[config.name] = service
@@ -226,8 +241,15 @@ class BalancerRunner:
         await self._runtime.close_service(service, is_serving=is_serving)
         del self._services[name], self._rules[name]
 
+    def _update_fault(self) -> None:
+        pools = (service.pool for service in self._services.values())
+        fault = self._reachability.find_fault(pools, time.monotonic())
+        self.reaches_backends = None if fault is None else not fault
+        self._fault_file.update(fault, self._options.find_host_fault())
+
     def _find_shared_problem(self) -> str:
-        return self._synchronizer.problem or self._file.problem or self._runtime.database.problem
+        parts = (self._synchronizer, self._file, self._runtime.database, self._fault_file)
+        return self._fault_file.fault or next((part.problem for part in parts if part.problem), "")
 
     def _update_metrics(self) -> None:
         services = self._services
@@ -245,6 +267,8 @@ class BalancerRunner:
             ready=not why,
             why=why,
             forwarding=synchronizer.has_rules,
+            can_serve=synchronizer.has_rules and not self._fault_file.fault,
+            fault=self._fault_file.fault,
             services=tuple(self.configs),
             targets=_format_backends({name: plan.targets for name, plan in (synchronizer.applied or {}).items()}),
             down=down,

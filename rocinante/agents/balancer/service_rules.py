@@ -18,8 +18,11 @@ from rocinante.formats.backends import BackendState
 class ServiceRules:
     """Implements `KernelRules`. `on_change` is called when `plan` has changed."""
 
-    def __init__(self, config: ServiceConfig, kind: str, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, config: ServiceConfig, kind: str, on_change: Callable[[], None], return_addresses: tuple[str, ...] = ()
+    ) -> None:
         self.kind = kind
+        self.return_addresses = return_addresses
         self._on_change = on_change
         self.planner = ServicePlanner(config)
         self.plan = ServicePlan(config, {})

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.agents.affinity.backend_monitor import BackendMonitor
@@ -19,6 +20,7 @@ from rocinante.agents.affinity.backend_record import Health
 from rocinante.agents.affinity.saved_state import StateDatabase
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.data_plane import DataPlane, DataPlaneError, Plan, ServicePlan
+from rocinante.agents.balancer.planner import plan_abandoned_flows
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.flows import Backend
 
@@ -53,7 +55,10 @@ class DataPlaneSynchronizer:
         """Why an operation has last failed, by its name."""
         self._ended: set[tuple[str, Backend]] = set()
         """The ending backends of each service whose flows have been cut."""
+        self._spared: set[tuple[str, Backend]] = set()
         self._needs_cut = False
+        self._previous_plan: Plan = {}
+        """The last applied plan, even if its rules have been lost since."""
         self._failed_plan: Plan | None = None
         self._verify_due_s = self._cut_due_s = self._counted_s = -math.inf
         self._count_duration_s = 0.0
@@ -151,6 +156,7 @@ class DataPlaneSynchronizer:
         completions = [service.rules.begin_apply() for service in self.services.values()]
         try:
             await self._call(lambda: self._plane.apply(plan))
+            await self._cut_abandoned_flows(plan)
         except DataPlaneError as error:
             self._failed_plan = plan
             self._record_loss(self._record_problem("apply", f"cannot apply the rules: {error}"))
@@ -175,17 +181,31 @@ class DataPlaneSynchronizer:
 
     # --- the flows
 
+    async def _cut_abandoned_flows(self, plan: Plan) -> None:
+        for name, previous in self._previous_plan.items():
+            if name not in plan or plan[name].counted_frontends != previous.counted_frontends:
+                for abandoned in plan_abandoned_flows(name, previous, plan):
+                    self.totals["cuts"] += await self._call(partial(self._plane.cut, {name: abandoned}))
+        self._previous_plan = plan
+
     async def _cut_if_due(self, applied: Plan) -> None:
         """Cuts only what both the applied and the current plan end, so that clients cannot return to the backend, and
         a backend that has just been enabled keeps its flows."""
         current = self._collect_plan()
         plan = {
-            name: replace(item, kept=item.kept | (item.ending - ending), ending=ending)
+            name: replace(
+                item,
+                kept=item.kept | (item.ending - ending),
+                ending=ending,
+                spared=ending & current.get(name, item).spared,
+            )
             for name, item in applied.items()
             for ending in [item.ending & current[name].ending if name in current else frozenset[Backend]()]
         }
         ending = {(name, backend) for name, item in plan.items() for backend in item.ending}
-        self._ended &= ending
+        spared = {(name, backend) for name, item in plan.items() for backend in item.spared}
+        self._ended &= ending - (self._spared - spared)
+        self._spared = spared
         has_new = ending != self._ended
         if not (has_new or (ending and self._needs_cut)):
             self._problems.pop("cut", None)
@@ -234,7 +254,7 @@ class DataPlaneSynchronizer:
         self._problems.pop("count", None)
         for name, service in services.items():
             found = {backend: count for backend, count in counts.get(name, {}).items() if count}
-            self._needs_cut |= not plan[name].ending.isdisjoint(found)
+            self._needs_cut |= not (plan[name].ending - plan[name].spared).isdisjoint(found)
             service.rules.planner.record_count(found, [item for other, item in self._ended if other == name])
             service.monitor.connections.record_counts(found, started_s)
         self._publish()

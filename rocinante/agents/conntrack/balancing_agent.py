@@ -6,64 +6,143 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
+from rocinante.agents.conntrack.announcements import Announcements, GatewayCondition, open_route_file
 from rocinante.agents.conntrack.constants import PREREQUISITES_INTERVAL_S
 from rocinante.agents.conntrack.data_plane import NftablesDataPlane
 from rocinante.agents.conntrack.entry_filter import FilteredTable
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.nftables import NftablesTable
-from rocinante.agents.conntrack.prerequisites import MissingPrerequisite, find_missing_prerequisites
-from rocinante.agents.conntrack.sysctl import is_forwarding_enabled
+from rocinante.agents.conntrack.prerequisites import (
+    find_missing_prerequisites,
+    list_return_problems,
+)
+from rocinante.agents.conntrack.return_rules import ReturnPaths
+from rocinante.agents.conntrack.sysctl import is_forwarding_enabled, list_strict_rp_filters
 from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.agents.conntrack.upkeep import GatewayUpkeep
+from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
+from rocinante.client import Client
+from rocinante.flows import format_address
+from rocinante.formats.backend_records import CONNTRACK_AGENT
 
 
 class BalancingGatewayAgent(ConntrackAgent):
-    """Reports what the host lacks for balancing. The balancer must stop before this agent does."""
+    """Reports what the host lacks for balancing. The caller runs `balancer`, and stops it before this agent."""
 
     def __init__(
-        self, cluster: ClientFlowCluster, options: ConntrackOptions, log_line: Callable[[str], None], clock: HostClock
+        self,
+        cluster: ClientFlowCluster,
+        options: ConntrackOptions,
+        log_line: Callable[[str], None],
+        clock: HostClock,
+        make_client: Callable[[], Client],
     ) -> None:
+        assert options.services is not None
         table = NftablesTable()
         super().__init__(cluster, options, log_line, clock)
-        self.data_plane = NftablesDataPlane(self.gateway, table, FilteredTable(), ResetSender())
-        self.gateway.on_deleted = self.data_plane.on_deleted
-        self.on_takeover: Callable[[], None] = lambda: None
-        """Called when a takeover has installed its flows, some of which may lead to a disabled or dead backend."""
+        own = options.scope.return_addresses
+        self._cluster = cluster
+        self._plane = NftablesDataPlane(self.gateway, table, FilteredTable(), ResetSender())
+        self._plane.set_return_paths(ReturnPaths(own))
+        self.gateway.on_deleted = self._plane.on_deleted
+        directory = options.state_directory or options.control.parent
+        storage = JsonStateFile(directory / f"{options.control.name}-return-addresses.json")
+        self._upkeep = GatewayUpkeep(self.gateway, self._plane, own, storage, lambda: self._cluster.client)
+        self._announcements = Announcements(open_route_file(options.control))
         self._scope = options.scope
         self._log_line = log_line
         self._takeovers = 0
-        self._missing: list[MissingPrerequisite] = []
+        self._messages: list[str] = []
+        self._fault: str | None = None
+        """Why the host's settings keep it from forwarding. None until they have been read."""
+        self._problem = ""
         self._check_at_s = 0.0
+        settings = BalancerOptions(
+            services=options.services,
+            kind=CONNTRACK_AGENT,
+            location=str(options.control),
+            state_directory=options.state_directory,
+            control=options.control,
+            return_addresses=tuple(sorted(map(format_address, own))),
+            find_host_fault=self._find_host_fault,
+        )
+        self.balancer = BalancerRunner(self._plane, settings, make_client, log_line)
+
+    async def start(self) -> None:
+        await super().start()
+        self._upkeep.start()
 
     async def run_iteration(self) -> bool:
+        self._upkeep.raise_if_failed()
         await super().run_iteration()
         if self._takeovers != self.gateway.finished_takeovers:
             self._takeovers = self.gateway.finished_takeovers
-            self.on_takeover()
+            self.balancer.recount()  # some of the installed flows may lead to a disabled or dead backend
         if (now_s := time.monotonic()) >= self._check_at_s:
             self._check_at_s = now_s + PREREQUISITES_INTERVAL_S
             self._check_prerequisites()
+            self._update_announcements()
         return True
+
+    def replace_cluster(self, cluster: ClientFlowCluster) -> None:
+        self._cluster = cluster
+        super().replace_cluster(cluster)
 
     def collect_metrics(self) -> ConntrackMetrics:
         metrics = super().collect_metrics()
-        if fault := next((item.message for item in self._missing if item.blocks_traffic), ""):
-            return replace(metrics, ready=False, why=fault, healthy=False, problem=fault)
-        return metrics
+        if self._fault:
+            return metrics.with_fault(self._fault)
+        return replace(metrics, healthy=False, problem=metrics.problem or self._problem) if self._problem else metrics
 
     async def stop(self, should_abort: Callable[[], bool]) -> None:
         try:
+            self._upkeep.stop()
             await super().stop(should_abort)
         finally:
-            self.data_plane.close()
+            self._plane.close()
+
+    @property
+    def _gets_responses(self) -> bool | None:
+        """A VRRP pair shares its return address, so moving the traffic within it would not repair that route."""
+        if not self._scope.return_addresses or self._scope.virtual:
+            return True
+        is_broken = self._upkeep.return_check.is_broken
+        return None if is_broken is None else not is_broken
+
+    def _find_host_fault(self) -> str | None:
+        gets_responses = self._gets_responses
+        if self._fault or gets_responses:
+            return self._fault
+        return None if gets_responses is None else self._upkeep.return_check.problem
 
     def _check_prerequisites(self) -> None:
-        previous = self._missing
-        self._missing = find_missing_prerequisites(
-            self.data_plane.addresses, self._scope, is_forwarding_enabled, lacks_resets=self.data_plane.lacks_resets
+        listen = {item.address for config in self.balancer.configs.values() for item in config.listen}
+        missing = find_missing_prerequisites(
+            listen, self._scope, is_forwarding_enabled, lacks_resets=self._plane.lacks_resets
         )
-        for item in self._missing:
-            if item not in previous:
-                self._log_line(item.message)
+        self._fault = next((item.message for item in missing if item.blocks_traffic), "")
+        problems = [self._upkeep.problem]
+        if self._scope.return_addresses:
+            problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
+            problems.append(self._upkeep.return_check.problem)
+        self._problem = next(filter(None, problems), "")
+        messages = [*(item.message for item in missing), *filter(None, problems)]
+        for message in messages:
+            if message not in self._messages:
+                self._log_line(message)
+        self._messages = messages
+
+    def _update_announcements(self) -> None:
+        if self._plane.plan is None:  # the previous process' rules, and so its routes, are still in effect
+            return
+        condition = GatewayCondition(
+            can_forward=False if self._fault else self.balancer.reaches_backends,
+            gets_responses=self._gets_responses,
+            has_flows=self._takeovers > 0,
+            is_standby=self.gateway.is_standby,
+        )
+        self._announcements.update(self._plane.addresses, self._plane.return_paths, condition)

@@ -7,6 +7,7 @@ these flows on all other gateways."""
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
@@ -14,13 +15,15 @@ from typing import Final, Protocol
 from rocinante.agents.affinity import config as services
 from rocinante.agents.affinity.config import Frontend, ServiceConfig
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError, Plan
+from rocinante.agents.conntrack.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable, get_route
 from rocinante.agents.conntrack.nftables import NftablesTable
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
-from rocinante.agents.conntrack.ruleset import build_chains
+from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths
+from rocinante.agents.conntrack.ruleset import build_ruleset
 from rocinante.agents.conntrack.tcp_reset import ResetSender
-from rocinante.flows import Backend
+from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
 
 _PROTOCOL_NUMBERS: Final = {services.Protocol.TCP: 6, services.Protocol.UDP: 17}
@@ -59,6 +62,14 @@ class NftablesDataPlane:
         """The frontends of the last applied plan."""
         self._swept: frozenset[EntryFilter] = frozenset()
         """The frontends that have had rules since their unbalanced entries were deleted."""
+        self._table_lock = threading.Lock()
+        self.plan: Plan | None = None
+        """The last applied plan. Any thread may read it and the following attributes."""
+        self.return_paths = NO_RETURN_PATHS
+        self.used_return_addresses: frozenset[bytes] | None = None
+        """Those that flows had in the last count, or None if that is unknown."""
+        self.exhausted_backends: tuple[Backend, ...] = ()
+        """The backends for which this gateway's return address has hardly any free port."""
 
     @property
     def addresses(self) -> frozenset[bytes]:
@@ -71,18 +82,37 @@ class NftablesDataPlane:
         return not self._resets.is_permitted and any(frontend.protocol == _TCP for frontend in self._frontends)
 
     def explain_unsupported(self, config: ServiceConfig) -> str:
+        own = self.return_paths.own
+        for item in (*config.listen, *(backend.address for backend in config.backends)):
+            if isinstance(item, Backend) and item.address in own:
+                return f"{item.host} is also the --return-address, which must be an address of its own"
+        for item in config.listen:
+            if own and len(item.address) not in map(len, own):
+                return f"listen {item} needs a --return-address of its address family"
         return explain_unsupported(config)
 
     def has_rules(self) -> bool:
-        return self._table.exists()
+        with self._table_lock:
+            return self._table.exists()
 
     def is_intact(self) -> bool:
-        return self._table.is_intact()
+        with self._table_lock:
+            return self._table.is_intact()
+
+    def set_return_paths(self, paths: ReturnPaths) -> None:
+        """Updates the rules, unless the next `apply` must replace them anyway. Thread-safe."""
+        with self._table_lock:
+            has_changed = paths != self.return_paths
+            self.return_paths = paths
+            if has_changed and self.plan is not None and self._table.is_intact():
+                self._table.update(build_ruleset(self.plan, paths))
 
     def apply(self, plan: Plan) -> None:
         frontends = frozenset(_make_filter(item) for service in plan.values() for item in service.config.frontends)
-        if self._table.update(build_chains(plan)):
-            self._swept = frozenset()
+        with self._table_lock:
+            if self._table.update(build_ruleset(plan, self.return_paths)):
+                self._swept = frozenset()
+            self.plan = plan
         self._frontends = frontends
         self._delete_unbalanced_entries(frontends - self._swept)
         self._swept = frontends
@@ -97,7 +127,9 @@ class NftablesDataPlane:
         }
         if served and self._gateway.is_taking_over:
             raise DataPlaneError("the flows of other gateways are not installed yet")
-        entries = self._entries.list_entries(served)
+        entries: Iterable[ConntrackEntry] = self._entries.list_entries(served)
+        if self.return_paths.own and plan == self.plan:
+            entries = self._count_return_ports(entries, is_complete=bool(served))
         totals = Counter(get_route(entry) for entry in entries if entry.tcp_state not in CLOSED_STATES)
         counts = {name: Counter[Backend]() for name in plan}
         for (protocol, address, port, *target), count in totals.items():
@@ -106,23 +138,44 @@ class NftablesDataPlane:
                 counts[name][plan[name].identify_backend(frontend, Backend(*target))] += count
         return counts
 
+    def _count_return_ports(self, entries: Iterable[ConntrackEntry], *, is_complete: bool) -> Iterator[ConntrackEntry]:
+        """Passes the entries on, and counts the ports that they use. A closed connection keeps its port for a while."""
+        paths = self.return_paths
+        addresses = paths.own | paths.others
+        ports = Counter[tuple[bytes, int, bytes, int]]()
+        for entry in entries:
+            if entry.reply_destination in addresses:
+                ports[entry.reply_destination, entry.protocol, entry.reply_source, entry.reply_source_port] += 1
+            yield entry
+        self.used_return_addresses = frozenset(key[0] for key in ports) if is_complete else None
+        self.exhausted_backends = tuple(
+            Backend(host, port)
+            for (address, _, host, port), count in sorted(ports.items())
+            if address in paths.own and count >= RETURN_PORTS_USED_MAX
+        )
+
     def cut(self, plan: Plan) -> int:
-        deleted = self._entries.delete_matching(set(list_ending_filters(plan)))
-        self._reset_clients(deleted)
+        spared = set(list_ending_filters(plan, are_spared=True))
+        entries = self._entries.list_entries(spared)
+        deleted = [entry for entry in entries if entry.tcp_state == TcpState.SYN_SENT and get_route(entry) in spared]
+        self._entries.delete(deleted)
+        deleted += self._entries.delete_matching(set(list_ending_filters(plan)))
+        self.reset_connections(deleted)
         return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
 
     def on_deleted(self, entry: ConntrackEntry, deleter_port: int) -> None:
-        """Resets the client of a connection that something else has cut, such as `flow cut`. Thread-safe."""
+        """Resets a connection that something else has cut, such as `flow cut`. Thread-safe."""
         if deleter_port == self._entries.port:
             return
         if EntryFilter(entry.protocol, entry.destination, entry.destination_port) in self._frontends:
-            self._reset_clients([entry])
+            self.reset_connections([entry])
 
     def close(self) -> None:
         for resource in (self._resets, self._entries, self._table):
             resource.close()
 
-    def _reset_clients(self, deleted: list[ConntrackEntry]) -> None:
+    def reset_connections(self, deleted: list[ConntrackEntry]) -> None:
+        """Resets both ends of the open TCP connections among these, which have no entry. Thread-safe."""
         served = set(filter(self._gateway.carries_traffic, {entry.destination for entry in deleted}))
         self._resets.submit(
             [
@@ -146,11 +199,11 @@ class NftablesDataPlane:
         )
 
 
-def list_ending_filters(plan: Plan) -> Iterator[EntryFilter]:
-    """Yields a filter for each frontend and each of its backends whose flows must end."""
+def list_ending_filters(plan: Plan, *, are_spared: bool = False) -> Iterator[EntryFilter]:
+    """Yields a filter for each frontend and each of its backends whose flows must end, or that are spared."""
     for service in plan.values():
         for frontend in service.counted_frontends:
-            for backend in service.ending:
+            for backend in service.spared if are_spared else service.ending - service.spared:
                 target = Backend(backend.address, frontend.address.port) if frontend.is_extra else backend
                 is_same_family = len(target.address) == len(frontend.address.address)
                 if is_same_family and service.identify_backend(frontend, target) in service.ending:

@@ -297,6 +297,17 @@ class Gateway:
         """Whether the kernel may still lack flows of other gateways that this gateway must forward."""
         return self._awaits_install or (bool(self._scope.held_virtual) and not self._is_active)
 
+    @property
+    def is_standby(self) -> bool:
+        return not self._local_flows.role.ends_flows
+
+    @property
+    def has_all_flows(self) -> bool:
+        """Whether the kernel has every flow of the cluster, and this gateway receives the new ones."""
+        is_running = self._monotonic() - self._last_iteration_at <= constants.PAUSE_THRESHOLD_S
+        is_incomplete = self.is_taking_over or self._flow_installer.missing_count or self._find_sync_problem()
+        return is_running and self._is_in_sync and self._local_flows.role.installs_flows and not is_incomplete
+
     def carries_traffic(self, address: bytes) -> bool:
         """Returns whether the packets for a destination address may arrive at this gateway."""
         if address in self._scope.virtual:

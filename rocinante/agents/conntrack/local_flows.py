@@ -21,7 +21,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, ONE_WAY_IDLE_TIMEOUT_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyFlows
 from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
@@ -58,6 +58,7 @@ _IMMINENT_EXPIRY_MS = 5_000
 """The end of a flow is not written if its record expires within this time anyway."""
 _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 """An established connection has more than this time left, unless it has unacknowledged data."""
+_UNACKNOWLEDGED_TIMEOUT_S: Final = 300
 _ASSURED = int(ConntrackStatus.ASSURED)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
@@ -169,6 +170,10 @@ class LocalFlows(DirtyFlows):
             self.timeouts_to_extend.append((entry, remaining_s))
             # The next scan must not mistake the new deadline for traffic.
             value = (self.now_ms + 1000 * remaining_s + self.grace_ms).to_bytes(8) + value[8:]
+        elif not from_event and self._scope.return_addresses and self._awaits_unseen_ack(flow, entry):
+            timeout_s = self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
+            self.timeouts_to_extend.append((entry, timeout_s))
+            value = (self.now_ms + 1000 * timeout_s + self.grace_ms).to_bytes(8) + value[8:]
         if from_event:
             flow.epoch = self._events_epoch
         elif self._is_standby:
@@ -229,6 +234,19 @@ class LocalFlows(DirtyFlows):
         return (
             is_first_scan
             and recorded_deadline_ms - deadline_ms > _ESTABLISHED_TIMEOUT_MS_MIN > deadline_ms - self.now_ms
+        )
+
+    def _awaits_unseen_ack(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
+        """Returns whether an entry has the short timeout for unacknowledged data, and it or its record would expire.
+
+        A gateway that sees one direction never sees the ACK, so the connection would end after five idle minutes. An
+        even shorter timeout follows a reset, or the end of the flow at another gateway."""
+        if entry.tcp_state != _ESTABLISHED or not ENDED_FLOW_TIMEOUT_S < entry.timeout_s <= _UNACKNOWLEDGED_TIMEOUT_S:
+            return False
+        recorded_s = (times_ms(flow.value)[0] - self.grace_ms - self.now_ms) // 1000
+        is_record_due = recorded_s < self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX] // 2
+        return recorded_s > 2 * _UNACKNOWLEDGED_TIMEOUT_S and (
+            entry.timeout_s < ONE_WAY_IDLE_TIMEOUT_S or is_record_due
         )
 
     def _can_ignore_idle_entry(self, flow: LocalFlow, value: bytes, *, is_stale: bool) -> bool:

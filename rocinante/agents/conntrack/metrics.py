@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Final
 
 from rocinante.agents.health import AgentHealth
@@ -78,3 +78,6 @@ class ConntrackMetrics(AgentMetrics):
 
     def reported_health(self) -> AgentHealth:
         return self.health()._replace(ready=self.healthy, problem=self.problem)
+
+    def with_fault(self, fault: str, /) -> ConntrackMetrics:
+        return replace(self, ready=False, why=fault, healthy=False, problem=fault)

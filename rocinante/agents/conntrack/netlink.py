@@ -194,11 +194,14 @@ def locate_attribute_values(
 def parse_attributes(message: bytes, offset: int, tree: AttributeTree) -> dict[int, bytes]:
     """Returns the raw attribute values from `offset` onward, keyed by their index in `tree`. Raises
     `MalformedMessage`."""
+    return dict(iter_attributes(message, offset, tree))
+
+
+def iter_attributes(message: bytes, offset: int, tree: AttributeTree) -> Iterator[tuple[int, bytes]]:
+    """Like `parse_attributes`, for attributes that can repeat."""
     positions, _ = locate_attribute_values(message, offset, tree, (VARIABLE_FORMAT,) * len(tree))
-    return {
-        position.value_index: message[position.offset : position.offset + int(position.format[:-1])]
-        for position in positions
-    }
+    for position in positions:
+        yield position.value_index, message[position.offset : position.offset + int(position.format[:-1])]
 
 
 def _walk_attributes(

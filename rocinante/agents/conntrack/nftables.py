@@ -1,5 +1,4 @@
-"""Maintains the gateway's nftables table with the `nft` program, and detects changes by others over netlink
-(linux/netfilter/nf_tables.h)."""
+"""Maintains the gateway's nftables table with the `nft` program, and detects changes by others over netlink."""
 
 from __future__ import annotations
 
@@ -14,27 +13,13 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES, NFT_TIMEOUT_S, NFTABLES_EVENTS_BUFFER_BYTES
 from rocinante.agents.conntrack.ctnetlink import NetlinkSocket, open_netfilter_socket
-from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested, encode_request
-from rocinante.agents.conntrack.ruleset import TABLE_NAME, Chains, render_changes, render_table
+from rocinante.agents.conntrack.nftables_socket import EVENT_GROUP, NftablesSocket, concerns_table
+from rocinante.agents.conntrack.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
 from rocinante.agents.errors import AgentError
 
 log = logging.getLogger(__name__)
 
 HOOKS_TABLE_NAME: Final = "rocinante_hooks"
-_NEW_TABLE: Final = 0xA00
-_GET_TABLE: Final = 0xA01
-_NEW_CHAIN: Final = 0xA03
-_NEW_RULE: Final = 0xA06
-_GET_GENERATION: Final = 0xA10
-_BATCH_BEGIN: Final = 0x10
-_BATCH_END: Final = 0x11
-_BATCH_HEADER: Final = bytes((0, 0, 0, 10))
-"""The nfnetlink header that selects the nftables subsystem."""
-_INET_HEADER: Final = bytes((1, 0, 0, 0))
-_EVENT_GROUP: Final = 1 << 6
-"""NFNLGRP_NFTABLES."""
-_ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
-_OWNER_FLAG: Final = 2
 
 
 class NftablesTable:
@@ -45,42 +30,48 @@ class NftablesTable:
         if program is None:
             raise AgentError("--services needs the program nft: install the package nftables")
         self._program = program
-        self._socket = open_netfilter_socket()
+        self._socket = NftablesSocket()
         self._events: NetlinkSocket | None = None
         """Receives the changes since the last update. The agent's own thousands of elements are not worth reading."""
-        self._chains: Chains | None = None
+        self._ruleset: Ruleset | None = None
         """The content of the table, or None if it is unknown."""
         self._holds_hooks = False
 
     def exists(self) -> bool:
-        response = self._query(encode_request(_GET_TABLE, 0, _INET_HEADER + _encode_text(1, TABLE_NAME)))
-        return netlink.peek_message_type(response) == _NEW_TABLE
+        return self._socket.has_table(TABLE_NAME)
 
-    def update(self, chains: Chains) -> bool:
-        """Gives the table this content in one transaction. Returns whether it was replaced, because its previous
-        content was unknown. Raises DataPlaneError."""
+    def update(self, ruleset: Ruleset) -> bool:
+        """Gives the table this content. Returns whether it was replaced, because its previous content was unknown.
+        Raises DataPlaneError.
+
+        An existing table changes in one transaction. A missing one gets its maps' elements afterwards, over netlink,
+        because `nft` needs seconds for those of many services, and no client is served until then."""
+        generation = self._socket.read_generation()  # also explains a lack of permission
         if not self._holds_hooks:
-            self._read_generation()  # explains a lack of permission
             self._hold_hooks()
-        generation = self._read_generation()
-        previous = self._chains if self.is_intact() else None
-        if not (script := render_table(chains) if previous is None else render_changes(chains, previous)):
+            generation = self._socket.read_generation()
+        previous = self._ruleset if self.is_intact() else None
+        if ruleset == previous:
             return False
+        unfilled = {} if previous or self.exists() else ruleset.maps
         self._close_events()
-        self._run_nft(script)
+        self._run_nft(render_changes(ruleset, previous) if previous else render_table(ruleset, fills_maps=not unfilled))
+        for name, buckets in unfilled.items():
+            self._socket.fill_map(TABLE_NAME, name, buckets.encode_values())
         try:
-            self._events = open_netfilter_socket(_EVENT_GROUP, buffer_bytes=NFTABLES_EVENTS_BUFFER_BYTES)
+            self._events = open_netfilter_socket(EVENT_GROUP, buffer_bytes=NFTABLES_EVENTS_BUFFER_BYTES)
         except AgentError as error:
             raise DataPlaneError(str(error)) from None
-        if self._read_generation() == generation + 1:  # otherwise another transaction may have changed the table
-            self._chains = chains
+        if self._socket.read_generation() == generation + 1 + len(unfilled):  # no other program has changed a table
+            self._ruleset = ruleset
         return previous is None
 
     def is_intact(self) -> bool:
         """Returns whether the table is known to have the content of the last update."""
-        while self._chains is not None and self._events is not None:
+        while self._ruleset is not None and self._events is not None:
             try:
-                if any(map(_concerns_table, netlink.split_messages(self._events.recv(DATAGRAM_BYTES)))):
+                events = netlink.split_messages(self._events.recv(DATAGRAM_BYTES))
+                if any(concerns_table(event, TABLE_NAME) for event in events):
                     self._close_events()
             except BlockingIOError:
                 return True
@@ -96,14 +87,14 @@ class NftablesTable:
     def _close_events(self) -> None:
         if self._events is not None:
             self._events.close()
-        self._events = self._chains = None
+        self._events = self._ruleset = None
 
     def _hold_hooks(self) -> None:
         """Creates a table without any effect on packets, which belongs to this process and so survives `flush ruleset`.
 
         The kernel tracks and translates connections only while some rule needs that. Until the main table is restored,
         the packets of established connections would otherwise reach this host's own TCP stack, which resets them."""
-        error = next((error for error, _ in netlink.iter_errors(self._query(_encode_hooks_table()))), 0)
+        error = self._socket.create_owned_table(HOOKS_TABLE_NAME)
         if error in (errno.EPERM, errno.EEXIST):
             raise DataPlaneError(
                 f"another process has the nftables table {HOOKS_TABLE_NAME}: run only one agent with --services"
@@ -117,25 +108,6 @@ class NftablesTable:
             )
         self._holds_hooks = True
 
-    def _read_generation(self) -> int:
-        """Returns the number that each transaction on any table increments."""
-        response = self._query(encode_request(_GET_GENERATION, 0, bytes(4)))
-        for error, _ in netlink.iter_errors(response):
-            raise DataPlaneError(f"cannot read the nftables rules: {os.strerror(error)}")
-        return int.from_bytes(netlink.parse_attributes(response, _ATTRIBUTES_OFFSET, {1: 0})[0])
-
-    def _query(self, request: bytes) -> bytes:
-        """Returns the responses, which the kernel has queued by the time that the request is sent."""
-        responses = b""
-        try:
-            self._socket.send(request)
-            while True:
-                responses += self._socket.recv(DATAGRAM_BYTES)
-        except BlockingIOError:
-            return responses
-        except OSError as error:
-            raise DataPlaneError(f"cannot query nftables: {error.strerror}") from None
-
     def _run_nft(self, script: str) -> None:
         command = [self._program, "-f", "-"]
         try:
@@ -147,39 +119,3 @@ class NftablesTable:
         if result.returncode:
             cause = result.stderr.strip().partition("\n")[0] or f"exit status {result.returncode}"
             raise DataPlaneError(f"nft failed to update the table {TABLE_NAME}: {cause}")
-
-
-def _concerns_table(event: netlink.NetlinkMessage) -> bool:
-    """Every event about a table, or about an object in it, has the table's name as its attribute 1."""
-    if event.data[netlink.HEADER_BYTES] != _INET_HEADER[0]:
-        return False
-    return netlink.parse_attributes(event.data, _ATTRIBUTES_OFFSET, {1: 0}).get(0) == f"{TABLE_NAME}\0".encode()
-
-
-def _encode_hooks_table() -> bytes:
-    """Encodes a transaction that creates a table with a NAT chain, whose only rule is `ct direction original`."""
-    table = _encode_text(1, HOOKS_TABLE_NAME)
-    prerouting = encode_nested(4, [_encode_number(1, 0), _encode_number(2, 0)])
-    load_direction = _encode_expression("ct", [_encode_number(1, 1), _encode_number(2, 1)])
-    original = encode_nested(3, [encode_attribute(1, b"\0")])
-    compare = _encode_expression("cmp", [_encode_number(1, 1), _encode_number(2, 0), original])
-    objects = {
-        _NEW_TABLE: table + _encode_number(2, _OWNER_FLAG),
-        _NEW_CHAIN: table + _encode_text(3, "hooks") + prerouting + _encode_text(7, "nat"),
-        _NEW_RULE: table + _encode_text(2, "hooks") + encode_nested(4, [load_direction, compare]),
-    }
-    flags = netlink.CREATE | netlink.EXCLUSIVE
-    requests = b"".join(encode_request(kind, flags, _INET_HEADER + body) for kind, body in objects.items())
-    return encode_request(_BATCH_BEGIN, 0, _BATCH_HEADER) + requests + encode_request(_BATCH_END, 0, _BATCH_HEADER)
-
-
-def _encode_expression(name: str, attributes: list[bytes]) -> bytes:
-    return encode_nested(1, [_encode_text(1, name), encode_nested(2, attributes)])
-
-
-def _encode_text(kind: int, text: str) -> bytes:
-    return encode_attribute(kind, f"{text}\0".encode())
-
-
-def _encode_number(kind: int, number: int) -> bytes:
-    return encode_attribute(kind, number.to_bytes(4))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
-from rocinante.flows import format_address
+from rocinante.flows import Backend, format_address
 
 _FORWARDING_SYSCTLS: Final = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 
@@ -39,7 +39,7 @@ def find_missing_prerequisites(
             "clients reach it only if it is routed to this gateway"
         )
         for address in sorted(addresses)
-        if address not in scope.local_addresses
+        if address not in scope.local_addresses and not scope.return_addresses
     ]
     if lacks_resets:
         missing.append(
@@ -49,3 +49,18 @@ def find_missing_prerequisites(
             )
         )
     return missing
+
+
+def list_return_problems(
+    scope: ReplicationScope, strict_interfaces: Sequence[str], exhausted_backends: Sequence[Backend]
+) -> Iterator[str]:
+    """Yields what makes some flows of a gateway with a return address fail."""
+    for address in sorted(scope.return_addresses & scope.local_addresses - scope.virtual):
+        yield f"the return address {format_address(address)} is on an interface: remove it, and route it here"
+    if strict_interfaces and any(len(address) == 4 for address in scope.return_addresses):
+        yield (
+            f"rp_filter is strict on {', '.join(strict_interfaces)}, which drops packets on asymmetric paths: "
+            "set net.ipv4.conf.all.rp_filter=2"
+        )
+    for backend in exhausted_backends:
+        yield f"the ports of the return address are exhausted for the backend {backend}: add backends or gateways"

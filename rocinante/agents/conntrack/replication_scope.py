@@ -40,6 +40,8 @@ class ReplicationScope:
     """The virtual addresses that the host currently holds."""
     static_addresses: frozenset[bytes] = frozenset()
     """The host's addresses that are known not to move with the virtual addresses."""
+    return_addresses: frozenset[bytes] = frozenset()
+    """The sources of the flows that this gateway balances. With them, it may see only one direction of a flow."""
     _has_filters: bool = field(init=False)
 
     def __post_init__(self) -> None:

@@ -1,15 +1,16 @@
-"""Renders a plan as the chains of the gateway's nftables table. Performs no I/O.
+"""Renders a plan as the content of the gateway's nftables table. Performs no I/O.
 
 | Chain | Purpose |
 | --- | --- |
 | balance | passes the first packet of a flow to the chain of its frontend |
-| ipv4_NAME, ipv6_NAME | translates the destination to a backend of the service, or rejects the flow if it has none |
+| ipv4_NAME, ipv6_NAME | translates the destination by the map of that name, or rejects the flow without a backend |
 | extra4_NAME, extra6_NAME | does the same for the extra ports, and keeps the port |
-| prerouting, strays | handles the TCP packets for a frontend that belong to no connection |
+| prerouting, strays | handles the TCP packets that belong to no connection |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
+| sources, transit, returns | only with a return address (return_rules.py) |
 
-A stray packet is dropped, because a takeover may be about to install its connection, and the host would respond with a
-reset. Only the packets of a connection that was cut get a reset."""
+A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
+respond with a reset. It is recorded for strays.py. Only the packets of a connection that was cut get a reset."""
 
 from __future__ import annotations
 
@@ -17,11 +18,12 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.config import Frontend, Protocol
+from rocinante.agents.affinity.config import Balance, Frontend, Protocol
 from rocinante.agents.affinity.constants import SERVICES_MAX
 from rocinante.agents.balancer.data_plane import Plan
+from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.buckets import BUCKETS, HASH_SEED, assign_buckets
-from rocinante.agents.conntrack.constants import RESET_CONNECTIONS_MAX, RESET_RETENTION_S
+from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
 from rocinante.agents.conntrack.tcp_reset import PROBE_SEQUENCE
 from rocinante.flows import Backend
 
@@ -32,79 +34,133 @@ _HOOKS: Final = {
     "balance": "type nat hook prerouting priority dstnat - 1",
     "prerouting": "type filter hook prerouting priority dstnat - 2",
     "output": "type filter hook output priority raw - 1",
+    "sources": "type nat hook postrouting priority srcnat - 1",
+    "transit": "type filter hook prerouting priority raw - 1",
+    "returns": "type filter hook prerouting priority dstnat + 1",
 }
-_CHAINS_PER_SERVICE: Final = 4
-
-Chains = Mapping[str, tuple[str, ...]]
-"""The rules of each chain, by name."""
+_CONNECTION_SETS: Final = {
+    "cut": (constants.RESET_RETENTION_S, constants.RESET_CONNECTIONS_MAX),
+    "strays": (constants.STRAY_RETENTION_S, constants.STRAYS_MAX),
+}
+"""The timeout and the size of each."""
 
 
 class _Family(NamedTuple):
     version: int
     header: str
 
+    @property
+    def connection(self) -> str:
+        return f"{self.header} saddr . tcp sport . {self.header} daddr . tcp dport"
+
 
 _FAMILIES: Final = {4: _Family(4, "ip"), 16: _Family(6, "ip6")}
 """By the size of an address."""
 
 
-def build_chains(plan: Plan) -> Chains:
+class BucketMap(NamedTuple):
+    """Maps each bucket to a backend, or for the extra ports to its host."""
+
+    header: str
+    protocol: Protocol
+    targets: frozenset[tuple[Backend, int]]
+    is_extra: bool
+
+    def render_type(self) -> str:
+        # The key is a plain integer. nft 1.0.6 crashes when it lists a map that declares it with `typeof jhash`.
+        port = "" if self.is_extra else f" . {self.protocol} dport"
+        return f"typeof numgen inc mod {BUCKETS} : {self.header} daddr{port}; size {BUCKETS};"
+
+    def render(self) -> str:
+        values = {item: item.host if self.is_extra else f"{item.host} . {item.port}" for item, _ in self.targets}
+        elements = ", ".join(f"{bucket} : {values[owner]}" for bucket, owner in enumerate(_list_owners(self.targets)))
+        return f"{self.render_type()} elements = {{ {elements} }};"
+
+    def encode_values(self) -> list[bytes]:
+        """Returns the value of each bucket as the kernel stores it, with a port padded to four bytes."""
+        values = {
+            item: item.address if self.is_extra else item.address + item.port.to_bytes(2) + bytes(2)
+            for item, _ in self.targets
+        }
+        return [values[owner] for owner in _list_owners(self.targets)]
+
+
+class Ruleset(NamedTuple):
+    chains: Mapping[str, tuple[str, ...]]
+    """The rules of each chain."""
+    maps: Mapping[str, BucketMap]
+    """Each has the name of the one chain that uses it."""
+
+
+def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
     chains: dict[str, tuple[str, ...]] = {}
+    maps = {}
     chain_names: dict[Frontend, str] = {}
     for name, service in plan.items():
         for frontend in service.config.frontends:
-            family = _FAMILIES[len(frontend.address.address)]
-            chain_names[frontend] = chain = f"{'extra' if frontend.is_extra else 'ipv'}{family.version}_{name}"
-            targets = frozenset(service.select_targets(frontend).items())
-            chains[chain] = _build_service_rules(family, frontend.protocol, targets, is_extra=frontend.is_extra)
-    return {
-        **chains,
+            version, header = _FAMILIES[len(frontend.address.address)]
+            chain_names[frontend] = chain = f"{'extra' if frontend.is_extra else 'ipv'}{version}_{name}"
+            if targets := frozenset(service.select_targets(frontend).items()):
+                maps[chain] = BucketMap(header, frontend.protocol, targets, frontend.is_extra)
+                chains[chain] = _build_service_rules(chain, header, frontend.protocol, service.config.balance)
+            elif frontend.protocol is Protocol.TCP:  # a rejected packet leaves no conntrack entry
+                chains[chain] = ("meta l4proto tcp reject with tcp reset",)
+            else:
+                chains[chain] = ("reject",)
+    chains |= {
         "balance": tuple(_build_dispatch_rules(chain_names)),
         "strays": tuple(_build_stray_rules(chain_names)),
-        "prerouting": ("ct state invalid,new tcp flags & (syn | ack) != syn jump strays",),
-        "output": tuple(
-            f"tcp sequence {PROBE_SEQUENCE} tcp window 0 tcp flags == ack "
-            f"update @cut{version} {{ {header} daddr . tcp dport . {header} saddr . tcp sport }} notrack"
-            for version, header in _FAMILIES.values()
-        ),
+        "prerouting": ("ct state invalid,new meta l4proto tcp jump strays",),
+        "output": tuple(_build_probe_rules()),
     }
+    return Ruleset(chains | build_return_chains(plan, paths), maps)
 
 
-def render_table(chains: Chains) -> str:
+def render_table(ruleset: Ruleset, *, fills_maps: bool = True) -> str:
     """Returns the nft script that replaces the table, whether or not it exists."""
     lines = [f"add table {_TABLE}", f"delete table {_TABLE}", f"table {_TABLE} {{"]
     for version, _ in _FAMILIES.values():
-        lines.append(
-            f"set cut{version} {{ type ipv{version}_addr . inet_service . ipv{version}_addr . inet_service; "
-            f"flags dynamic,timeout; timeout {RESET_RETENTION_S}s; size {RESET_CONNECTIONS_MAX}; }}"
+        lines += (
+            f"set {name}{version} {{ type ipv{version}_addr . inet_service . ipv{version}_addr . inet_service; "
+            f"flags dynamic,timeout; timeout {timeout_s}s; size {size}; }}"
+            for name, (timeout_s, size) in _CONNECTION_SETS.items()
         )
-    for name, rules in chains.items():
+    for name, buckets in ruleset.maps.items():
+        lines.append(f"map {name} {{ {buckets.render() if fills_maps else buckets.render_type()} }}")
+    for name, rules in ruleset.chains.items():
         lines += [f"chain {name} {{", *([_HOOKS[name]] if name in _HOOKS else []), *rules, "}"]
     return "\n".join([*lines, "}", ""])
 
 
-def render_changes(chains: Chains, previous: Chains) -> str:
-    """Returns the nft script that changes a table with the `previous` chains, or "" if they are equal."""
-    changed = {name: rules for name, rules in chains.items() if rules != previous.get(name)}
-    removed = [name for name in previous if name not in chains]
-    lines = [f"add chain {_TABLE} {name}" for name in changed if name not in previous]
+def render_changes(ruleset: Ruleset, previous: Ruleset) -> str:
+    """Returns the nft script that changes a table with the `previous` content, which has the same hooks."""
+    changed = {
+        name: rules
+        for name, rules in ruleset.chains.items()
+        if rules != previous.chains.get(name) or ruleset.maps.get(name) != previous.maps.get(name)
+    }
+    removed = [name for name in previous.chains if name not in ruleset.chains]
+    lines = [f"add chain {_TABLE} {name}" for name in changed if name not in previous.chains]
     lines += [f"flush chain {_TABLE} {name}" for name in (*changed, *removed)]
+    lines += [f"delete map {_TABLE} {name}" for name in (*changed, *removed) if name in previous.maps]
+    lines += [
+        f"add map {_TABLE} {name} {{ {item.render()} }}" for name, item in ruleset.maps.items() if name in changed
+    ]
     lines += [f"add rule {_TABLE} {name} {rule}" for name, rules in changed.items() for rule in rules]
     lines += [f"delete chain {_TABLE} {name}" for name in removed]
     return "".join(f"{line}\n" for line in lines)
 
 
-@lru_cache(maxsize=_CHAINS_PER_SERVICE * SERVICES_MAX)
-def _build_service_rules(
-    family: _Family, protocol: Protocol, targets: frozenset[tuple[Backend, int]], *, is_extra: bool
-) -> tuple[str, ...]:
-    if not targets:  # a rejected packet leaves no conntrack entry
-        return ("meta l4proto tcp reject with tcp reset" if protocol is Protocol.TCP else "reject",)
-    values = {backend: backend.host if is_extra else f"{backend.host} . {backend.port}" for backend, _ in targets}
-    elements = ", ".join(f"{bucket} : {values[owner]}" for bucket, owner in enumerate(assign_buckets(dict(targets))))
-    bucket = f"jhash {family.header} saddr mod {BUCKETS} seed {HASH_SEED:#x}"
-    # Some kernels find no element at the instant of an update. The packet must not get an entry without a backend.
-    return f"meta l4proto {protocol} dnat {family.header} to {bucket} map {{ {elements} }}", "drop"
+@lru_cache(maxsize=2 * len(_FAMILIES) * SERVICES_MAX)
+def _list_owners(targets: frozenset[tuple[Backend, int]]) -> list[Backend]:
+    return assign_buckets(dict(targets))
+
+
+def _build_service_rules(name: str, header: str, protocol: Protocol, balance: Balance) -> tuple[str, ...]:
+    port = f" . {protocol} sport" if balance is Balance.CONNECTION else ""
+    bucket = f"jhash {header} saddr{port} mod {BUCKETS} seed {HASH_SEED:#x}"
+    # A new map is empty for a moment. The packet must not get an entry without a backend.
+    return f"meta l4proto {protocol} dnat {header} to {bucket} map @{name}", "drop"
 
 
 def _build_dispatch_rules(chain_names: Mapping[Frontend, str]) -> Iterable[str]:
@@ -120,7 +176,23 @@ def _build_dispatch_rules(chain_names: Mapping[Frontend, str]) -> Iterable[str]:
 
 def _build_stray_rules(frontends: Iterable[Frontend]) -> Iterable[str]:
     addresses = [frontend.address for frontend in frontends if frontend.protocol is Protocol.TCP]
-    for size, (version, header) in _FAMILIES.items():
-        yield f"{header} saddr . tcp sport . {header} daddr . tcp dport @cut{version} reject with tcp reset"
+    for family in _FAMILIES.values():  # the sender has given up the connection, or begins another one
+        for name in _CONNECTION_SETS:
+            yield f"tcp flags & (syn | rst) != 0 delete @{name}{family.version} {{ {family.connection} }}"
+    yield "tcp flags & (syn | ack) == syn return"
+    for size, family in _FAMILIES.items():
+        yield f"{family.connection} @cut{family.version} reject with tcp reset"
         if elements := [f"{address.host} . {address.port}" for address in addresses if len(address.address) == size]:
-            yield f"{header} daddr . tcp dport {{ {', '.join(elements)} }} drop"
+            match = f"{family.header} daddr . tcp dport {{ {', '.join(elements)} }}"
+            yield f"{match} tcp flags & (syn | rst) == 0 update @strays{family.version} {{ {family.connection} }}"
+            yield f"{match} drop"
+
+
+def _build_probe_rules() -> Iterable[str]:
+    """Only a first probe has the acknowledgment number 0. A repeated one is dropped once its receiver has closed."""
+    probe = f"tcp sequence {PROBE_SEQUENCE} tcp window 0 tcp flags == ack"
+    for version, header in _FAMILIES.values():
+        response = f"{header} daddr . tcp dport . {header} saddr . tcp sport"
+        yield f"{probe} tcp ackseq 0 update @cut{version} {{ {response} }}"
+        yield f"{probe} {response} @cut{version} notrack accept"
+    yield f"{probe} tcp ackseq <= 1 drop"

@@ -149,6 +149,16 @@ def is_forwarding_enabled(ip_version: int) -> bool:
     return False
 
 
+def list_strict_rp_filters() -> list[str]:
+    """Returns the interfaces that check the reverse path strictly. The greater of their setting and `all` applies."""
+    values = {}
+    for path in _SYSCTL_DIR.parent.glob("ipv4/conf/*/rp_filter"):
+        with suppress(OSError):  # the interface was just removed
+            values[path.parent.name] = int(path.read_text())
+    interfaces = sorted(values.keys() - {"all", "default", "lo"})
+    return [name for name in interfaces if max(values[name], values.get("all", 0)) == 1]
+
+
 def _read_sysctl(name: str) -> str:
     try:
         return (_SYSCTL_DIR / name).read_text().strip()

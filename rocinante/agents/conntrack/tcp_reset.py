@@ -1,22 +1,26 @@
-"""Tells TCP clients that their connections were cut, including those that only wait for data.
+"""Tells both ends of a TCP connection that it was cut, even if they only wait for data.
 
-A client accepts a reset only with the exact sequence number, which conntrack does not reveal. The agent therefore sends
-a *probe*: an empty segment in the name of the frontend, with an arbitrary sequence number. The client responds with an
-acknowledgment (RFC 9293, section 3.10.7.4), from which an nftables rule derives a valid reset. The probe itself adds
-the connection to the set that this rule matches (ruleset.py), so the client's next packet gets the reset even if a
-firewall drops the probe."""
+A host accepts a reset only with the exact sequence number, which conntrack does not reveal. The agent therefore sends a
+*probe*: an empty segment in the name of the other end, with an arbitrary sequence number. The host responds with an
+acknowledgment (RFC 9293, section 3.10.7.4), from which an nftables rule derives a valid reset. The first probe adds the
+connection to the set that this rule matches (ruleset.py), so the host's next packet gets the reset even if a firewall
+drops the probe.
+
+Probes are repeated, because a backend may be unreachable for now, and a client's response may still be routed to a dead
+gateway. Once a host has confirmed the end with a reset of its own, the rules refuse the next probe."""
 
 from __future__ import annotations
 
 import socket
 import struct
 import threading
+import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack.constants import FINAL_FLUSH_S, RESET_CONNECTIONS_MAX
+from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.entry import ConntrackEntry
 
 PROBE_SEQUENCE: Final = 0x526F6369
@@ -29,13 +33,50 @@ _HOP_LIMIT: Final = 64
 _FAMILIES: Final = {4: socket.AF_INET, 16: socket.AF_INET6}
 _SEND_TIMEOUT_S: Final = 0.01
 """Time for which a probe waits for buffer space. Probes for clients that do not respond to ARP can use all of it."""
+_SO_SNDBUFFORCE: Final = 32
+_REPEAT_TICK_S: Final = 0.05
+
+
+class Probe(NamedTuple):
+    source: bytes
+    destination: bytes
+    source_port: int
+    destination_port: int
+    is_repeated: bool = False
+
+
+class ProbeSchedule:
+    """The probes that must be repeated, in one queue for each attempt. Takes the time as an argument."""
+
+    def __init__(self) -> None:
+        self._queues: list[deque[tuple[float, Probe]]] = [deque() for _ in constants.RESET_PAUSES_S]
+        self._size = 0
+
+    def __len__(self) -> int:
+        return self._size
+
+    def add(self, probe: Probe, now_s: float, attempt: int = 0) -> None:
+        if attempt < len(self._queues) and self._size < constants.RESET_CONNECTIONS_MAX:
+            self._queues[attempt].append((now_s + constants.RESET_PAUSES_S[attempt], probe))
+            self._size += 1
+
+    def repeat_due(self, send: Callable[[Probe], Probe | None], now_s: float, limit: int) -> None:
+        """Sends up to `limit` probes. `send` returns the one for the next attempt, if any."""
+        for attempt, queue in enumerate(self._queues):
+            while limit and queue and queue[0][0] <= now_s:
+                limit -= 1
+                self._size -= 1
+                if probe := send(queue.popleft()[1]):
+                    self.add(probe, now_s, attempt + 1)
 
 
 class ResetSender:
     """Sends probes on a thread of its own, so that a large cut delays neither replication nor the next plan."""
 
     def __init__(self) -> None:
-        self._pending: deque[ConntrackEntry] = deque(maxlen=RESET_CONNECTIONS_MAX)
+        self._clients: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
+        self._backends: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
+        """The connections whose client, or whose backend, has not been sent a probe yet."""
         self._wakeup = threading.Event()
         self._is_closed = False
         self._sockets: dict[int, socket.socket] = {}
@@ -45,6 +86,8 @@ class ResetSender:
             except OSError:
                 continue  # IPv6 may be disabled
             self._sockets[size].settimeout(_SEND_TIMEOUT_S)
+            with suppress(PermissionError):  # in a user namespace
+                self._sockets[size].setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, constants.RESET_BUFFER_BYTES)
         self._thread = threading.Thread(target=self._send_probes, name="tcp-reset", daemon=True)
         self._thread.start()
 
@@ -53,35 +96,57 @@ class ResetSender:
         """Whether the process may send raw packets."""
         return bool(self._sockets)
 
-    def submit(self, entries: Iterable[ConntrackEntry]) -> None:
-        """Queues the probes of connections whose entries were deleted. Thread-safe."""
-        self._pending.extend(entries)
+    def submit(self, entries: Collection[ConntrackEntry]) -> None:
+        """Queues the probes of connections that have no entry any more. Thread-safe.
+
+        A stray, which has no reply tuple, gets a single one, because its address may be forged."""
+        self._clients.extend(entries)
+        self._backends.extend([entry for entry in entries if entry.reply_source])
         self._wakeup.set()
 
     def close(self) -> None:
         """Sends the queued probes for a limited time, and closes the sockets."""
         self._is_closed = True
         self._wakeup.set()
-        self._thread.join(FINAL_FLUSH_S)
+        self._thread.join(constants.FINAL_FLUSH_S)
         for sock in self._sockets.values():
             sock.close()
 
     def _send_probes(self) -> None:
-        while self._pending or not self._is_closed:
-            if not self._pending:
-                self._wakeup.wait()
+        schedule = ProbeSchedule()
+        while self._clients or self._backends or not self._is_closed:
+            if self._clients:
+                entry = self._clients.popleft()
+                probe = Probe(entry.destination, entry.source, entry.destination_port, entry.source_port)
+            elif self._backends:
+                entry = self._backends.popleft()
+                ports = entry.reply_destination_port, entry.reply_source_port
+                probe = Probe(entry.reply_destination, entry.reply_source, *ports)
+            else:
+                schedule.repeat_due(self._send, time.monotonic(), int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S))
+                self._wakeup.wait(_REPEAT_TICK_S if schedule else None)
                 self._wakeup.clear()
                 continue
-            entry = self._pending.popleft()
-            if (sock := self._sockets.get(len(entry.source))) is not None:
-                with suppress(OSError):  # the client is unreachable, or the firewall forbids the probe
-                    sock.sendto(encode_probe(entry), (socket.inet_ntop(sock.family, entry.source), 0))
+            if (repetition := self._send(probe)) and entry.reply_source:
+                schedule.add(repetition, time.monotonic())
+
+    def _send(self, probe: Probe) -> Probe | None:
+        """Returns the probe for the next attempt, if one is needed."""
+        if (sock := self._sockets.get(len(probe.source))) is None:
+            return None
+        try:
+            sock.sendto(encode_probe(probe), (socket.inet_ntop(sock.family, probe.destination), 0))
+        except PermissionError:  # the connection has ended, or the firewall forbids the probe
+            return None
+        except OSError:  # there is no route, so the rules have not seen it
+            return probe
+        return probe._replace(is_repeated=True)
 
 
-def encode_probe(entry: ConntrackEntry) -> bytes:
-    """Encodes the IP packet of the probe for a connection. The kernel completes an IPv4 header."""
-    source, destination = entry.destination, entry.source
-    fields = entry.destination_port, entry.source_port, PROBE_SEQUENCE, 0, _DATA_OFFSET, _ACK, 0
+def encode_probe(probe: Probe) -> bytes:
+    """Encodes the IP packet of a probe. The kernel completes an IPv4 header."""
+    source, destination = probe.source, probe.destination
+    fields = probe.source_port, probe.destination_port, PROBE_SEQUENCE, probe.is_repeated, _DATA_OFFSET, _ACK, 0
     # The ones' complement sum of 16-bit words is the remainder of a division by 0xFFFF.
     total = int.from_bytes(source + destination + _SEGMENT.pack(*fields, 0, 0)) + socket.IPPROTO_TCP + _SEGMENT.size
     segment = _SEGMENT.pack(*fields, -total % 0xFFFF, 0)

@@ -61,6 +61,8 @@ FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
 PERSISTENCE_S_MAX: Final = 31 * 86_400
 """The longest `persistence_timeout` that keepalived accepts."""
+GUARD_INTERVAL_S: Final = 0.5
+"""Interval at which `guard` verifies the firewall rules."""
 KEEPALIVED_WAIT_S: Final = 2.0
 """Time after which it is a problem that keepalived has not applied a change of the track files."""
 KEEPALIVED_POLL_S: Final = 0.02

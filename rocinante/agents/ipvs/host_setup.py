@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import pwd
 import subprocess
+import time
 from collections.abc import Iterator
 from typing import Final
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.ipvs.constants import SYNC_ADDRESS
+from rocinante.agents.ipvs.constants import GUARD_INTERVAL_S, SYNC_ADDRESS
 from rocinante.agents.ipvs.kernel_state import BACKUP_ONLY_PROBLEM, SYSCTL_DIRECTORY, IpvsKernel
 from rocinante.errors import EXIT_USAGE
 
@@ -35,10 +36,7 @@ table ip rocinante-ipvs {{
 def set_up_director(kernel: IpvsKernel, user: str, *, has_services: bool = False) -> Iterator[str]:
     """Prepares this host for an agent that runs as `user`, and yields a line for each step. Can be repeated.
     `has_services` means that the agent follows a services file. Raises `AgentError`."""
-    try:
-        uid = pwd.getpwnam(user).pw_uid
-    except KeyError:
-        raise AgentError(f"--user {user}: no such user; name the user that runs the agent", EXIT_USAGE) from None
+    rules = _render_rules(kernel, user)
     daemons = _run("ipvsadm", "--list", "--daemon").splitlines()  # also loads the module
     if kernel.is_enabled("backup_only"):  # not reset, because it may be what keeps packets from looping
         raise AgentError(BACKUP_ONLY_PROBLEM)
@@ -58,8 +56,7 @@ def set_up_director(kernel: IpvsKernel, user: str, *, has_services: bool = False
         except OSError as error:
             raise AgentError(f"cannot set net.ipv4.vs.{name}: {error.strerror}") from None
         yield f"set net.ipv4.vs.{name} = {value}"
-    ports = {"master_port": kernel.master_port, "backup_port": kernel.backup_port}
-    _run("nft", "--file", "-", text=_RULES.format(address=SYNC_ADDRESS, uid=uid, **ports))
+    _run("nft", "--file", "-", text=rules)
     yield f"restricted the backup sync daemon to the user {user} (nftables table rocinante-ipvs)"
     if "master" not in missing_daemons and not kernel.has_master_daemon():
         _run("ipvsadm", "--stop-daemon", "master")
@@ -67,6 +64,34 @@ def set_up_director(kernel: IpvsKernel, user: str, *, has_services: bool = False
     for role, port in missing_daemons.items():
         _run("ipvsadm", "--start-daemon", role, "--mcast-interface", "lo", "--mcast-port", str(port))
         yield f"started the {role} sync daemon on lo, port {port}"
+
+
+def guard_rules(kernel: IpvsKernel, user: str) -> Iterator[str]:
+    """Restores the firewall rules whenever they are missing or changed, and yields a line each time. Never ends. The
+    agent cannot do that itself, because it has no privileges. Raises `AgentError`."""
+    rules = _render_rules(kernel, user)
+    while True:
+        _run("nft", "--file", "-", text=rules)
+        expected = _list_rules()
+        yield "loaded the nftables table rocinante-ipvs"
+        time.sleep(GUARD_INTERVAL_S)
+        while expected and _list_rules() == expected:
+            time.sleep(GUARD_INTERVAL_S)
+
+
+def _list_rules() -> str:
+    try:
+        return _run("nft", "list", "table", "ip", "rocinante-ipvs")
+    except AgentError:
+        return ""
+
+
+def _render_rules(kernel: IpvsKernel, user: str) -> str:
+    try:
+        uid = pwd.getpwnam(user).pw_uid
+    except KeyError:
+        raise AgentError(f"--user {user}: no such user; name the user that runs the agent", EXIT_USAGE) from None
+    return _RULES.format(address=SYNC_ADDRESS, uid=uid, master_port=kernel.master_port, backup_port=kernel.backup_port)
 
 
 def _run(*command: str, text: str = "") -> str:

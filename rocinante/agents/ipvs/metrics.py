@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 from rocinante.agents.health import AgentHealth
@@ -58,3 +58,6 @@ class IpvsMetrics(AgentMetrics):
 
     def reported_health(self) -> AgentHealth:
         return self.health()._replace(ready=self.healthy)
+
+    def with_fault(self, fault: str, /) -> IpvsMetrics:
+        return replace(self, ready=False, healthy=False, problem=fault)

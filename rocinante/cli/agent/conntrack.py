@@ -8,9 +8,10 @@ from typing import Annotated, Any
 
 import typer
 
-from rocinante.agents.conntrack.constants import TAKEOVER_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ANNOUNCED_ROUTES_TABLE, TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
+from rocinante.agents.errors import AgentError
 from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
@@ -19,9 +20,11 @@ from rocinante.cli.agent.control import (
     QuietOption,
     add_status_commands,
     call_agent,
+    report_agent_error,
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
+from rocinante.cli.output import print_error
 from rocinante.cli.param_types import parse_ports
 from rocinante.errors import InvalidArgument
 
@@ -92,6 +95,14 @@ ServicesOption = Annotated[
     Path | None,
     option("--services FILE", "Also balance the TCP and UDP services of this file, in an nftables table of its own."),
 ]
+ReturnAddressesOption = Annotated[
+    list[str] | None,
+    option(
+        "--return-address IP",
+        "With --services, the source address of the flows that this gateway balances. It must be routed to this "
+        "gateway or its VRRP pair. Repeat it for IPv6.",
+    ),
+]
 StateOption = Annotated[
     Path | None,
     option(
@@ -120,6 +131,7 @@ def conntrack(
     quiet: QuietOption = False,
     services: ServicesOption = None,
     state_dir: StateOption = None,
+    return_address: ReturnAddressesOption = None,
 ) -> None:
     """Share this gateway's connections so that other gateways can take them over if it fails.
 
@@ -142,6 +154,9 @@ def conntrack(
         install = InstallMode.ON_TAKEOVER if services is None else InstallMode.ALWAYS
     if state_dir is not None and services is None:
         raise InvalidArgument("--state-dir", "requires --services")
+    if return_address and (services is None or install is not InstallMode.ALWAYS):
+        raise InvalidArgument("--return-address", "requires --services, and cannot be used with --install on-takeover")
+    scope.return_addresses = conntrack_run.parse_return_addresses(return_address or [])
     control = control or default_socket_path("conntrack")
     if services is not None:
         state_dir = ctx.with_resource(claim_state_directory(state_dir, [str(control)]))
@@ -163,6 +178,24 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
 
     names = list(load_balanced_services(file, explain_unsupported))
     print_result(ctx, {"valid": True, "services": names}, f"valid; TCP and UDP services: {', '.join(names) or 'none'}")
+
+
+@subcommand(app, "announce", "rocinante agent conntrack announce", cls=OfflineCliCommand)
+def announce(
+    control: ControlSocketOption = None,
+    table: Annotated[int, option("--table N", "An unused routing table.", min=1, max=252)] = ANNOUNCED_ROUTES_TABLE,
+) -> None:
+    """Keep the addresses that this gateway should attract in a routing table, for a routing daemon such as BIRD.
+
+    While the gateway can serve, the table has its listen addresses and its return address with the metric 1, or 2 on a
+    VRRP standby. The other gateways' return addresses have 3. All have 4 until the gateway has received the others'
+    flows. The command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
+    from rocinante.agents.conntrack.announcer import announce_routes
+
+    try:
+        announce_routes(control or default_socket_path("conntrack"), table, print_error)
+    except AgentError as error:
+        raise report_agent_error("conntrack", error) from None
 
 
 @subcommand(app, "takeover", "rocinante agent conntrack takeover", cls=OfflineCliCommand)

@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any
 
 from rocinante.agents.balancer.agent import BalancingAgent
-from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.balancing_agent import BalancingGatewayAgent
 from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.return_addresses import parse_return_address
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.runner import Agent
@@ -27,7 +27,6 @@ from rocinante.client import Client
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter, parse_address
 from rocinante.flows.key import zone_for_group
-from rocinante.formats.backend_records import CONNTRACK_AGENT
 
 
 def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, group: str, *, quiet: bool) -> None:
@@ -65,17 +64,22 @@ def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOpti
     log_line = runner.report.print_line
     if options.services is None:
         return ConntrackAgent(runner.open_cluster_connection(), options, log_line, HostClock())
-    agent = BalancingGatewayAgent(runner.open_cluster_connection(), options, log_line, HostClock())
-    settings = BalancerOptions(
-        services=options.services,
-        kind=CONNTRACK_AGENT,
-        location=str(options.control),
-        state_directory=options.state_directory,
+    agent = BalancingGatewayAgent(
+        runner.open_cluster_connection(), options, log_line, HostClock(), runner.create_client
     )
-    balancer = BalancerRunner(agent.data_plane, settings, runner.create_client, log_line)
-    agent.on_takeover = balancer.recount
-    runner.reload_files = balancer.request_reload
-    return BalancingAgent(agent, balancer)
+    runner.reload_files = agent.balancer.request_reload
+    return BalancingAgent(agent, agent.balancer)
+
+
+def parse_return_addresses(texts: list[str]) -> frozenset[bytes]:
+    """Raises InvalidArgument."""
+    try:
+        addresses = frozenset(map(parse_return_address, texts))
+    except FlowError as error:
+        raise InvalidArgument("--return-address", error.problem) from None
+    if len(set(map(len, addresses))) < len(addresses):
+        raise InvalidArgument("--return-address", "accepts one IPv4 and one IPv6 address")
+    return addresses
 
 
 def build_replication_scope(

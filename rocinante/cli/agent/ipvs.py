@@ -29,6 +29,7 @@ from rocinante.cli.agent.control import (
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import option
+from rocinante.cli.output import print_error
 from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
@@ -118,7 +119,7 @@ def ipvs(
             from rocinante.formats.backend_records import IPVS_AGENT
 
             options = BalancerOptions(
-                services=Path(services), kind=IPVS_AGENT, location=location, state_directory=state_dir
+                services=Path(services), kind=IPVS_AGENT, location=location, state_directory=state_dir, control=control
             )
             plane = IpvsDataPlane(kernel, state_dir, link)
             balancer = BalancerRunner(plane, options, cli_settings.create_client, runner.report.print_line)
@@ -143,6 +144,22 @@ def set_up(ctx: typer.Context, user: UserOption = SERVICE_USER, services: Follow
     except AgentError as error:
         raise report_agent_error("ipvs", error) from None
     print_result(ctx, {"steps": steps}, steps)
+
+
+@subcommand(app, "guard", "rocinante agent ipvs guard", cls=OfflineCliCommand)
+def guard(user: UserOption = SERVICE_USER) -> None:
+    """Restore the nftables table of `setup` whenever a firewall reload removes or changes it.
+
+    Requires root and nft, and runs until it is stopped. rocinante-ipvs.service starts it as
+    rocinante-ipvs-guard.service."""
+    from rocinante.agents.ipvs.host_setup import guard_rules
+    from rocinante.agents.ipvs.kernel_state import IpvsKernel
+
+    try:
+        for line in guard_rules(IpvsKernel(), user):
+            print_error(line)
+    except AgentError as error:
+        raise report_agent_error("ipvs", error) from None
 
 
 @subcommand(

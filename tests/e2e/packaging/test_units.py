@@ -17,6 +17,8 @@ EXPOSURE_MAX = {
     "rocinante-conntrack.service": 2.0,
     "rocinante-haproxy.service": 1.5,
     "rocinante-ipvs.service": 1.5,
+    "rocinante-ipvs-guard.service": 1.5,
+    "rocinante-announce.service": 2.0,
     "rocinante-backup.service": 1.5,
     "rocinante-ratelimit.service": 1.5,
     "rocinante-affinity.service": 1.5,

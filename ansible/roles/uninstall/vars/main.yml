@@ -37,6 +37,8 @@ uninstall_units:
   - rocinante-conntrack.service
   - rocinante-haproxy.service
   - rocinante-ipvs.service
+  - rocinante-ipvs-guard.service
+  - rocinante-announce.service
   - rocinante-ratelimit.service
   - rocinante-affinity.service
   - rocinante-sniffer@*.service

@@ -187,6 +187,7 @@ def test_agent_keeps_iterating_while_its_data_plane_blocks(site):
     gateway.plane.hooks["apply"] = lambda: (entered.set(), resumed.wait(TIMEOUT_S))
     host_metrics = mock.Mock(spec=AffinityMetrics)
     host_metrics.health.return_value = host_metrics.reported_health.return_value = AgentHealth(True, "", "idle", 0, 0)
+    host_metrics.with_fault.return_value = host_metrics
     host_metrics.to_json.return_value = '{"ready": true}'
     host_metrics.format_prometheus.return_value = "host_ready 1\n"
     host = mock.AsyncMock(collect_metrics=lambda: host_metrics)

@@ -2,40 +2,21 @@
 
 from __future__ import annotations
 
-import ctypes
-import os
 import select
 import socket
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from contextlib import ExitStack
 from typing import Final, NamedTuple
 
 from rocinante.flows import Backend
-from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNetwork
+from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
 from tests.support.gateway_plans import parse_backend
+from tests.support.namespaces import enter_namespace
 from tests.support.polling import TIMEOUT_S
 
 CLIENTS_V4: Final = tuple(f"10.1.0.{number}" for number in range(100, 140))
 CLIENTS_V6: Final = tuple(f"fd00:1::{number}" for number in range(100, 140))
 _BACKEND_HOSTS: Final = ("10.2.0.21", "10.2.0.22", "fd00:2::21", "fd00:2::22")
 _PORTS: Final = (8000, 4500)
-
-
-@contextmanager
-def enter_namespace(host: NamespaceHost) -> Iterator[None]:
-    """Moves this thread into a host's network namespace. Its new sockets, threads and processes stay there."""
-
-    def switch(descriptor: int) -> None:
-        if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-    with Path("/proc/thread-self/ns/net").open() as previous, (NETNS_DIR / host.namespace).open() as target:
-        switch(target.fileno())
-        try:
-            yield
-        finally:
-            switch(previous.fileno())
 
 
 class Connection(NamedTuple):

@@ -6,10 +6,12 @@ import socket
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pytest
 
+from rocinante.agents.affinity.config import Balance
 from rocinante.agents.balancer.data_plane import DataPlaneError, Plan
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
@@ -19,8 +21,9 @@ from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.conntrack.nftables import NftablesTable
 from rocinante.agents.conntrack.tcp_reset import ResetSender
 from rocinante.tools.netns.network import NamespaceHost
-from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab, enter_namespace
+from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab
 from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
+from tests.support.namespaces import enter_namespace
 from tests.support.polling import wait_until
 from tests.support.tools import requires
 
@@ -129,8 +132,9 @@ def test_cut_resets_idle_tcp_clients_and_moves_udp_clients(
     ending = [connection for connection in connections if connection.backend == family.first]
     assert plane.cut(plan) == 2 * len(ending)
     for connection in ending:
-        with pytest.raises(ConnectionResetError):
-            connection.client.recv(1)
+        for end in connection:
+            with pytest.raises(ConnectionResetError):
+                end.recv(1)
     for connection in {*connections, bystander} - set(ending):
         connection.assert_works()
     assert {lab.exchange(client).host for client in clients} == {parse_backend(family.second).host}
@@ -234,3 +238,34 @@ def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
     assert plane.has_rules()
     plane.apply(plan)
     connection.assert_works()
+
+
+@both_families
+def test_connections_of_one_client_are_spread_only_on_request(
+    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+) -> None:
+    plan = family.plan({family.first: 1, family.second: 1})
+    for balance, count in ((Balance.CLIENT, 1), (Balance.CONNECTION, 2)):
+        plane.apply({name: replace(item, config=replace(item.config, balance=balance)) for name, item in plan.items()})
+        assert len({lab.connect(family.clients[0], family.frontend).backend for _ in range(30)}) == count
+        clients = [lab.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend) for _ in range(30)]
+        assert len(set(map(lab.exchange, clients))) == count
+
+
+@both_families
+def test_ends_that_miss_the_cut_are_reset_when_they_return(
+    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
+) -> None:
+    plane.apply(family.plan({family.first: 1}))
+    connection = lab.connect(family.clients[0], family.frontend)
+    rules = "type filter hook prerouting priority -500; meta l4proto tcp counter drop;"
+    gateway.run("nft", "-f", "-", text=f"table inet outage {{ chain arrivals {{ {rules} }}; }}")
+    plane.apply(plan := family.plan({family.second: 1}, ending=[family.first]))
+    plane.cut(plan)
+    wait_until(lambda: int(gateway.run("nft", "list table inet outage").partition("packets")[2].split()[0]) >= 2)
+    gateway.run("nft", "delete table inet outage")
+    for end in connection:
+        with pytest.raises(ConnectionResetError):
+            end.recv(1)
+    cut_set = f"list set inet rocinante_services cut{4 if family is IPV4 else 6}"
+    wait_until(lambda: "elements" not in gateway.run("nft", cut_set), "both ends have confirmed", poll_s=0.2)

@@ -11,9 +11,10 @@ from rocinante.agents.affinity.backends import CheckKind, Instant
 from rocinante.agents.affinity.config import BackendConfig, Protocol, Removal
 from rocinante.agents.affinity.health_check import PASSED
 from rocinante.agents.balancer.data_plane import ServicePlan
-from rocinante.agents.balancer.planner import ServicePlanner
+from rocinante.agents.balancer.planner import ServicePlanner, plan_abandoned_flows
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
+from tests.support.gateway_plans import plan_service
 from tests.unit.agents.affinity.pools import DOWN, SUSPECT, TTL_S, A, B, C, Host
 
 V6 = Backend("2001:db8::5", 80)
@@ -150,3 +151,46 @@ def test_flow_on_an_extra_port_belongs_to_the_backend_on_its_host():
     assert plan.identify_backend(main, Backend(A.address, 82)) == "10.0.0.5:82"
     assert plan.identify_backend(extra, Backend(other.address, 4500)) == other
     assert plan.identify_backend(extra, Backend(C.address, 4500)) == C
+
+
+@pytest.mark.parametrize("result", ["r", "5"])
+def test_connections_are_spared_while_the_backend_responds(result):
+    host = Gateway(A, B)
+    for _ in range(10):
+        host.check(f"+{result}", times=20)
+        assert host.plan().spared == {B}
+    host.pool.apply_states({B: BackendState.DISABLED})
+    assert not host.plan().spared
+
+
+def test_connections_end_after_30_seconds_of_uninterrupted_silence():
+    host = Gateway(A, B)
+    host.check("+r", times=2)
+    for result in "t" * 29 + "r" + "t" * 30:
+        host.check(f"+{result}")
+        assert host.plan().spared == {B}
+    host.check("+t")
+    assert host.plan().ending == {B}
+    assert not host.plan().spared
+
+
+def test_udp_flows_are_not_spared():
+    host = Gateway(A, B)
+    host.planner.configure(replace(host.config, protocol=Protocol.UDP), ())
+    host.check("+r", times=2)
+    assert host.plan().ending == {B}
+    assert not host.plan().spared
+
+
+def test_udp_flows_of_a_replaced_service_end_unless_the_successor_has_their_backend():
+    old = plan_service("udp", [str(LISTEN)], {str(A): 1, str(B): 1})
+    new = plan_service("udp", [str(LISTEN)], {str(B): 1, str(C): 1})
+
+    def list_ending(previous, current):
+        return [item.ending for item in plan_abandoned_flows("old", previous, current)]
+
+    assert list_ending(old, {"new": new}) == [{A}]
+    assert list_ending(old, {}) == [{A, B}]
+    assert list_ending(old, {"old": new}) == []
+    for change in ({"removal": Removal.DRAIN}, {"protocol": Protocol.TCP}):
+        assert list_ending(replace(old, config=replace(old.config, **change)), {}) == []

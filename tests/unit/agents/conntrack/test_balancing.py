@@ -6,18 +6,21 @@ import socket
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack.buckets import BUCKETS, assign_buckets
+from rocinante.agents.conntrack.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.conntrack.data_plane import NftablesDataPlane, list_ending_filters
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.entry_filter import EntryFilter, get_route, merge_filters
-from rocinante.agents.conntrack.prerequisites import find_missing_prerequisites
+from rocinante.agents.conntrack.prerequisites import find_missing_prerequisites, list_return_problems
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
-from rocinante.agents.conntrack.ruleset import build_chains, render_changes
+from rocinante.agents.conntrack.return_rules import ReturnPaths
+from rocinante.agents.conntrack.ruleset import build_ruleset, render_changes
 from rocinante.flows import TcpState
 from tests.support.conntrack_entries import entry
 from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
@@ -75,15 +78,15 @@ def test_buckets_move_only_to_a_new_backend() -> None:
 
 def test_gateways_of_all_releases_choose_the_same_backends() -> None:
     plan = {"db": plan_service("tcp", [FRONTEND], {str(FIRST): 1, str(SECOND): 2})}
-    rule = build_chains(plan)["ipv4_db"][0]
-    assert "jhash ip saddr mod 4096 seed 0x526f6369 map" in rule
-    assert zlib.crc32(rule.partition(" map ")[2].encode()) == 2290838590
+    chains, maps = build_ruleset(plan)
+    assert "jhash ip saddr mod 4096 seed 0x526f6369 map @ipv4_db" in chains["ipv4_db"][0]
+    assert zlib.crc32(maps["ipv4_db"].render().partition("elements = ")[2].rstrip(";").encode()) == 2290838590
 
 
 def test_update_contains_only_the_service_that_changed() -> None:
     web = {"web": plan_service("tcp", ["192.0.2.1:443"], {str(FIRST): 1})}
-    before = build_chains({**PLAN, **web})
-    after = build_chains({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web})
+    before = build_ruleset({**PLAN, **web})
+    after = build_ruleset({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web})
     assert {line.split()[4] for line in render_changes(after, before).splitlines()} == {"ipv4_db"}
     assert render_changes(after, after) == ""
 
@@ -174,3 +177,33 @@ def test_prerequisites_name_their_remedy_and_only_forwarding_blocks() -> None:
     assert "0.0.0.0 is neither" in address.message
     assert "CAP_NET_RAW" in resets.message
     assert [item.blocks_traffic for item in (forwarding, address, resets)] == [True, False, False]
+
+
+def test_spared_backend_loses_only_its_unanswered_handshakes() -> None:
+    staying = [flow(FIRST), flow(FIRST, tcp_state=TcpState.FIN_WAIT), flow(SECOND, tcp_state=TcpState.SYN_SENT)]
+    kernel = FakeKernel(*staying, flow(FIRST, tcp_state=TcpState.SYN_SENT))
+    assert kernel.plane.cut({"db": replace(PLAN["db"], spared=frozenset({FIRST}))}) == 1
+    assert kernel.entries == staying
+    assert not kernel.resets
+
+
+def test_exhausted_ports_are_named_and_closed_connections_count() -> None:
+    own, other = bytes((10, 255, 0, 1)), bytes((10, 255, 0, 2))
+    entries = [flow(SECOND, reply_destination=own, tcp_state=TcpState.TIME_WAIT), flow(THIRD, reply_destination=other)]
+    kernel = FakeKernel(*entries * RETURN_PORTS_USED_MAX)
+    kernel.plane.set_return_paths(ReturnPaths(frozenset({own}), frozenset({other})))
+    kernel.plane.apply(PLAN)
+    kernel.plane.count_connections(PLAN)
+    assert kernel.plane.used_return_addresses == {own, other}
+    (problem,) = list_return_problems(ReplicationScope(), [], kernel.plane.exhausted_backends)
+    assert f"exhausted for the backend {SECOND}" in problem
+    kernel.entries = entries
+    kernel.plane.count_connections(PLAN)
+    assert not kernel.plane.exhausted_backends
+
+
+@pytest.mark.parametrize(("address", "cause"), [(FIRST.address, "is also the"), (bytes(16), "of its address family")])
+def test_service_must_fit_the_return_address(address: bytes, cause: str) -> None:
+    plane = FakeKernel().plane
+    plane.set_return_paths(ReturnPaths(frozenset({address})))
+    assert cause in plane.explain_unsupported(PLAN["db"].config)

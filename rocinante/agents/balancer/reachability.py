@@ -1,0 +1,52 @@
+"""Decides whether this host has lost its path to the backends. Performs no I/O, and takes the time as an argument.
+
+Failed checks alone do not show that, because the backends may be dead for everybody. Moving the traffic would then help
+nobody, and withdrawing every gateway's route would end the connections that still work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from rocinante.agents.affinity.backend_record import BackendRecord, Health
+from rocinante.agents.affinity.backends import BackendPool
+from rocinante.agents.affinity.health_check import CheckOutcome
+from rocinante.agents.balancer import constants
+from rocinante.client.backends.view import NO_FAILURE
+
+DISPUTED: Final = "this host reaches no backend, although other balancers do: check its network"
+ISOLATED: Final = "this host reaches neither a backend nor the cluster: check its network"
+
+
+class ReachabilityMonitor:
+    def __init__(self) -> None:
+        self._suspicion = ""
+        self._since_s = 0.0
+
+    def find_fault(self, pools: Iterable[BackendPool], now_s: float) -> str | None:
+        """Returns the fault, "" if there is none, or None while that is not known."""
+        checked = [(pool, check) for pool in pools if (check := pool.config.check)]
+        suspicion = _find_suspicion([record for pool, _ in checked for record in pool.records.values()])
+        if suspicion != self._suspicion:
+            self._suspicion = suspicion or ""
+            self._since_s = now_s
+        if not suspicion:
+            return suspicion
+        # Observers see a common failure, and its end, up to one check apart.
+        check_s = max(check.interval_s + check.timeout_s for _, check in checked)
+        wait_s = check_s + constants.DISPUTE_MARGIN_S if suspicion == DISPUTED else constants.ISOLATION_S
+        return suspicion if now_s - self._since_s >= wait_s else None
+
+
+def _find_suspicion(records: list[BackendRecord]) -> str | None:
+    own = [record for record in records if not record.is_guest]
+    if not own or any(record.health is Health.UP for record in own):
+        return ""
+    if any(record.health is not Health.DEAD for record in own):
+        return None
+    if any(record.verdict.revision and not record.verdict.is_watched for record in own):
+        return DISPUTED
+    if any(record.verdict != NO_FAILURE for record in own):
+        return ""
+    is_silent = all(record.failure and record.failure.outcome is CheckOutcome.UNREACHABLE for record in records)
+    return ISOLATED if is_silent else ""

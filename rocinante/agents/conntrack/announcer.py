@@ -1,0 +1,96 @@
+"""Keeps the addresses that a gateway should attract in a routing table, from which a routing daemon announces them.
+
+This is a process of its own, because the routes must also be withdrawn if the rules disappear while the agent is
+stopped. No packet uses the table. Its routes remain when this process stops."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import math
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Final, NoReturn
+
+from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.announcements import open_route_file
+from rocinante.agents.conntrack.nftables_socket import NftablesSocket
+from rocinante.agents.conntrack.ruleset import TABLE_NAME
+from rocinante.agents.errors import AgentError
+
+_PROTOCOL: Final = "167"
+"""Identifies the routes of this process, so that it deletes no others."""
+Routes = set[tuple[str, int]]
+"""Addresses with their metrics."""
+
+
+def announce_routes(control: Path, table: int, report: Callable[[str], None]) -> NoReturn:
+    """Runs until the process is terminated. Raises AgentError."""
+    installed = _read_routes(table)
+    verified_s = time.monotonic()
+    rules_seen_s = verified_s if installed else -math.inf
+    with closing(NftablesSocket()) as nftables:
+        while True:
+            now_s = time.monotonic()
+            if _has_rules(nftables):
+                rules_seen_s = now_s
+            wanted = _load_routes(control) if now_s - rules_seen_s < constants.MISSING_RULES_GRACE_S else set()
+            if wanted != installed or now_s - verified_s >= constants.ANNOUNCE_VERIFY_INTERVAL_S:
+                verified_s = now_s
+                installed = _read_routes(table)
+            if wanted != installed:
+                _change_routes(table, installed, wanted)
+                installed = wanted
+                names = ", ".join(f"{address} (metric {metric})" for address, metric in sorted(wanted))
+                report(f"announcing {names or 'nothing, because this gateway cannot serve'}")
+            time.sleep(constants.ANNOUNCE_INTERVAL_S)
+
+
+def _has_rules(nftables: NftablesSocket) -> bool:
+    try:
+        nftables.read_generation()  # explains a lack of permission
+        return nftables.has_table(TABLE_NAME)
+    except DataPlaneError as error:
+        raise AgentError(str(error)) from None
+
+
+def _load_routes(control: Path) -> Routes:
+    routes = open_route_file(control).read().get("routes", {})
+    try:
+        return {(_normalize(address), int(metric)) for address, metric in routes.items()}
+    except (AttributeError, TypeError, ValueError) as error:
+        raise AgentError(f"the list of routes next to {control} is invalid: {error}") from None
+
+
+def _normalize(address: str) -> str:
+    return str(ipaddress.ip_address(ipaddress.ip_address(address).packed))  # without a scope, which can be any text
+
+
+def _read_routes(table: int) -> Routes:
+    # Naming the table would fail while it is empty.
+    routes = json.loads(_run_ip("-json", "-Numeric", "route", "show", "table", "all", "protocol", _PROTOCOL) or "[]")
+    return {(_normalize(route["dst"]), route.get("metric", 0)) for route in routes if route.get("table") == str(table)}
+
+
+def _change_routes(table: int, installed: Routes, wanted: Routes) -> None:
+    """Adds the new routes first, so that an address whose metric changes stays announced."""
+    lines = [
+        f"route {action} blackhole {address} table {table} protocol {_PROTOCOL} metric {metric}\n"
+        for action, routes in (("replace", wanted - installed), ("delete", installed - wanted))
+        for address, metric in sorted(routes)
+    ]
+    _run_ip("-batch", "-", text="".join(lines))
+
+
+def _run_ip(*arguments: str, text: str = "") -> str:
+    try:
+        result = subprocess.run(["ip", *arguments], input=text, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        raise AgentError("ip is missing: install the package iproute2") from None
+    if result.returncode:
+        raise AgentError(f"cannot update the routing table: {' '.join(result.stderr.split())}")
+    return result.stdout

@@ -1,0 +1,142 @@
+"""Queries and changes nftables over netlink (linux/netfilter/nf_tables.h), where the `nft` program is too slow or
+cannot do the job. All tables are of the family `inet`."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.conntrack import netlink
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
+from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
+from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested, encode_request
+
+EVENT_GROUP: Final = 1 << 6
+"""NFNLGRP_NFTABLES."""
+_NEW_TABLE: Final = 0xA00
+_GET_TABLE: Final = 0xA01
+_NEW_CHAIN: Final = 0xA03
+_NEW_RULE: Final = 0xA06
+_NEW_ELEMENTS: Final = 0xA0C
+_GET_ELEMENTS: Final = 0xA0D
+_GET_GENERATION: Final = 0xA10
+_BATCH_BEGIN: Final = 0x10
+_BATCH_END: Final = 0x11
+_BATCH_HEADER: Final = bytes((0, 0, 0, 10))
+"""The nfnetlink header that selects the nftables subsystem."""
+_INET_HEADER: Final = bytes((1, 0, 0, 0))
+_ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
+_OWNER_FLAG: Final = 2
+_ELEMENT_KEYS: Final[netlink.AttributeTree] = {3: {1: {1: {1: 0}}}}
+_ELEMENTS_PER_MESSAGE: Final = 1_024
+"""An attribute has at most 64 KiB."""
+_INDEX: Final = struct.Struct("=I")
+_INDEX_OFFSET: Final = 3 * netlink.ATTRIBUTE.size
+
+
+class NftablesSocket:
+    """The constructor raises AgentError, and the methods raise DataPlaneError. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._socket = open_netfilter_socket()
+
+    def has_table(self, table: str) -> bool:
+        response = self._query(encode_request(_GET_TABLE, 0, _INET_HEADER + _encode_text(1, table)))
+        return netlink.peek_message_type(response) == _NEW_TABLE
+
+    def read_generation(self) -> int:
+        """Returns the number that each transaction on any table increments."""
+        response = self._query(encode_request(_GET_GENERATION, 0, bytes(4)))
+        for error, _ in netlink.iter_errors(response):
+            raise DataPlaneError(f"cannot read the nftables rules: {os.strerror(error)}")
+        return int.from_bytes(netlink.parse_attributes(response, _ATTRIBUTES_OFFSET, {1: 0})[0])
+
+    def list_keys(self, table: str, name: str) -> list[bytes]:
+        """Returns the elements of a set, or none if it does not exist."""
+        body = _INET_HEADER + _encode_text(1, table) + _encode_text(2, name)
+        return [
+            key
+            for message in netlink.split_messages(self._query(encode_request(_GET_ELEMENTS, netlink.DUMP, body)))
+            if message.kind == _NEW_ELEMENTS
+            for _, key in netlink.iter_attributes(message.data, _ATTRIBUTES_OFFSET, _ELEMENT_KEYS)
+        ]
+
+    def fill_map(self, table: str, name: str, values: Sequence[bytes]) -> None:
+        """Adds the values to a map in one transaction, each with its index as the key."""
+        templates = {value: _encode_element(value) for value in set(values)}
+        elements = [
+            templates[value][0] + _INDEX.pack(index) + templates[value][1] for index, value in enumerate(values)
+        ]
+        names = _encode_text(1, table) + _encode_text(2, name)
+        error = self._create(
+            (_NEW_ELEMENTS, names + encode_nested(3, elements[start : start + _ELEMENTS_PER_MESSAGE]))
+            for start in range(0, len(elements), _ELEMENTS_PER_MESSAGE)
+        )
+        if error:
+            raise DataPlaneError(f"cannot fill the nftables map {name}: {os.strerror(error)}")
+
+    def create_owned_table(self, name: str) -> int:
+        """Creates a table that lasts as long as this socket, with a NAT chain whose only rule is `ct direction
+        original`. Returns the errno, or 0."""
+        table = _encode_text(1, name)
+        prerouting = encode_nested(4, [_encode_number(1, 0), _encode_number(2, 0)])
+        load_direction = _encode_expression("ct", [_encode_number(1, 1), _encode_number(2, 1)])
+        original = encode_nested(3, [encode_attribute(1, b"\0")])
+        compare = _encode_expression("cmp", [_encode_number(1, 1), _encode_number(2, 0), original])
+        objects = {
+            _NEW_TABLE: table + _encode_number(2, _OWNER_FLAG),
+            _NEW_CHAIN: table + _encode_text(3, "hooks") + prerouting + _encode_text(7, "nat"),
+            _NEW_RULE: table + _encode_text(2, "hooks") + encode_nested(4, [load_direction, compare]),
+        }
+        return self._create(objects.items())
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _create(self, objects: Iterable[tuple[int, bytes]]) -> int:
+        """Runs one transaction, and returns its errno, or 0."""
+        flags = netlink.CREATE | netlink.EXCLUSIVE
+        requests = b"".join(encode_request(kind, flags, _INET_HEADER + body) for kind, body in objects)
+        batch = encode_request(_BATCH_BEGIN, 0, _BATCH_HEADER) + requests + encode_request(_BATCH_END, 0, _BATCH_HEADER)
+        return next((error for error, _ in netlink.iter_errors(self._query(batch))), 0)
+
+    def _query(self, request: bytes) -> bytes:
+        """Returns the responses, which the kernel queues when the request is sent, or the previous one is read."""
+        responses = []
+        try:
+            self._socket.send(request)
+            while True:
+                responses.append(self._socket.recv(DATAGRAM_BYTES))
+        except BlockingIOError:
+            return b"".join(responses)
+        except OSError as error:
+            raise DataPlaneError(f"cannot query nftables: {error.strerror}") from None
+
+
+def concerns_table(event: netlink.NetlinkMessage, table: str) -> bool:
+    """Every event about a table, or about an object in it, has the table's name as its attribute 1."""
+    if event.data[netlink.HEADER_BYTES] != _INET_HEADER[0]:
+        return False
+    return netlink.parse_attributes(event.data, _ATTRIBUTES_OFFSET, {1: 0}).get(0) == f"{table}\0".encode()
+
+
+def _encode_element(value: bytes) -> tuple[bytes, bytes]:
+    """Returns the bytes of a map element before and after its key."""
+    key = encode_nested(1, [_encode_number(1, 0)])
+    element = encode_nested(1, [key, encode_nested(2, [encode_attribute(1, value)])])
+    return element[:_INDEX_OFFSET], element[_INDEX_OFFSET + _INDEX.size :]
+
+
+def _encode_expression(name: str, attributes: list[bytes]) -> bytes:
+    return encode_nested(1, [_encode_text(1, name), encode_nested(2, attributes)])
+
+
+def _encode_text(kind: int, text: str) -> bytes:
+    return encode_attribute(kind, f"{text}\0".encode())
+
+
+def _encode_number(kind: int, number: int) -> bytes:
+    return encode_attribute(kind, number.to_bytes(4))

@@ -1,0 +1,103 @@
+"""Tests whether the backends' responses to the return address reach this gateway.
+
+Health checks come from the host's own address, so they pass without that route. A test contacts a backend from both
+addresses. It fails if only the host's own gets a response, and so says nothing about a backend that is down."""
+
+from __future__ import annotations
+
+import errno
+import select
+import socket
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, suppress
+
+from rocinante.agents.balancer.data_plane import Plan
+from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.return_rules import TEST_PRIORITY
+from rocinante.flows import Backend, format_address
+
+Requests = Mapping[Backend, bytes]
+"""The datagram for each backend, or b"" to connect with TCP."""
+
+
+def contact_backends(requests: Requests) -> dict[Backend, bool]:
+    """Returns whether each backend has responded to the return address. Omits those that have not responded at all."""
+    results: dict[Backend, bool] = {}
+    pending = {}
+    poller = select.poll()
+    with ExitStack() as stack:
+        for backend, datagram in requests.items():
+            family = socket.AF_INET if len(backend.address) == 4 else socket.AF_INET6
+            kind = socket.SOCK_DGRAM if datagram else socket.SOCK_STREAM
+            with suppress(OSError):  # there is no route, or no file descriptor
+                for priority in (TEST_PRIORITY, 0):
+                    sock = stack.enter_context(socket.socket(family, kind | socket.SOCK_NONBLOCK))
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, priority)
+                    with suppress(BlockingIOError):
+                        sock.connect((backend.host, backend.port))
+                    if datagram:
+                        sock.send(datagram)
+                    poller.register(sock, select.POLLIN if datagram else select.POLLOUT)
+                    pending[sock.fileno()] = sock, backend, bool(priority)
+        deadline_s = time.monotonic() + constants.UPKEEP_TIMEOUT_S
+        while pending and (events := poller.poll(max(0.0, 1000 * (deadline_s - time.monotonic())))):
+            for descriptor, _ in events:
+                poller.unregister(descriptor)
+                sock, backend, is_translated = pending.pop(descriptor)
+                error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if not error or (error == errno.ECONNREFUSED and not requests[backend]):
+                    results[backend] = results.get(backend, False) or is_translated
+    return results
+
+
+class ReturnPathCheck:
+    """Tests the backends' hosts in turns, including other datacenters', whose flows may move here."""
+
+    def __init__(
+        self, own: Iterable[bytes], contact: Callable[[Requests], Mapping[Backend, bool]] = contact_backends
+    ) -> None:
+        self._own = {len(address): address for address in own}
+        self._contact = contact
+        self._failures: dict[Backend, int | None] = {}
+        """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
+        self.problem = "the route of the return address has not been tested yet"
+        self.is_broken: bool | None = None
+        """Whether no backend's responses arrive. None until that is known."""
+
+    def run_round(self, plan: Plan) -> None:
+        requests = self._list_requests(plan)
+        failures = {backend: count for backend, count in self._failures.items() if backend in requests}
+        due = [*(backend for backend in requests if backend not in failures), *failures]
+        due = due[: constants.RETURN_TEST_BACKENDS]
+        results = self._contact({backend: requests[backend] for backend in due})
+        for backend in due:
+            previous = failures.pop(backend, None) or 0
+            failures[backend] = None if backend not in results else 0 if results[backend] else previous + 1
+        self._failures = failures
+        failed = [backend for backend, count in failures.items() if count and count >= constants.RETURN_TEST_FAILURES]
+        has_passed = 0 in failures.values()
+        if failed:
+            self.problem = self._describe_failure(min(failed, key=str))
+            self.is_broken = not has_passed
+        elif has_passed or not any(failures.values()):
+            self.problem = ""
+            self.is_broken = False
+
+    def _list_requests(self, plan: Plan) -> Requests:
+        """Chooses one backend of each host, and prefers one that gets new flows."""
+        by_host: dict[bytes, tuple[Backend, bytes]] = {}
+        for is_target in (True, False):
+            for service in plan.values():
+                datagram = check.send if (check := service.config.check) and not check.port else b""
+                for backend in service.targets if is_target else sorted(service.kept, key=str):
+                    if len(backend.address) in self._own:
+                        by_host.setdefault(backend.address, (backend, datagram))
+        return dict(by_host.values())
+
+    def _describe_failure(self, backend: Backend) -> str:
+        address = format_address(self._own[len(backend.address)])
+        return (
+            f"{backend.host} responds to this host, but not to its return address {address}: "
+            f"add a route for {address} to this gateway, and allow that source in the firewalls"
+        )

@@ -1,0 +1,109 @@
+"""Renders the rules of a gateway that has a return address. Performs no I/O.
+
+A *return address* is routed to one gateway, and is the source of the flows that begin there. A flow keeps it at every
+other gateway, so its responses always reach one that has its entry.
+
+A gateway can also be on the path between another gateway and a backend. Such *transit* packets pass untracked: a
+request is already translated and so matches no entry, and a response may precede the copy of its entry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from rocinante.agents.affinity.config import Protocol
+from rocinante.agents.balancer.data_plane import Plan
+from rocinante.agents.conntrack.constants import RETURN_PORTS
+from rocinante.flows import Backend, format_address
+
+TEST_PRIORITY: Final = 0x526F6369
+"""The SO_PRIORITY of the agent's own sockets that get the return address. A mark could match a routing rule."""
+_HEADERS: Final = {4: "ip", 16: "ip6"}
+_ICMP_ERROR_DESTINATIONS: Final = {
+    4: "icmp type destination-unreachable @th,192,32",
+    16: "icmpv6 type { destination-unreachable, packet-too-big } @th,256,128",
+}
+"""Selects the destination address of the packet that an ICMP error quotes."""
+
+
+class ReturnPaths(NamedTuple):
+    own: frozenset[bytes] = frozenset()
+    """At most one address of each family."""
+    others: frozenset[bytes] = frozenset()
+    transit_interfaces: frozenset[int] = frozenset()
+    """The indexes of the interfaces that lead to other gateways, and not to the clients."""
+
+
+NO_RETURN_PATHS: Final = ReturnPaths()
+
+
+def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, ...]]:
+    if not paths.own:
+        return {}
+    transit: list[str] = []
+    returns = []
+    for size, header in _HEADERS.items():
+        if addresses := _format_addresses(paths.own | paths.others, size):
+            transit += _build_transit_rules(plan, paths, size)
+            transit.append(f"iif != lo {header} saddr {addresses} drop")
+            returns.append(f"ct state invalid,new {header} daddr {addresses} drop")  # the router would send it back
+    sources = tuple(rule for address in sorted(paths.own) for rule in _build_source_rules(plan, address))
+    return {"sources": sources, "transit": tuple(transit), "returns": tuple(returns)}
+
+
+def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
+    header = _HEADERS[len(address)]
+    translation = f"snat {header} to {Backend(address, RETURN_PORTS[0])}-{RETURN_PORTS[-1]}"
+    frontends = [frontend for service in plan.values() for frontend in service.config.frontends]
+    for protocol in (Protocol.TCP, Protocol.UDP):
+        match = f"meta nfproto ipv{4 if len(address) == 4 else 6} meta l4proto {protocol}"
+        yield f"{match} meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x} {translation}"
+        ports: dict[str, list[str]] = {}
+        for item in frontends:
+            if item.protocol is protocol and len(item.address.address) == len(address):
+                ports.setdefault(item.address.host, []).append(str(item.address.port))
+        for host, numbers in ports.items():  # nft 1.0.6 cannot list a concatenation of these two fields
+            original = f"ct original {header} daddr {host} ct original proto-dst {_format_set(numbers)}"
+            yield f"{match} ct status dnat {original} {translation}"
+
+
+def _build_transit_rules(plan: Plan, paths: ReturnPaths, size: int) -> Iterator[str]:
+    header = _HEADERS[size]
+    interfaces = _format_set(map(str, paths.transit_interfaces))
+    backends = _format_endpoints(_list_backend_ports(plan), size)
+    others = _format_addresses(paths.others, size)
+    if not (interfaces and backends and others):
+        return
+    addresses = [address for address in paths.own | paths.others if len(address) == size]
+    yield (
+        f"iif {interfaces} {header} saddr {_format_addresses(addresses, size)} "
+        f"meta l4proto {{ tcp, udp }} {header} daddr . th dport {backends} notrack accept"
+    )
+    quoted = _format_set(f"0x{address.hex()}" for address in addresses)
+    yield f"iif {interfaces} {_ICMP_ERROR_DESTINATIONS[size]} {quoted} notrack accept"
+    # The routes decide who holds an address. This gateway has inherited one that it has no route to, or only a route
+    # back to where the response came from.
+    yield (
+        f"{header} daddr {others} meta l4proto {{ tcp, udp }} {header} saddr . th sport {backends} "
+        f"fib saddr . iif oif exists fib daddr oif {interfaces} fib daddr . iif oif missing notrack"
+    )
+
+
+def _list_backend_ports(plan: Plan) -> Iterator[Backend]:
+    for service in plan.values():
+        for backend in (*service.targets, *service.kept, *service.ending):
+            yield from (Backend(backend.address, port) for port in (backend.port, *service.config.extra_ports))
+
+
+def _format_addresses(addresses: Iterable[bytes], size: int) -> str:
+    return _format_set(format_address(address) for address in addresses if len(address) == size)
+
+
+def _format_endpoints(endpoints: Iterable[Backend], size: int) -> str:
+    return _format_set(f"{item.host} . {item.port}" for item in endpoints if len(item.address) == size)
+
+
+def _format_set(elements: Iterable[str]) -> str:
+    """Returns "" for an empty set, which nft does not accept."""
+    text = ", ".join(sorted(set(elements)))
+    return text and f"{{ {text} }}"

@@ -1,0 +1,48 @@
+"""Looks up routes over rtnetlink, without sending a packet."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from rocinante.agents.conntrack import netlink
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
+
+_NEW_ROUTE: Final = 24
+_GET_ROUTE: Final = 26
+_FIB_MATCH: Final = 0x2000
+"""Requests the whole route, with all its next hops."""
+_ROUTE_HEADER: Final = struct.Struct("=BB6xI")
+_NEXT_HOP: Final = struct.Struct("=H2xi")
+_DESTINATION: Final = 1
+_INTERFACE: Final = 4
+_MULTIPATH: Final = 9
+_RESERVED_ADDRESSES: Final = (socket.inet_aton("255.0.0.1"), socket.inet_pton(socket.AF_INET6, "3fff::1"))
+"""Only a default route covers them."""
+
+
+def find_transit_interfaces(return_addresses: Iterable[bytes]) -> frozenset[int]:
+    """Returns the interfaces through which these addresses are routed. One with a default route is excluded, because
+    clients can send from any address there. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        public = {index for address in _RESERVED_ADDRESSES for index in _list_interfaces(sock, address)}
+        return frozenset(index for address in return_addresses for index in _list_interfaces(sock, address)) - public
+
+
+def _list_interfaces(sock: socket.socket, address: bytes) -> Iterator[int]:
+    header = _ROUTE_HEADER.pack(socket.AF_INET if len(address) == 4 else socket.AF_INET6, 8 * len(address), _FIB_MATCH)
+    sock.send(netlink.encode_request(_GET_ROUTE, 0, header + netlink.encode_attribute(_DESTINATION, address)))
+    response = sock.recv(DATAGRAM_BYTES)
+    if netlink.peek_message_type(response) != _NEW_ROUTE:  # the address is unreachable
+        return
+    found = netlink.parse_attributes(response, netlink.HEADER_BYTES + len(header), {_INTERFACE: 0, _MULTIPATH: 1})
+    if 0 in found:
+        yield int.from_bytes(found[0], sys.byteorder)
+    next_hops = found.get(1, b"")
+    while next_hops:
+        length, index = _NEXT_HOP.unpack_from(next_hops)
+        yield index
+        next_hops = next_hops[netlink.align_length(length) :]
