@@ -44,8 +44,8 @@ help-all: ## Show all targets
 run: setup ## Start a local three-node cluster with sample traffic (ARGS=--no-sample-traffic)
 	@exec .venv/bin/rocinante dev --sample-traffic $(ARGS)
 
-demo: setup ## Demonstrate load balancer failover; as root, also gateway failover and a drain
-	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived curl
+demo: setup ## Demonstrate load balancer failover; as root, also gateways, a drain and a move between datacenters
+	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived curl bird2
 	@$(PY) -m tests.e2e.demo
 
 test: setup-dev ## Run the fast tests (ARGS="-k name")
@@ -191,10 +191,10 @@ soak: setup-dev ## Check that memory and disk usage stay flat under sustained wr
 
 ##@ Integration with other software
 
-gateways: setup-dev ## Test failover between up to five active gateways (root; 2 minutes)
+gateways: setup-dev ## Test failover between up to five active gateways, and across a slow WAN (root; 5 minutes)
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py \
-		tests/integration/agents/conntrack/test_readiness.py $(ARGS)
+		tests/integration/agents/conntrack/test_readiness.py tests/e2e/layer4 $(ARGS)
 
 ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 10 minutes; ARGS="-k reboot")
 	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
@@ -308,9 +308,12 @@ bench-connections: setup-dev ## Measure the cost of counting 50,000 open connect
 	@$(BOOTSTRAP) apt wrk
 	$(PY) -m tests.benchmarks.connections $(ARGS)
 
-bench-gateway: setup-dev ## Compare a balancing gateway with static nftables rules and conntrackd (root; 3 minutes)
-	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd
+bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure route moves and firewall reloads (root; 6 minutes)
+	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2
 	$(PY) -m tests.benchmarks.gateway $(ARGS)
+ifeq ($(ARGS),)
+	$(PY) -m tests.benchmarks.gateway_outages
+endif
 
 bench-sessions: setup-dev current-proxies ## Compare the affinity agent with each proxy's own stickiness, and with Redis (4 minutes; ARGS="--row nginx")
 	@$(BOOTSTRAP) apt-test

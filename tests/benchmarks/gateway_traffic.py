@@ -1,6 +1,6 @@
 """Creates and observes the TCP connections of the gateway benchmark. Runs as a script in the lab's namespaces.
 
-    gateway_traffic.py serve ADDRESS
+    gateway_traffic.py serve ADDRESS [SOURCE-PREFIX]
     gateway_traffic.py churn SERVICE-ADDRESS SECONDS SOURCE-ADDRESS...
     gateway_traffic.py fill SERVICE-ADDRESS COUNT SOURCE-ADDRESS...
     gateway_traffic.py probe SERVICE-ADDRESS SOURCE-ADDRESS...
@@ -31,13 +31,13 @@ _SOURCE_PORTS: Final = range(1025, 65536)
 _POLL_S: Final = 0.005
 
 
-def serve(address: str) -> NoReturn:
+def serve(address: str, source_prefix: str = SOURCE_PREFIX) -> NoReturn:
     listeners = {socket.create_server((address, port), backlog=4096): port for port in (CHURN_PORT, FILL_PORT)}
     while True:
         for listener in select.select(list(listeners), [], [])[0]:
             connection, (peer, _) = listener.accept()
             with connection:
-                if listeners[listener] == FILL_PORT and peer.startswith(SOURCE_PREFIX):  # not a health check
+                if listeners[listener] == FILL_PORT and peer.startswith(source_prefix):  # not a health check
                     connection.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
 
 
@@ -73,8 +73,8 @@ def await_count(count: int) -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["serve", address]:
-            serve(address)
+        case ["serve", address, *prefix]:
+            serve(address, *prefix)
         case ["churn", address, seconds, *sources]:
             churn(address, float(seconds), sources)
         case ["fill", address, count, *sources]:

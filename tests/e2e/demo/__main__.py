@@ -1,4 +1,4 @@
-"""`make demo`: runs two load balancer scenarios and, as root, four gateway scenarios. Exits with 0 if all end as
+"""`make demo`: runs two load balancer scenarios and, as root, five gateway scenarios. Exits with 0 if all end as
 expected."""
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from pathlib import Path
 from rocinante.tools.netns.network import NetnsError
 from tests.e2e.demo import balancers
 from tests.e2e.demo.drain import DrainScene
+from tests.e2e.demo.routed import run_route_move
 from tests.e2e.demo.scenes import DemoLab, FailoverResult, Transfer
 from tests.e2e.demo.screen import DemoScreen
 
@@ -58,8 +59,9 @@ def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
     """Runs the gateway scenarios, which require root. Returns whether all ended as expected."""
     screen.print_line(_INTRODUCTION)
     with DemoLab(directory) as lab:
-        scenarios = (run_without_agents, run_with_agents, run_datacenter_failure, run_drain)
+        scenarios = (run_without_agents, run_with_agents, run_drain)
         outcomes = [scenario(lab, screen) for scenario in scenarios]
+    outcomes += [run_routed(directory, screen, has_agents=has_agents) for has_agents in (False, True)]
     screen.print_line(
         "How to set this up: docs/conntrack.md and docs/tcp-udp.md. The demo's namespaces and processes have been "
         "removed."
@@ -86,27 +88,35 @@ def run_without_agents(lab: DemoLab, screen: DemoScreen) -> bool:
 
 def run_with_agents(lab: DemoLab, screen: DemoScreen) -> bool:
     screen.start_scenario("4  With Rocinante's agent, a gateway is killed")
-    lab.add_datacenters("dc1", "dc2")
-    first, *_ = lab.add_gateways("dc1", "dc1", "dc2")
+    lab.add_datacenters("dc1")
+    first, *_ = lab.add_gateways("dc1", "dc1")
     result = lab.run_failover(first.power_off, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
     return _report_survival(result, screen, "gateway2")
 
 
-def run_datacenter_failure(lab: DemoLab, screen: DemoScreen) -> bool:
-    screen.start_scenario("5  A datacenter is killed: gateway2 and the Rocinante cluster in dc1")
-
-    def kill_dc1() -> None:
-        lab.gateways[1].power_off()
-        lab.kill_datacenter("dc1")
-
-    result = lab.run_failover(kill_dc1, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
-    return _report_survival(result, screen, "gateway3 in dc2")
+def run_routed(directory: Path, screen: DemoScreen, *, has_agents: bool) -> bool:
+    title = "7  With Rocinante" if has_agents else "6  Without Rocinante"
+    screen.start_scenario(f"{title}, BGP moves a service to another datacenter")
+    result = run_route_move(
+        directory / ("routed" if has_agents else "static"),
+        has_agents=has_agents,
+        megabytes=_DOWNLOAD_MB,
+        idle_timeout_s=3.0,
+        on_progress=screen.print_progress,
+    )
+    has_survived = result.transfers[0].is_complete
+    if has_survived:
+        text = f"The download continued through dc2 after a pause of {result.gap_s:.2f} s."
+    else:
+        text = "The gateway in dc2 did not know the connection, so the download broke."
+    screen.end(result, text, is_success=has_survived)
+    return has_survived == has_agents
 
 
 def run_drain(lab: DemoLab, screen: DemoScreen) -> bool:
-    screen.start_scenario("6  A gateway balances, and a backend is drained (0.2 s per character)")
+    screen.start_scenario("5  A gateway balances, and a backend is drained (0.2 s per character)")
     lab.remove_gateways()
-    result = DrainScene(lab, "dc2", screen.print_progress).run(_DOWNLOAD_MB)
+    result = DrainScene(lab, "dc1", screen.print_progress).run(_DOWNLOAD_MB)
     complete = sum(transfer.is_complete for _, transfer in result.transfers)
     text = (
         "`backend drain --wait` returned after downloads 1 and 2 had finished. "

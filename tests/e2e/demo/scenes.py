@@ -149,18 +149,32 @@ class DemoLab(BalancerLab):
     ) -> FailoverResult:
         """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each
         has completed or failed."""
-        result = FailoverResult([self.start_transfer(spec, megabytes, idle_timeout_s) for spec in specs])
-        started_s, flowing_s = time.monotonic(), 0.0
-        while sum(download.poll_output() for download in result.transfers):
-            now_s = time.monotonic() - started_s
-            if not all(download.bytes and download.bytes[-1] for download in result.transfers):
-                flowing_s = now_s
-            elif not result.failed_at_s and now_s >= flowing_s + after_s:
-                result.failed_at_s = now_s
-                inject_failure()
-            owner = next((gateway.name for gateway in self.gateways if gateway.alive and gateway.active), "")
-            if not result.address_owners or result.address_owners[-1][1] != owner:
-                result.address_owners.append((time.monotonic() - started_s, owner))
-            on_progress(result)
-            time.sleep(POLL_S)
-        return result
+        transfers = [self.start_transfer(spec, megabytes, idle_timeout_s) for spec in specs]
+        return watch_failover(transfers, inject_failure, self._find_owner, after_s, on_progress)
+
+    def _find_owner(self) -> str:
+        return next((gateway.name for gateway in self.gateways if gateway.alive and gateway.active), "")
+
+
+def watch_failover(
+    transfers: list[Transfer],
+    inject_failure: Callable[[], None],
+    find_owner: Callable[[], str],
+    after_s: float,
+    on_progress: Callable[[FailoverResult], None],
+) -> FailoverResult:
+    result = FailoverResult(transfers)
+    started_s, flowing_s = time.monotonic(), 0.0
+    while sum(download.poll_output() for download in result.transfers):
+        now_s = time.monotonic() - started_s
+        if not all(download.bytes and download.bytes[-1] for download in result.transfers):
+            flowing_s = now_s
+        elif not result.failed_at_s and now_s >= flowing_s + after_s:
+            result.failed_at_s = now_s
+            inject_failure()
+        owner = find_owner()
+        if not result.address_owners or result.address_owners[-1][1] != owner:
+            result.address_owners.append((time.monotonic() - started_s, owner))
+        on_progress(result)
+        time.sleep(POLL_S)
+    return result

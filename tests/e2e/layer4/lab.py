@@ -3,36 +3,30 @@
 from __future__ import annotations
 
 import json
-import re
 import shlex
 import subprocess
-import sys
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 import yaml
 
-from rocinante.tools.netns.gateway import SERVER, VIRTUAL_ADDRESSES, LabGateway
+from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4 import clients
+from tests.e2e.layer4.sites import TIMEOUT_S, print_logs, read_example
 from tests.support.balancer_lab import BalancerLab
 from tests.support.polling import wait_until
-from tests.support.tools import ROOT
 
 SERVICES_PATH: Final = "/etc/rocinante/services.yaml"
 KINDS: Final = ("mqtt", "turn")
 """The names of the example's services, and the kinds of clients."""
-TIMEOUT_S: Final = 90.0
 _POLL_S: Final = 0.2
-_LOG_TAIL_LINES: Final = 25
 
 
 def load_example(title: str) -> str:
     """Returns the manual's block that begins with this comment, with the lab's addresses."""
-    page = (ROOT / "docs" / "tcp-udp.md").read_text()
-    (text,) = re.findall(rf"^```\w+\n# {re.escape(title)}\n(.*?)^```", page, re.M | re.S)
-    return str(text).replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
+    return read_example(title).replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
 
 
 class ClientState(NamedTuple):
@@ -49,10 +43,13 @@ class ClientState(NamedTuple):
 class Clients:
     """Controls the process that runs all clients. Each has its own address, because that is the key of a session."""
 
-    def __init__(self, host: NamespaceHost, log: Path) -> None:
+    def __init__(self, host: NamespaceHost, log: Path, service: str, prefix: str) -> None:
+        """`prefix` begins the addresses of the clients. The peer of the TURN clients is on the same network."""
         self._host = host
+        self._prefix = prefix
+        host.start_python("-I", "-S", clients.__file__, "echo", f"{prefix}2", log=log)
         self._process = host.start_python(
-            "-I", "-S", clients.__file__, "run", VIRTUAL_ADDRESSES[0], SERVER, log=log, pipe=True
+            "-I", "-S", clients.__file__, "run", service, f"{prefix}2", log=log, pipe=True
         )
 
     def read(self, command: str = "status") -> dict[str, ClientState]:
@@ -65,7 +62,7 @@ class Clients:
     def join(self, count: int) -> dict[str, str]:
         """Starts `count` more clients of each kind, and returns their backends."""
         first = 100 + len(self.read()) // len(KINDS)
-        sources = {f"{kind}{n}": (kind, f"10.1.0.{n}") for n in range(first, first + count) for kind in KINDS}
+        sources = {f"{kind}{n}": (kind, f"{self._prefix}{n}") for n in range(first, first + count) for kind in KINDS}
         self._host.run_ip_batch(*(f"address replace {source}/24 dev eth0" for _, source in sources.values()))
         for name, (kind, source) in sources.items():
             self.read(f"join {name} {kind} {source}")
@@ -111,14 +108,15 @@ class Clients:
 class Backend:
     """A host that runs Mosquitto and coturn."""
 
-    def __init__(self, host: NamespaceHost, address: str, directory: Path) -> None:
+    def __init__(self, host: NamespaceHost, address: str, directory: Path, setup: str = "") -> None:
+        self._setup = setup
         self.address = address
         self._host, self._directory = host, directory
         directory.mkdir()
 
     def start(self) -> None:
         self._host.run_ip_batch("link set eth0 up")
-        self._host.run("sh", "-c", load_example("on a backend"))
+        self._host.run("sh", "-c", self._setup)
         config = self._directory / "mosquitto.conf"
         # A process that changes its user would outlive a test run that is killed.
         settings = ["user root", f"auto_id_prefix broker-{self.address}-", "allow_anonymous true", "log_type error"]
@@ -150,8 +148,7 @@ class ServiceLab(BalancerLab):
             self.services_file.write_text(load_example(SERVICES_PATH))
             entries = yaml.safe_load(self.services_file.read_text())["services"]["mqtt"]["backends"]
             self.backends = [self._start_backend(entry.partition(":")[0]) for entry in entries]
-            self._server.start_python("-I", "-S", clients.__file__, "echo", SERVER, log=self.directory / "peer.log")
-            self.clients = Clients(self._user, self.directory / "clients.log")
+            self.clients = Clients(self._user, self.directory / "clients.log", VIRTUAL_ADDRESSES[0], "10.1.0.")
         except BaseException:
             super().__exit__()
             raise
@@ -160,12 +157,12 @@ class ServiceLab(BalancerLab):
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)
         if any(error):
-            for log in sorted(self.directory.rglob("*.log")):
-                tail = log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
-                print(f"--- {log}", *tail, sep="\n", file=sys.stderr)
+            print_logs(self.directory)
 
     def _start_backend(self, address: str) -> Backend:
-        backend = Backend(self.add_backend_host(address), address, self.directory / address)
+        backend = Backend(
+            self.add_backend_host(address), address, self.directory / address, load_example("on a backend")
+        )
         backend.start()
         return backend
 

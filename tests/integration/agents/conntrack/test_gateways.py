@@ -9,6 +9,7 @@ import pytest
 
 from rocinante.agents.control_client import send_control_request
 from tests.e2e.demo.drain import DrainScene
+from tests.e2e.demo.routed import run_route_move
 from tests.e2e.demo.scenes import TRANSFER_SPECS, DemoLab
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
@@ -44,3 +45,16 @@ def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
 
         drain = DrainScene(stage, "dc1").run(megabytes=1.2)
         assert drain.is_as_expected, (drain, [transfer.end for _, transfer in drain.transfers])
+
+
+@requires("bird")
+@pytest.mark.parametrize("has_agents", [False, True])
+def test_download_survives_a_move_to_another_datacenter_only_with_agent(
+    tmp_path_factory: pytest.TempPathFactory, has_agents: bool
+) -> None:
+    megabytes, idle_timeout_s = (1.7, 30.0) if has_agents else (20.0, 3.0)
+    result = run_route_move(
+        tmp_path_factory.mktemp("lab"), has_agents=has_agents, megabytes=megabytes, idle_timeout_s=idle_timeout_s
+    )
+    assert result.address_owners[-1][1] == "in dc2"
+    assert all(transfer.is_complete == has_agents for transfer in result.transfers)

@@ -1,0 +1,162 @@
+"""Echo servers and their clients, whose sockets belong to the test's own process. A client never reconnects."""
+
+from __future__ import annotations
+
+import itertools
+import select
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Any, Final
+
+from rocinante.tools.netns.network import NamespaceHost
+from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S
+from tests.support.namespaces import enter_namespace
+
+PORT: Final = 7000
+TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+_IDENTIFY: Final = b"who"
+"""The server responds with its own address and the one that it sees for the client."""
+_RETRANSMIT_S: Final = 0.3
+_message_numbers = itertools.count()
+
+
+def describe_services(hosts: Sequence[str], **settings: object) -> dict[str, Any]:
+    listen = dict.fromkeys(SERVICE_V6 if ":" in host else SERVICE for host in hosts)
+    common = {"listen": list(map(_add_port, listen)), "backends": list(map(_add_port, hosts)), **settings}
+    return {"stream": {"protocol": "tcp", **common}, "datagram": {"protocol": "udp", "check": {"send": "?"}, **common}}
+
+
+def _add_port(host: str) -> str:
+    return f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"
+
+
+def open_socket(host: NamespaceHost, kind: int, address: str, port: int = 0) -> socket.socket:
+    with enter_namespace(host):
+        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, bool(port))
+    sock.bind((address, port))
+    return sock
+
+
+class EchoServer:
+    def __init__(self, host: NamespaceHost, address: str) -> None:
+        self._address = address
+        self._sockets = [open_socket(host, kind, address, PORT) for kind in (TCP, UDP)]
+        self._sockets[0].listen(1024)
+        self.connections: set[socket.socket] = set()
+        """The open connections of clients, without the health checks."""
+        self.datagrams: set[bytes] = set()
+        _start_thread(self._accept, self._sockets[0])
+        _start_thread(self._echo_datagrams, self._sockets[1])
+
+    def stop_listening(self) -> None:
+        """Keeps serving the open connections, as in a graceful stop."""
+        _shut_down(self._sockets)
+
+    def close(self) -> None:
+        _shut_down([*self._sockets, *self.connections])
+
+    def _respond(self, data: bytes, peer: tuple[str, int]) -> bytes:
+        return f"{self._address} {peer[0]}".encode() if data == _IDENTIFY else data
+
+    def _accept(self, listener: socket.socket) -> None:
+        while True:
+            _start_thread(self._echo_stream, listener.accept()[0])
+
+    def _echo_stream(self, connection: socket.socket) -> None:
+        try:
+            while data := connection.recv(65_536):
+                self.connections.add(connection)
+                connection.sendall(self._respond(data, connection.getpeername()))
+        finally:
+            self.connections.discard(connection)
+
+    def _echo_datagrams(self, sock: socket.socket) -> None:
+        while (received := sock.recvfrom(65_536))[1]:
+            self.datagrams.add(received[0])
+            with suppress(OSError):
+                sock.sendto(self._respond(*received), received[1])
+
+
+def _start_thread(serve: Callable[[socket.socket], None], sock: socket.socket) -> None:
+    def run() -> None:
+        with sock, suppress(OSError):
+            serve(sock)
+
+    threading.Thread(target=run, name="test-echo", daemon=True).start()
+
+
+def _shut_down(sockets: Iterable[socket.socket]) -> None:
+    for sock in sockets:
+        with suppress(OSError):
+            sock.shutdown(socket.SHUT_RDWR)
+
+
+class Flow:
+    """One TCP connection or UDP flow."""
+
+    def __init__(self, host: NamespaceHost, kind: int, source: str) -> None:
+        self.kind = kind
+        self.source = source
+        self.retransmissions = 0
+        self.socket = open_socket(host, kind, source)
+        self.socket.settimeout(TIMEOUT_S if kind == TCP else _RETRANSMIT_S)
+        self.socket.connect((SERVICE_V6 if ":" in source else SERVICE, PORT))
+        self.backend, self.seen_as = self.identify()
+
+    def identify(self) -> list[str]:
+        return self._request(_IDENTIFY, lambda response: b" " in response).decode().split()
+
+    def assert_works(self, size: int = 10) -> None:
+        """Asserts that data passes both ways, and that the backend and its view of the client have not changed."""
+        message = str(next(_message_numbers)).encode().ljust(size, b".")
+        self._request(message, message.__eq__)
+        assert self.identify() == [self.backend, self.seen_as]
+
+    def _request(self, message: bytes, is_complete: Callable[[bytes], bool]) -> bytes:
+        response = b""
+        if self.kind == TCP:
+            self.socket.sendall(message)
+            while not is_complete(response):
+                data = self.socket.recv(65_536)
+                assert data, "the connection was closed"
+                response += data
+            return response
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            with suppress(OSError):
+                self.socket.send(message)
+                while not is_complete(response):
+                    response = self.socket.recv(65_536)
+                return response
+            self.retransmissions += 1
+        raise TimeoutError(f"no response for {self.socket}")
+
+    @property
+    def is_reset(self) -> bool:
+        poller = select.poll()
+        poller.register(self.socket, select.POLLERR)
+        return bool(poller.poll(0))
+
+    def abort(self) -> None:
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.close()
+
+    def close(self) -> None:
+        self.socket.close()
+
+
+def open_flows(
+    stack: ExitStack, host: NamespaceHost, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP)
+) -> list[Flow]:
+    host.run_ip_batch(*(f"address replace {source} dev eth0{' nodad' * (':' in source)}" for source in sources))
+    return [stack.enter_context(closing(Flow(host, kind, source))) for source in sources for kind in kinds]
+
+
+def assert_all_work(flows: Iterable[Flow], size: int = 10) -> None:
+    for flow in flows:
+        flow.assert_works(size)

@@ -1,0 +1,203 @@
+"""The two routed datacenters of docs/tcp-udp.md. BIRD provides all routes between the routers and to the gateways.
+
+    clients --- internet --- router1 --- gateways 10.1.1.11 and .12 (ECMP), backends 10.1.0.0/24, node 10.1.2.10
+                   |            | WAN
+                   `-------- router2 --- gateway 10.2.1.11, backends 10.2.0.0/24, node 10.2.2.10
+
+The internet prefers dc1, and has no route to a return address. 10.A.B.C also has the address 2001:db8:A:B::C."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+from rocinante.tools.netns.network import NamespaceHost
+from tests.e2e.layer4.sites import DOCS, SERVICE, SERVICE_V6, Gateway, Node, SiteLab, enable_forwarding, read_example
+from tests.support.delayed_link import DelayedLink
+
+CLIENT_PREFIX: Final = "10.100.0."
+GATEWAYS: Final = ((1, 1), (1, 2), (2, 1))
+"""The site of each gateway, and its number there."""
+_ROUTER_CONFIG: Final = """
+log stderr all;
+protocol device {}
+protocol direct { ipv4; ipv6; interface "lan*"; }
+protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
+protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
+protocol bfd { interface "*" { interval 200 ms; multiplier 4; }; }
+function is_return_address() {
+    if net.type = NET_IP4 then return net ~ [ 10.255.0.0/16+ ];
+    return net ~ [ 2001:db8:255::/48+ ];
+}
+filter public1 { if is_return_address() then reject; accept; }
+filter public2 { if is_return_address() then reject; bgp_path.prepend(65002); bgp_path.prepend(65002); accept; }
+"""
+
+
+def to_ipv6(address: str) -> str:
+    return "2001:db8:{}:{}::{}".format(*address.split(".")[1:])
+
+
+def _attach(bridge: str, address: str) -> tuple[str, ...]:
+    return bridge, f"{address}/24", f"{to_ipv6(address)}/64"
+
+
+def _format_sessions(name: str, local_as: int, address: str, remote_as: int, export: str) -> str:
+    return "".join(
+        f"protocol bgp {name}_{version} {{ local as {local_as}; neighbor {neighbor} as {remote_as}; bfd; "
+        f"graceful restart off; connect delay time 1; connect retry time 2; error wait time 1, 2; "
+        f"ipv{version} {{ import all; export {export}; }}; }}\n"
+        for version, neighbor in ((4, address), (6, to_ipv6(address)))
+    )
+
+
+class RoutedLab(SiteLab):
+    """Starts the routers and the clusters. `wan_delay_s` applies to each direction."""
+
+    def __init__(self, directory: Path, *, wan_delay_s: float = 0.0, wan_mtu: int = 1500) -> None:
+        super().__init__(directory)
+        self._wan_delay_s = wan_delay_s
+        self._wan_mtu = wan_mtu
+        self.backends: dict[str, NamespaceHost] = {}
+
+    def build(self) -> None:
+        bridges = (f"{name}{site}" for site in (1, 2) for name in ("up", "back", "gate", "node"))
+        self.network.add_bridges("users", "wan", *bridges)
+        self.clients = self._add_host("clients", "users", f"{CLIENT_PREFIX}2")
+        uplinks = {f"up{site}": _attach(f"up{site}", f"10.{site}.8.1") for site in (1, 2)}
+        self.internet = self.network.add_host("internet", lan0=_attach("users", f"{CLIENT_PREFIX}1"), **uplinks)
+        self.routers = {site: self._add_router(site) for site in (1, 2)}
+        if self._wan_delay_s:
+            self.enter_context(closing(DelayedLink(*self.routers.values(), "wan0", self._wan_delay_s)))
+        sessions = (
+            _format_sessions(f"dc{site}", 64500, f"10.{site}.8.2", 65000 + site, "where source = RTS_DEVICE")
+            for site in (1, 2)
+        )
+        self._start_router(self.internet, f"{CLIENT_PREFIX}1", "".join(sessions))
+        for site in (1, 2):
+            self._configure_router(site)
+        addresses = {f"dc{site}": f"10.{site}.2.10" for site in (1, 2)}
+        self.nodes = {
+            site: Node(self._add_host(name, f"node{site}", address), self.directory, addresses)
+            for site, (name, address) in enumerate(addresses.items(), 1)
+        }
+
+    def _add_host(self, name: str, bridge: str, address: str) -> NamespaceHost:
+        host = self.network.add_host(name, eth0=_attach(bridge, address))
+        router = f"{address.rpartition('.')[0]}.1"
+        host.run_ip_batch(f"route add default via {router}", f"route add ::/0 via {to_ipv6(router)}")
+        return host
+
+    def _add_router(self, site: int) -> NamespaceHost:
+        names = enumerate(("back", "gate", "node"))
+        interfaces = {f"lan{number}": _attach(f"{name}{site}", f"10.{site}.{number}.1") for number, name in names}
+        if not self._wan_delay_s:
+            interfaces["wan0"] = ("wan",)
+        return self.network.add_host(f"router{site}", up0=_attach(f"up{site}", f"10.{site}.8.2"), **interfaces)
+
+    def _configure_router(self, site: int) -> None:
+        address = f"10.9.9.{site}"
+        self.routers[site].run_ip_batch(
+            f"link set wan0 mtu {self._wan_mtu} up",
+            f"address add {address}/24 dev wan0",
+            f"address add {to_ipv6(address)}/64 dev wan0 nodad",
+        )
+        sessions = _format_sessions("uplink", 65000 + site, f"10.{site}.8.1", 64500, f"filter public{site}")
+        sessions += _format_sessions("wan", 65000 + site, f"10.9.9.{3 - site}", 65003 - site, "all")
+        for number in (number for other, number in GATEWAYS if other == site):
+            sessions += _format_sessions(f"gateway{number}", 65000 + site, f"10.{site}.1.1{number}", 65010, "none")
+        self._start_router(self.routers[site], address, sessions)
+
+    def _start_router(self, host: NamespaceHost, router_id: str, sessions: str) -> None:
+        enable_forwarding(host)
+        self._start_bird(host, f"router id {router_id};{_ROUTER_CONFIG}{sessions}")
+
+    def _start_bird(self, host: NamespaceHost, config: str) -> None:
+        base = self.directory / f"{host.name}-bird"
+        base.with_suffix(".conf").write_text(config)
+        command = ["nice", "-n", "-10", "bird", "-f", "-c", f"{base}.conf", "-s", f"{base}.ctl"]  # BFD must be on time
+        host.start(*command, log=base.with_suffix(".log"))
+
+    def add_backends(self) -> None:
+        for site in (1, 2):
+            for number in (21, 22):
+                address = f"10.{site}.0.{number}"
+                self.backends[address] = self._add_host(f"backend{site}{number}", f"back{site}", address)
+
+    def add_gateway(self, site: int, number: int) -> Gateway:
+        """Boots a gateway with BIRD, but without Rocinante's processes."""
+        address = f"10.{site}.1.1{number}"
+        *_, option, own = shlex.split(read_example("/etc/default/rocinante-conntrack on a routed gateway"))
+        own = own.replace(".1.1", f".{site}.{number}")
+        host = self._add_host(f"gateway{site}{number}", f"gate{site}", address)
+        gateway = Gateway(host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)])
+        config = (DOCS / "examples" / "bird.conf").read_text().replace("65001", str(65000 + site))
+        config = config.replace("10.1.1.11;", f"{address};").replace("10.1.1.1;", f"10.{site}.1.1;")
+        self._start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
+        self.gateways.append(gateway)
+        return gateway
+
+    def start_rocinante(self, gateway: Gateway) -> None:
+        gateway.start_agent()
+        command = ["-m", "rocinante", "agent", "conntrack", "announce", f"--control={gateway.control}"]
+        gateway.host.start_python(*command, log=gateway.directory / "announce.log")
+
+    def start_gateways(self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0) -> None:
+        """Starts all gateways with the services of their site, and waits until the traffic goes to dc1."""
+        for site, number in GATEWAYS:
+            gateway = self.add_gateway(site, number)
+            gateway.write_services(describe_services(site))
+            if timeouts_s:
+                gateway.shorten_timeouts(timeouts_s)
+            self.start_rocinante(gateway)
+        self.wait_until_healthy()
+        self.wait_for("the links are live", lambda: all(node.has_live_links for node in self.nodes.values()))
+        self.wait_for_route(self.routers[1], SERVICE, "10.1.1.11", "10.1.1.12")
+        self.wait_for_route(self.routers[2], SERVICE, "10.2.1.11")
+        self.wait_for_route(self.internet, SERVICE, "10.1.8.2")
+        self.wait_for(
+            "the gateways announce all return addresses",
+            lambda: all(self.list_announced(item).count("10.255.") == len(GATEWAYS) for item in self.gateways),
+        )
+
+    def list_announced(self, gateway: Gateway) -> str:
+        return self.run_birdc(gateway.host, "show route export router4")
+
+    def run_birdc(self, host: NamespaceHost, command: str) -> str:
+        return host.run("birdc", "-s", f"{self.directory}/{host.name}-bird.ctl", command)
+
+    def list_next_hops(self, router: NamespaceHost, address: str) -> set[str]:
+        routes = json.loads(router.run("ip", "-6" if ":" in address else "-4", "-json", "route", "show", address))
+        return {hop["gateway"] for route in routes for hop in route.get("nexthops", [route])}
+
+    def wait_for_route(self, router: NamespaceHost, address: str, *next_hops: str) -> None:
+        self.wait_for(
+            f"{router.name} routes {address} to {next_hops}",
+            lambda: self.list_next_hops(router, address) == {*next_hops},
+        )
+
+    def route_to(self, site: int) -> None:
+        """Takes dc1's uplink out of service, or returns it."""
+        self.run_birdc(self.routers[1], f'{"enable" if site == 1 else "disable"} "uplink*"')
+        self.wait_for_route(self.internet, SERVICE, f"10.{site}.8.2")
+        if self.list_next_hops(self.routers[site], SERVICE_V6):
+            self.wait_for_route(self.internet, SERVICE_V6, to_ipv6(f"10.{site}.8.2"))
+
+    def partition_clusters(self, *, is_partitioned: bool) -> None:
+        self.nodes[2].host.run_ip_batch(f"route {'add' if is_partitioned else 'delete'} blackhole 10.1.2.10")
+        self.wait_for(
+            "the links follow", lambda: all(node.has_live_links != is_partitioned for node in self.nodes.values())
+        )
+
+    def lose_dc1(self) -> None:
+        """Stops all its hosts without a packet to anybody."""
+        self.routers[1].run_ip_batch("link set wan0 down", "link set up0 down")
+        self.routers[1].kill()
+        for gateway in [gateway for gateway in self.gateways if gateway.node is self.nodes[1]]:
+            self.power_off(gateway)
+        for host in (self.nodes[1].host, self.backends["10.1.0.21"], self.backends["10.1.0.22"]):
+            self.network.remove_host(host)

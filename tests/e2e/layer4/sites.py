@@ -1,0 +1,223 @@
+"""Hosts that are set up from the manual's own examples, for labs with different networks. The demo and the benchmarks
+use them too, so this module does not import pytest."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import textwrap
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final, Self
+
+from rocinante.agents.control_client import send_control_request
+from rocinante.agents.errors import AgentError
+from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
+from tests.support.polling import wait_until
+
+DOCS: Final = Path(__file__).parents[3] / "docs"
+SERVICE: Final = "192.0.2.1"
+SERVICE_V6: Final = "2001:db8:80::1"
+TIMEOUT_S: Final = 120.0
+_LOG_TAIL_LINES: Final = 25
+
+
+def read_example(title: str) -> str:
+    """Returns the block of docs/tcp-udp.md that begins with this comment."""
+    (text,) = re.findall(rf"^```\w+\n# {re.escape(title)}\n(.*?)^```", (DOCS / "tcp-udp.md").read_text(), re.M | re.S)
+    return str(text)
+
+
+def _read_setup_step(beginning: str) -> str:
+    match = re.search(rf"^( +){beginning}.*\n(\1.*\n)+", (DOCS / "conntrack.md").read_text(), re.M)
+    assert match is not None
+    return textwrap.dedent(match[0])
+
+
+def print_logs(directory: Path) -> None:
+    for log in sorted(directory.rglob("*.log")):
+        tail = log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
+        print(f"--- {log}", *tail, sep="\n", file=sys.stderr)
+
+
+def enable_forwarding(host: NamespaceHost) -> None:
+    settings = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.ipv4.conf.all.rp_filter=2")
+    host.run("sysctl", "-qw", *settings)
+
+
+class Node:
+    """The one node of a datacenter. `addresses` has those of all datacenters, by name."""
+
+    def __init__(self, host: NamespaceHost, directory: Path, addresses: Mapping[str, str]) -> None:
+        self.host = host
+        self.address = addresses[host.name]
+        self.endpoint = f"{self.address}:35001"
+        self._directory = directory
+        others = {name: address for name, address in addresses.items() if name != host.name}
+        cluster = {
+            "name": "lab",
+            "datacenter": host.name,
+            "controllers": [{"address": self.address, "port": 35001, "rest": 8001}],
+            "storage": {"dataDir": str(directory / host.name)},
+            "datacenters": [
+                {"name": name, "controllers": [{"address": others[name], "port": 35001}]} for name in others
+            ],
+        }
+        (directory / f"{host.name}.yaml").write_text(json.dumps({"artifact": {"cluster": cluster}}))
+        self.start()
+
+    def start(self) -> None:
+        base = self._directory / self.host.name
+        self.host.start_python("-m", "rocinante", "node", f"--config={base}.yaml", log=base.with_suffix(".log"))
+
+    def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:
+        log = self._directory / "commands.log"
+        return self.host.start_python("-m", "rocinante", "-c", self.endpoint, *arguments, log=log)
+
+    def get(self, path: str) -> Any:
+        """Returns a response of the REST API, or an empty one after an error."""
+        command = self.host.wrap_command("curl", "-fs", "--noproxy", "*", f"http://{self.address}:8001/v1/{path}")
+        return json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}")
+
+    def read_backend(self, host: str) -> list[Any]:
+        """Returns the status of a backend host in each service whose balancers have all confirmed its states."""
+        services = [item for item in self.get("backends/status").get("services", ()) if not item["unconfirmed"]]
+        return [item for service in services for item in service["backends"] if item["address"].startswith(f"{host}:")]
+
+    @property
+    def has_live_links(self) -> bool:
+        return {link["state"] for link in self.get("links").get("links", ())} == {"live"}
+
+
+class Gateway:
+    """A freshly booted host with the manual's firewall and kernel settings. Only its state directory outlives it."""
+
+    def __init__(self, host: NamespaceHost, directory: Path, node: Node, options: Iterable[str]) -> None:
+        self.host = host
+        self.directory = directory / host.name
+        self.directory.mkdir(exist_ok=True)
+        for path in (*self.directory.glob("control*"), *self.directory.glob("*.pid")):
+            path.unlink()
+        self.control = self.directory / "control"
+        self.node = node
+        self.options = list(options)
+        self.reload_firewall()
+        enable_forwarding(host)
+        self.set_sysctls(_read_setup_step("net.ipv4.ip_forward"))
+
+    def reload_firewall(self) -> None:
+        self.host.run("nft", "-f", "-", text="flush ruleset\n" + read_example("/etc/nftables.conf"))
+
+    def set_sysctls(self, text: str) -> None:
+        self.host.run("sysctl", "-qp", "-", text=re.sub(" *#.*", "", text))
+
+    def shorten_timeouts(self, seconds: int) -> None:
+        """Shortens the time for which an ended flow counts for a drain, which is up to two minutes."""
+        names = (
+            "udp_timeout",
+            "udp_timeout_stream",
+            "tcp_timeout_fin_wait",
+            "tcp_timeout_close_wait",
+            "tcp_timeout_last_ack",
+        )
+        self.set_sysctls("".join(f"net.netfilter.nf_conntrack_{name} = {seconds}\n" for name in names))
+
+    def write_services(self, services: Mapping[str, Any]) -> None:
+        (self.directory / "new").write_text(json.dumps({"services": services}))
+        (self.directory / "new").replace(self.directory / "services.yaml")
+
+    def start_agent(self) -> None:
+        files = [f"--control={self.control}", f"--services={self.directory}/services.yaml"]
+        options = ["--quiet", f"--state-dir={self.directory}/state", *files, *self.options]
+        self.agent = self.host.start(
+            *("setpriv", "--bounding-set=-all,+net_admin,+net_raw", sys.executable, "-m", "rocinante"),
+            *("-c", self.node.endpoint, "agent", "conntrack", *options),
+            log=self.directory / "agent.log",
+        )
+
+    def stop_agent(self) -> None:
+        self.agent.send_signal(signal.SIGTERM)
+        assert self.agent.wait(TIMEOUT_S) == 0
+
+    def start_keepalived(self, priority: int) -> None:
+        text = _read_setup_step("global_defs").replace("/run/rocinante-conntrack/control", str(self.control))
+        # On a busy machine, a shorter interval would cause takeovers of its own.
+        text = text.replace("priority 110", f"priority {priority}").replace("advert_int 0.1", "advert_int 0.5")
+        (self.directory / "keepalived.conf").write_text(text)
+        files = [f"--{name}={self.directory}/{name}.pid" for name in ("pid", "vrrp_pid")]
+        command = ["keepalived", "-nlP", f"--use-file={self.directory}/keepalived.conf", *files]
+        self.host.start(*command, log=self.directory / "keepalived.log")
+
+    @property
+    def status(self) -> Any:
+        with suppress(AgentError):
+            return send_control_request(self.control, "GET", "/status", TIMEOUT_S)[1]
+        return {"healthy": False, "problem": "the agent is not running", "balancer": {}}
+
+    @property
+    def is_healthy(self) -> bool:
+        status = self.status
+        return bool(status["healthy"] and status["balancer"]["ready"] and not status["balancer"]["down"])
+
+    @property
+    def holds_address(self) -> bool:
+        return bool(self.host.run("ip", "-o", "address", "show", "to", SERVICE))
+
+    def list_entries(self, *conditions: str) -> list[str]:
+        commands = (("conntrack", "-L", "--orig-dst", address, *conditions) for address in (SERVICE, SERVICE_V6))
+        return [line for command in commands for line in self.host.run(*command).splitlines()]
+
+    def list_flows(self) -> set[tuple[str, ...]]:
+        """Returns the addresses and ports of the established flows of the services."""
+        return {
+            tuple(word for word in line.split() if word.startswith(("src=", "sport=", "dport=")))
+            for line in self.list_entries()
+            if "ESTABLISHED" in line or (line.startswith("udp") and "UNREPLIED" not in line)
+        }
+
+
+class SiteLab(ExitStack):
+    """A subclass creates its hosts in `build`. After an error, the logs are printed."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+        self.gateways: list[Gateway] = []
+        """Those that are running."""
+
+    def __enter__(self) -> Self:
+        self.push(lambda kind, *_: print_logs(self.directory) if kind and issubclass(kind, Exception) else None)
+        try:
+            self.network = self.enter_context(NamespaceNetwork())
+            self.build()
+        except BaseException:
+            self.__exit__(*sys.exc_info())
+            raise
+        return self
+
+    def build(self) -> None:
+        raise NotImplementedError
+
+    def power_off(self, gateway: Gateway) -> None:
+        self.gateways.remove(gateway)
+        self.network.remove_host(gateway.host)
+
+    def wait_for(self, description: str, condition: Callable[[], object]) -> None:
+        def describe() -> str:
+            return f"{description}; the gateways report {[gateway.status for gateway in self.gateways]}"
+
+        wait_until(condition, describe, timeout_s=TIMEOUT_S, poll_s=0.2)
+
+    def wait_until_healthy(self) -> None:
+        self.wait_for("the gateways are healthy", lambda: all(gateway.is_healthy for gateway in self.gateways))
+
+    def wait_for_replication(self) -> None:
+        """Waits for the newest connections, which a failover may lose."""
+        self.wait_for(
+            "all gateways have the same flows",
+            lambda: len({frozenset(gateway.list_flows()) for gateway in self.gateways}) == 1,
+        )
