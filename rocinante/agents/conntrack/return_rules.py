@@ -58,13 +58,10 @@ def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
     for protocol in (Protocol.TCP, Protocol.UDP):
         match = f"meta nfproto ipv{4 if len(address) == 4 else 6} meta l4proto {protocol}"
         yield f"{match} meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x} {translation}"
-        ports: dict[str, list[str]] = {}
-        for item in frontends:
+        for item in frontends:  # nft 1.0.6 lists a set of original ports in a form that it cannot load
             if item.protocol is protocol and len(item.address.address) == len(address):
-                ports.setdefault(item.address.host, []).append(str(item.address.port))
-        for host, numbers in ports.items():  # nft 1.0.6 cannot list a concatenation of these two fields
-            original = f"ct original {header} daddr {host} ct original proto-dst {_format_set(numbers)}"
-            yield f"{match} ct status dnat {original} {translation}"
+                original = f"ct original {header} daddr {item.address.host} ct original proto-dst {item.address.port}"
+                yield f"{match} ct status dnat {original} {translation}"
 
 
 def _build_transit_rules(plan: Plan, paths: ReturnPaths, size: int) -> Iterator[str]:

@@ -72,7 +72,7 @@ class RoutedLab(SiteLab):
         self.internet = self.network.add_host("internet", lan0=_attach("users", f"{CLIENT_PREFIX}1"), **uplinks)
         self.routers = {site: self._add_router(site) for site in (1, 2)}
         if self._wan_delay_s:
-            self.enter_context(closing(DelayedLink(*self.routers.values(), "wan0", self._wan_delay_s)))
+            self.enter_context(closing(DelayedLink(self.routers[1], self.routers[2], "wan0", self._wan_delay_s)))
         sessions = (
             _format_sessions(f"dc{site}", 64500, f"10.{site}.8.2", 65000 + site, "where source = RTS_DEVICE")
             for site in (1, 2)

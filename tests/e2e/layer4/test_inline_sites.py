@@ -137,6 +137,8 @@ def test_return_address_opens_nothing_to_clients_and_its_faults_are_named(tmp_pa
         lab.route_to(2)
         flow.assert_works()
         lab.route_to(1)
+        saved = first.host.run("nft", "list table inet rocinante_services")
+        first.host.run("nft", "--check", "-f", "-", text=f"flush ruleset\n{saved}")  # a saved firewall must still load
 
         def assert_forged_packets_are_dropped():
             for address in ("10.255.1.1", "10.255.2.1"):
