@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import fcntl
 import re
+import runpy
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 from typing import Final, Literal
 
+from rocinante.version import DATA_FORMAT
 from tests.e2e.hosts.names import STATE_DIR, LabError, run_command
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -61,6 +63,15 @@ def build_previous() -> None:
         if link.resolve() != cached.resolve():
             link.unlink(missing_ok=True)
             link.symlink_to(cached.name)
+
+
+def list_raised_versions() -> list[str]:
+    """Returns "cluster" if the cluster version is newer than the previous release's, and "data" if the format is."""
+    from tests.compatibility.released import HELD_RELEASE, PREVIOUS_RELEASE, extract_release
+
+    previous = runpy.run_path(str(extract_release(PREVIOUS_RELEASE) / "rocinante/version.py"))
+    raised = {"cluster": HELD_RELEASE == PREVIOUS_RELEASE, "data": previous["DATA_FORMAT"] < DATA_FORMAT}
+    return [name for name, is_raised in raised.items() if is_raised]
 
 
 def _build_release(version: str, commit: str, path: Path) -> None:

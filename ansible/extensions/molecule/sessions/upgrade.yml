@@ -19,11 +19,11 @@
       vars:
         run_playbook: upgrade.yml
         run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb", rocinante_hold_upgrades: true}
-        run_prints: [The upgrade of dc1 is held]
+        run_prints: "{{ lab_hold_messages }}"
         run_omits: [LOG USERS OUT]
         run_hooked: [dc1a, dc1b]
 
-    - name: Verify that the new release has generated the files, which then have fingerprints
+    - name: Verify that the generated files have fingerprints
       ansible.builtin.command:
         cmd: grep --quiet X-Affinity-Config /etc/nginx/rocinante-server.conf
       changed_when: false
@@ -35,15 +35,6 @@
       vars:
         run_playbook: upgrade.yml
         run_hooked: [dc1a, dc1b]
-
-    - name: Verify that the previous release has generated the files
-      ansible.builtin.command:
-        cmd: grep --quiet X-Affinity-Config /etc/nginx/rocinante-server.conf
-      register: sessions_fingerprint
-      changed_when: false
-      failed_when: sessions_fingerprint.rc != 1
-      delegate_to: "{{ item }}"
-      loop: [dc1a, dc1b]
 
     - name: Upgrade and finalize
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml

@@ -19,7 +19,7 @@
         run_playbook: upgrade.yml
         run_options: ["--limit=!dc2"]
         run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
-        run_prints: [The upgrade of dc1 is held]
+        run_prints: "{{ lab_hold_messages }}"
 
     - name: Check the key writers
       ansible.builtin.include_tasks: ../tasks/stop_writers.yml

@@ -57,6 +57,7 @@
         run_fails: true
         run_prints: [cannot read the data]
         run_omits: [Queue the nodes]
+      when: "'data' in lab_raised_versions"
 
 - name: Verify the versions and the links
   hosts: rocinante
