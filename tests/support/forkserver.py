@@ -1,4 +1,4 @@
-"""Starts test nodes quickly by forking them from a process that has already imported the node's modules.
+"""Starts test nodes and agents quickly by forking them from a process that has already imported their modules.
 
 Imports account for half of a node's startup CPU time, and the tests start many hundreds of nodes. A forked node is an
 ordinary process: it has its own PID, environment, streams and exit status, and it is a child of the process that
@@ -50,8 +50,8 @@ _PRELOADED_PACKAGES: Final = ("config", "flows", "net", "raft", "server", "state
 
 enabled = False
 _lock = threading.Lock()
-_servers: dict[str, list[ForkServer]] = {}
-"""Fork servers, by the value of LD_PRELOAD."""
+_servers: dict[tuple[str, str], list[ForkServer]] = {}
+"""Fork servers, by the value of LD_PRELOAD and the additional module."""
 _fork_counter = itertools.count()
 
 
@@ -106,7 +106,11 @@ class ForkServer:
 
 
 def start(
-    arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes], network: Path | None = None
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    log: IO[bytes],
+    network: Path | None = None,
+    preload: str = "rocinante.cli.main",
 ) -> ForkedProcess | None:
     """Forks `rocinante` with the given arguments in the given network namespace. Returns `None` if the caller must
     start the process normally."""
@@ -114,9 +118,9 @@ def start(
         return None
     with _lock:
         library = environment.get("LD_PRELOAD", "")
-        pair = _servers.setdefault(library, [])
+        pair = _servers.setdefault((library, preload), [])
         while len(pair) < 2:
-            pair.append(ForkServer({"LD_PRELOAD": library} if library else None))
+            pair.append(ForkServer({"LD_PRELOAD": library} if library else None, preload=preload))
         server = pair[next(_fork_counter) % 2]
         server_env = server.environment
         for name in {*server_env, *environment}:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+import os
 import re
 import shutil
 import socket
@@ -20,10 +21,11 @@ from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
 from rocinante.agents.control_client import send_control_request
 from rocinante.client import Client
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
-from rocinante.tools.dev.process import ChildProcess
+from rocinante.tools.dev.process import ChildProcess, ProcessState
 from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.integration.agents.ratelimit.harness import NGINX_TEMP_PATHS
+from tests.support import forkserver
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
@@ -63,6 +65,21 @@ def send(
         return Response(response.status, response.read().decode(), response.headers)
 
 
+class ForkingProcess(ChildProcess):
+    """Starts `python -m rocinante` through the fork server, and any other command normally."""
+
+    def start(self) -> None:
+        if not self.alive and self._command[:3] == [sys.executable, "-m", "rocinante"]:
+            with self.log.open("ab") as log:
+                process = forkserver.start(
+                    self._command[3:], os.environ, log, preload="rocinante.agents.affinity.agent"
+                )
+            if process is not None:
+                self._process, self.state, self.exit_status = process, ProcessState.RUNNING, None
+                return
+        super().start()
+
+
 class Server:
     """A child process that listens on a port."""
 
@@ -70,7 +87,7 @@ class Server:
         self.directory = directory
         self.port = port
         self.address = f"127.0.0.1:{port}"
-        self.process = ChildProcess(
+        self.process = ForkingProcess(
             program, [*map(str, arguments)], directory / "log", shutil.which(program) or program
         )
 
