@@ -63,12 +63,22 @@ def extract_release(version: str) -> Path:
 
 def export_release(version: str, target_dir: Path, *pathspecs: str) -> None:
     """Writes the files of a release that match the Git pathspecs. Skips the test if the Git history is unavailable."""
-    archive = ["git", "-C", str(ROOT), "archive", COMMITS[version], *pathspecs]
-    result = subprocess.run(archive, capture_output=True, check=False)
+    with tarfile.open(fileobj=BytesIO(_run_git("archive", version, *pathspecs))) as files:
+        extract_archive(files, target_dir)
+
+
+def list_changed_files(version: str) -> set[str]:
+    """Returns the files that differ from a release. Skips the test if the Git history is unavailable."""
+    return set(_run_git("diff", version, "--name-only").decode().splitlines())
+
+
+def _run_git(command: str, version: str, *arguments: str) -> bytes:
+    result = subprocess.run(
+        ["git", "-C", ROOT, command, COMMITS[version], *arguments], capture_output=True, check=False
+    )
     if result.returncode:
         pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
-    with tarfile.open(fileobj=BytesIO(result.stdout)) as files:
-        extract_archive(files, target_dir)
+    return result.stdout
 
 
 def extract_archive(files: tarfile.TarFile, target_dir: Path) -> None:
