@@ -6,8 +6,9 @@ PY := .venv/bin/python
 BOOTSTRAP := packaging/bootstrap.sh
 # make test ARGS="-k lease -x", make run ARGS="--nodes 5"
 ARGS ?=
-# Runs three test files at a time, in order. `make test PARALLEL=` runs serially, for a debugger or -s.
-PARALLEL ?= --numprocesses 3 --dist loadfile --no-loadscope-reorder
+# Runs several test files at a time, in order. `make test PARALLEL=` runs serially, for a debugger or -s.
+WORKERS ?= 3
+PARALLEL ?= --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 SCENARIO ?=
 # make simulate SEEDS=50000 (seeds 1 to 50000) or SEEDS=7-9
 SEEDS ?= 500
@@ -48,9 +49,10 @@ demo: setup ## Demonstrate load balancer failover; as root, also gateways, a dra
 	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables keepalived curl bird2
 	@$(PY) -m tests.e2e.demo
 
-test: setup-dev ## Run the fast tests (ARGS="-k name")
+test: WORKERS = 2
+test: setup-dev ## Run the unit tests and a smoke test with real clusters (ARGS="-k name")
 	@$(BOOTSTRAP) apt-test fast
-	@$(PY) -m pytest $(PARALLEL) -m "not (slow or root or extended)" $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) --group quick -m "not (slow or root or extended)" $(ARGS)
 
 test-all: setup-dev ## Run all tests that CI runs
 	@$(BOOTSTRAP) apt-test

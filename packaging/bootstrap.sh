@@ -157,6 +157,8 @@ set_up() {
         create_venv
         install_packages "$lock" || die "the packages of $lock could not be installed"
     fi
+    # Otherwise the nodes of `make run`, or the workers of `make test`, would all compile the same files at once.
+    "$venv/bin/python" -m compileall -qq -j 0 rocinante || true
     # The development dependencies include the runtime dependencies.
     stamp_of requirements.lock >"$venv/.stamp-run"
     stamp_of "$lock" >"$venv/.stamp-$profile"

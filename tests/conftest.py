@@ -23,7 +23,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import forkserver, hypothesis_profiles, leaks, ports, tools
-from tests.tools import groups, rerun_failed
+from tests.tools import cpu_time, groups
 
 _RUN_ID = leaks.mark_this_run()
 _TEARDOWN_TIMEOUT_S = 180
@@ -38,20 +38,30 @@ tools.add_system_directories_to_path()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--group", choices=[group.value for group in groups.Group], help="run one group (tests/tools/groups.py)"
+        "--group",
+        choices=[group.value for group in groups.Group],
+        help="run one group (tests/tools/groups.py), unless paths are given",
     )
+    parser.addoption("--cpu-log", help="append the CPU time of each test file (tests/tools/cpu_time.py)")
+
+
+def _get_group(config: pytest.Config) -> groups.Group | None:
+    name = config.getoption("--group")
+    return groups.Group(name) if name and not config.getoption("file_or_dir") else None
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    group = config.getoption("--group")
-    if group and collection_path.match("test_*.py") and groups.classify_test_file(collection_path) != group:
+    group = _get_group(config)
+    if group and collection_path.match("test_*.py") and not groups.may_have_tests(collection_path, group):
         return True
     return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    rerun_failed.label_flaky_tests(items)
-    if config.getoption("--group") == groups.Group.COMPUTE:
+    if group := _get_group(config):
+        is_exclusive = group is groups.Group.EXCLUSIVE
+        items[:] = [item for item in items if bool(item.get_closest_marker("exclusive")) == is_exclusive]
+    if group is groups.Group.COMPUTE:
         for item in items:
             item.add_marker(pytest.mark.timeout(groups.COMPUTE_TIMEOUT_S), append=False)
 
@@ -96,7 +106,6 @@ _configs: list[pytest.Config] = []
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.record_failure(_configs[0], report)
         terminal = _configs[0].pluginmanager.get_plugin("terminalreporter")
         terminal.write_line(f"\n{report.nodeid}: failed ({report.when})\n{report.longreprtext[-2000:]}", flush=True)
 
@@ -108,8 +117,8 @@ def pytest_configure(config: pytest.Config) -> None:
     Ctrl-C."""
     _configs.append(config)
     config.stash[_STDERR] = os.dup(2)
-    if "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.reset_failures(config)
+    if log := config.getoption("--cpu-log"):
+        config.pluginmanager.register(cpu_time.CpuRecorder(Path(log).absolute()))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -119,11 +128,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("skipped tests")
         for line in tools.summarize_skips([report.longrepr[2].removeprefix("Skipped: ") for report in skipped]):
             terminalreporter.write_line(line)
-
-
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    if "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.record_exit_status(session.config, exitstatus)
 
 
 @pytest.fixture(scope="session", autouse=True)

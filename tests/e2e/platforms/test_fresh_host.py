@@ -24,7 +24,7 @@ from tests.e2e.platforms.environments import clone_checkout, share_network_setti
 from tests.support.tools import load_tools
 
 TEST_ARGUMENTS: Final = os.environ.get("ROCINANTE_TEST_ARGS", "-q --tb=short")
-"""The arguments of `make test`. By default it runs all fast tests."""
+"""The arguments of `make test`."""
 MAKE_RUN_SCRIPT: Final = """
 {
     trap 'echo q' EXIT

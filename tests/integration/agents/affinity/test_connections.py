@@ -97,6 +97,7 @@ def replace_in_file(directory, old: str, new: str) -> None:
 
 @needs_proxies
 @requires(f"{NGINX_MODULES}/ngx_stream_js_module.so")
+@pytest.mark.exclusive
 def test_sessions_outlive_streams_of_three_ttls_behind_each_proxy(site, client) -> None:
     settings = {
         "mcp": {"header": "Mcp-Session-Id", "learned": True},
@@ -174,6 +175,7 @@ def test_drain_counts_streams_but_not_idle_pooled_connections(site, client) -> N
     wait_connections(client, "web", app.address, 0)
 
 
+@pytest.mark.exclusive
 def test_sessions_outlive_reload_and_restarts_until_their_connections_close(site, client, tmp_path_factory) -> None:
     backends = {"web": listen(site), "lean": listen(site)}
     services = {

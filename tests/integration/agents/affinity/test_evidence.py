@@ -43,6 +43,7 @@ def wait_for_checks(app, count):
 
 
 @pytest.mark.parametrize("mirror", [True, False])
+@pytest.mark.exclusive
 def test_users_keep_the_backends_of_a_datacenter_that_stays_down_beyond_the_ttl(site, tmp_path, mirror):
     sites = site.enter_context(linked_sites(tmp_path, links={"holdSeconds": 1}))
     client = sites.clients("dc2")

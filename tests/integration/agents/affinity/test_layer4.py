@@ -66,6 +66,7 @@ def wait_applied(agent, count):
 
 
 @needs_envoy
+@pytest.mark.exclusive
 def test_connections_delay_a_drain_and_keep_their_backend_at_another_proxy(site, client) -> None:
     port, extra, udp_port, udp_extra, *listen = free_ports(8)
     old, new = (TcpBackend(site, host, port, extra) for host in HOSTS[:2])

@@ -145,6 +145,7 @@ class Scenario:
 @pytest.mark.parametrize(
     "is_complete", [pytest.param(False, id="short"), pytest.param(True, id="complete", marks=pytest.mark.extended)]
 )
+@pytest.mark.exclusive
 def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path, is_complete):
     scenario = Scenario(site, tmp_path)
     scenario.log_in_everywhere()

@@ -154,6 +154,7 @@ def test_agent_send_without_weight_sets_and_ends_administrative_states(site, cli
 
 
 @pytest.mark.parametrize("rules", [BY_SOURCE, BY_COOKIE], ids=["source", "cookie"])
+@pytest.mark.exclusive
 def test_connection_keeps_its_session_at_all_balancers_and_blocks_a_drain(site, client, rules):
     agents = [site.start_haproxy_agent(client.endpoints) for _ in range(2)]
     local, other = (site.start_balancer(*agent, rules) for agent in agents)
