@@ -6,12 +6,28 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, mutant
 
+_UDP_TEST: Final = (
+    "tests/sim/conntrack/test_vip_failover.py::test_both_gateways_have_a_udp_flow_for_as_long_as_it_is_used"
+)
+
 
 def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
     return mutant(name, "docs/conntrack.md", (f"agents/{module}.py", old, new), script=f"tests/unit/agents/{test}")
 
 
 ROUTED_GATEWAYS: Final = (
+    mutant(
+        "scans are too rare for a short UDP timeout",
+        "found here",
+        ("agents/conntrack/gateway.py", "max(self._timeouts.shortest_udp_s, 1)", "30"),
+        script=_UDP_TEST,
+    ),
+    mutant(
+        "traffic on a new copy is noticed too late",
+        "found here",
+        ("agents/conntrack/record_conversion.py", "min(deadline_ms, now_ms + 1000 * timeout_s)", "deadline_ms"),
+        script=_UDP_TEST,
+    ),
     _mutant(
         "a backend that refuses a check counts as silent",
         "balancer/planner",
@@ -27,7 +43,7 @@ ROUTED_GATEWAYS: Final = (
         "balancer/test_planner.py::test_connections_end_after_30_seconds_of_uninterrupted_silence",
     ),
     _mutant(
-        "backends that are dead for everybody move the address",
+        "backends that are down for all balancers move the address",
         "balancer/reachability",
         "if any(record.verdict != NO_FAILURE for record in own):",
         "if False:",

@@ -39,6 +39,9 @@ full. It then retries new flows."""
 SCAN_INTERVAL_S: Final = 10.0
 """Interval between full scans of the conntrack table. A scan finds missed changes and timeout updates, for which the
 kernel sends no events."""
+DEFAULT_UDP_TIMEOUT_S: Final = 30
+"""With `--install always`, a shorter UDP timeout shortens that interval in proportion. The other gateways' copies of an
+entry last for one timeout, and only a scan renews them."""
 SCAN_INTERVAL_FACTOR: Final = 10
 """Minimum ratio of the interval between table scans to the duration of a scan."""
 RESCAN_DELAY_S: Final = 1.0

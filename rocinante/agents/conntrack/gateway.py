@@ -571,11 +571,7 @@ class Gateway:
         if self._dump.running:
             return
         now = self._monotonic()
-        interval_s = (
-            max(constants.SCAN_INTERVAL_S, constants.SCAN_INTERVAL_FACTOR * self._scan_cpu_s)
-            if self._dump.is_complete
-            else constants.RESCAN_DELAY_S
-        )
+        interval_s = self._compute_scan_interval_s()
         self._local_flows.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
         self._scan_at = now + interval_s
         if not self._has_scanned:
@@ -590,6 +586,14 @@ class Gateway:
             self._flow_installer.start_bulk_install()
         self._flow_installer.apply_remote_changes(self._local_flows.take_ended_orphans(), create=False)
         self._auditor.start(self._writer.look_up)
+
+    def _compute_scan_interval_s(self) -> float:
+        if not self._dump.is_complete:
+            return constants.RESCAN_DELAY_S
+        interval_s = constants.SCAN_INTERVAL_S
+        if self._install_mode is InstallMode.ALWAYS:
+            interval_s *= min(max(self._timeouts.shortest_udp_s, 1) / constants.DEFAULT_UDP_TIMEOUT_S, 1)
+        return max(interval_s, constants.SCAN_INTERVAL_FACTOR * self._scan_cpu_s)
 
     def _end_missing_flows(self) -> None:
         """Ends the flows whose connections closed while no agent was running, that is, those that the kernel had when

@@ -30,6 +30,7 @@ from rocinante.agents.conntrack.record_conversion import (
     HALF_OPEN_STATES,
     STICKY_FLAGS_OFFSET,
     add_base_counters,
+    compute_installed_deadline_ms,
     counters_differ,
     entry_to_record,
     extend_established_deadline,
@@ -467,7 +468,8 @@ class LocalFlows(DirtyFlows):
                 self.mark_dirty(flow)
             elif not has_newer_seqadj(flow.value, value):
                 self._dirty.pop(key, None)
-        flow.installed_deadline_ms = times_ms(value)[0] + self.grace_ms
+        deadline_ms = compute_installed_deadline_ms(key, value, self._default_timeouts_s, self.now_ms)
+        flow.installed_deadline_ms = deadline_ms + self.grace_ms
         if created:
             flow.base_counters = get_counters(flow.value)
         if flow.epoch < 0:

@@ -186,6 +186,17 @@ def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) ->
     return replace_extension_fields(deadline + value[8:], {**extras, ExtensionKind.TIMEOUT: policy_timeout})
 
 
+def compute_installed_deadline_ms(key: bytes, value: bytes, default_timeouts_s: Sequence[int], now_ms: int) -> int:
+    """Returns the latest time at which an entry that was just installed from a record expires without a packet.
+
+    Unless the record has a policy timeout, the entry's timeout is capped at the default (netlink_requests.py)."""
+    deadline_ms = times_ms(value)[0]
+    if len(value) > WIDE_BYTES and ExtensionKind.TIMEOUT in read_extensions(value):
+        return deadline_ms
+    timeout_s = default_timeouts_s[default_timeout_index(key[_PROTOCOL_OFFSET], value[STICKY_FLAGS_OFFSET])]
+    return min(deadline_ms, now_ms + 1000 * timeout_s)
+
+
 def extend_established_deadline(
     value: bytes, previous: bytes, default_timeouts_s: Sequence[int], packet_ms: int = 0
 ) -> bytes:

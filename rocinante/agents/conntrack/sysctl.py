@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
+from socket import IPPROTO_UDP
 from typing import Final
 
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
@@ -38,6 +39,12 @@ class KernelTimeouts:
         self.longest_s = self.defaults_s.copy()
         """The highest value that each timeout setting has had. Entries are compared with these, because an old entry
         can still have a timeout from before the setting was lowered."""
+
+    @property
+    def shortest_udp_s(self) -> int:
+        return min(
+            self.defaults_s[default_timeout_index(IPPROTO_UDP, status)] for status in (0, ConntrackStatus.ASSURED)
+        )
 
     def reload(self) -> None:
         """Rereads the timeout settings from the kernel."""

@@ -76,7 +76,7 @@ class InlineLab(SiteLab):
                     "nft", "-f", "-", text=rules.replace("10.1.", f"10.{site}.").replace("3478", str(PORT))
                 )
                 gateway.set_sysctls(read_example("/etc/sysctl.d/gateway.conf, to keep the client's address"))
-            gateway.shorten_timeouts(6)
+            gateway.shorten_timeouts(15)
             gateway.write_services(describe_services([f"10.{site}.0.21"], failover=True))
             gateway.start_agent()
         self.wait_until_healthy()

@@ -40,7 +40,7 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         backends = [Backend(host, address, lab.directory / address) for address, host in lab.backends.items()]
         for backend in backends:
             backend.start()
-        lab.start_gateways(describe_example, timeouts_s=6)
+        lab.start_gateways(describe_example, timeouts_s=15)
         clients = Clients(lab.clients, lab.directory / "clients.log", SERVICE, CLIENT_PREFIX)
         assert set(clients.join(8).values()) == {"10.1.0.21", "10.1.0.22"}
         idle = open_flows(lab, lab.clients, SOURCES, [TCP])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import product
 from random import Random
 
 import pytest
@@ -93,6 +94,29 @@ def test_asymmetric_udp_flow_expires() -> None:
     scheduler.run_until(170.0)
     assert not hosts[0].site.get(call.key)
     assert not any(host.netlink.kernel.find(call.endpoints.ct_tuple) for host in hosts)
+
+
+@pytest.mark.parametrize(("timeout_s", "move_interval_s"), [(6, 1000), *product([10, 15, 20, 30, 120], [13, 47, 1000])])
+def test_both_gateways_have_a_udp_flow_for_as_long_as_it_is_used(timeout_s: int, move_interval_s: int) -> None:
+    """A datagram that arrives while a copy is missing gets another translation."""
+    settings = KernelSettings(udp_timeout_s=timeout_s, udp_stream_timeout_s=timeout_s)
+    scheduler, injector, traffic = start_gateway_pair(settings, replace(FAST_OPTIONS, install=InstallMode.ALWAYS))
+    for host in injector.hosts:
+        host.set_active(True)
+    scheduler.run_until(3.0)
+    call = open_session(traffic, UDP)
+
+    def count_entries() -> int:
+        return sum(bool(host.netlink.kernel.find(call.endpoints.ct_tuple)) for host in injector.hosts)
+
+    for now_s in range(4, 200):
+        traffic.inside_host = traffic.outside_host = injector.hosts[now_s // move_interval_s % 2]
+        call.send_request()
+        scheduler.run_until(now_s)
+        assert count_entries() == 2, now_s
+    call.closed_at = scheduler.now
+    scheduler.run_until(240 + timeout_s)
+    assert count_entries() == 0
 
 
 def test_lowered_udp_timeout_applies_to_existing_flows() -> None:
