@@ -69,7 +69,8 @@ class ForkingProcess(ChildProcess):
     """Starts `python -m rocinante` through the fork server, and any other command normally."""
 
     def start(self) -> None:
-        if not self.alive and self._command[:3] == [sys.executable, "-m", "rocinante"]:
+        is_this_release = Path.cwd() == ROOT  # in the directory of another release, the command runs that one
+        if is_this_release and not self.alive and self._command[:3] == [sys.executable, "-m", "rocinante"]:
             with self.log.open("ab") as log:
                 process = forkserver.start(
                     self._command[3:], os.environ, log, preload="rocinante.agents.affinity.agent"
