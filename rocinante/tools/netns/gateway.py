@@ -92,7 +92,7 @@ vrrp_script must_keep_address {{
 ! /usr/bin/curl -fs -m 0.5 --unix-socket {control} http://agent/replicated'"
  interval 1
  fall 3
- weight 253
+ weight 154
  init_fail
 }}
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import jinja2
 import pytest
 
 from rocinante.tools.netns import gateway
@@ -11,14 +12,30 @@ from tests.support.tools import ROOT
 
 
 def parse_scripts(text: str) -> dict[str, list[str]]:
+    text = re.sub(r"#.*", "", text)
     return {name: body.split() for name, body in re.findall(r"vrrp_script (\w+) \{(.*?)\}", text, re.DOTALL)}
 
 
 @pytest.mark.parametrize(("agent", "role"), [("conntrack", "gateway"), ("ipvs", "director")])
 def test_manual_and_role_have_tested_track_scripts(agent: str, role: str) -> None:
     tested = gateway._AGENT_CHECK_CONFIG.format(control=f"/run/rocinante-{agent}/control", address="192.0.2.1")
-    for path in (f"docs/{agent}.md", f"ansible/roles/{role}/templates/keepalived.conf.j2"):
-        text = re.sub(r"\{\{.*?\}\}", "192.0.2.1", (ROOT / path).read_text())
-        scripts = parse_scripts(text)
-        assert list(scripts.values()) == list(parse_scripts(tested).values()), path
-        assert f"track_script {{ {' '.join(scripts)} }}" in " ".join(text.split()), path
+    manual = (ROOT / f"docs/{agent}.md").read_text()
+    scripts = parse_scripts(manual)
+    *common, last = scripts
+    assert [scripts[name] for name in common] == list(parse_scripts(tested).values())
+    assert last == "can_serve"  # tests/e2e/layer4 and tests/e2e/guest run the manual's text
+
+    template = (ROOT / f"ansible/roles/{role}/templates/keepalived.conf.j2").read_text()
+    blocks = re.findall(r"vrrp_script .*?(?=vrrp_instance)|track_script .*?\n  \}", template, re.DOTALL)
+    for has_services, names in ((True, list(scripts)), (False, common)):
+        settings = {"addresses": [{"address": "192.0.2.1/24"}], "priority": 100, "services": has_services}
+        text = jinja2.Template("".join(blocks)).render({f"{role}_{key}": value for key, value in settings.items()})
+        if not has_services:  # the released weight, which also results in the highest priority
+            text = text.replace("weight 253", "weight 154")
+        assert parse_scripts(text) == {name: scripts[name] for name in names}
+        assert list_tracked(text) == names
+    assert list_tracked(manual) == list(scripts)
+
+
+def list_tracked(text: str) -> list[str]:
+    return re.search(r"track_script \{(.*?)\}", re.sub(r"#.*", "", text), re.DOTALL)[1].split()

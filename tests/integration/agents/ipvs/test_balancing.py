@@ -52,7 +52,7 @@ def test_keepalived_accepts_generated_configuration(cli: RunCli, tmp_path: Path,
     assert result.returncode == 0
 
 
-@pytest.mark.parametrize("setting", ["extraPorts: [54]", "proxyProtocol: true"])
+@pytest.mark.parametrize("setting", ["extraPorts: [54]", "proxyProtocol: true", "balance: connection"])
 def test_config_refuses_what_the_agent_refuses(cli: RunCli, tmp_path: Path, setting: str) -> None:
     (path := tmp_path / "services.yaml").write_text(SERVICES.replace("protocol: tcp", f"protocol: tcp\n    {setting}"))
     result = cli("agent", "ipvs", "config", "--services", str(path))

@@ -67,6 +67,14 @@ def test_only_the_form_for_try_files_has_a_security_warning(generate, part):
     assert ("can expose the application's files" in warnings) == (part != "--part=upstreams")
 
 
+@pytest.mark.parametrize("proxy", ["nginx", "envoy"])
+def test_proxy_refuses_to_balance_by_connection(generate, monkeypatch, proxy):
+    monkeypatch.setitem(SERVICES["mqtt"], "balance", "connection")
+    status, text, error = generate(f"{proxy} --service=mqtt")
+    assert (status, text) == (2, "")
+    assert "requires the conntrack agent" in error
+
+
 def test_stream_output_has_only_layer4_services(generate):
     _, text, warnings = generate("nginx --part=stream")
     assert [name for name in SERVICES if f'"name": "{name}"' in text] == ["mqtt", "game"]
