@@ -22,4 +22,4 @@ SILENCE_BEFORE_CUT_S: Final = 30.0
 DISPUTE_MARGIN_S: Final = 1.0
 """Time beyond one check for which another observer must disagree, so that its next result can arrive."""
 ISOLATION_S: Final = 10.0
-"""Time after which a host that hears from neither a backend nor the cluster considers the fault its own."""
+"""Time after which a host that reaches neither a backend nor the cluster considers the fault its own."""

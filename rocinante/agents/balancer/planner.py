@@ -4,7 +4,7 @@
 that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent.
 
 A dead backend's established TCP connections are spared while its host responds at all, because that host resets the
-ones that are really gone. A server that stops gracefully refuses the checks, and still completes its downloads."""
+ones that have ended. A server that stops gracefully refuses the checks, and still completes its downloads."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class ServicePlanner:
 
 def plan_abandoned_flows(name: str, previous: ServicePlan, current: Plan) -> Iterator[ServicePlan]:
     """Yields plans that end the UDP flows of the frontends that a reload has removed together with their service, or
-    given to another one. A steady sender would otherwise stay forever on a backend that nobody checks."""
+    given to another one. A steady sender would otherwise stay forever on an unchecked backend."""
     if previous.config.removal is Removal.DRAIN:
         return
     owners = {(item.protocol, item.address): other for other in current for item in current[other].counted_frontends}

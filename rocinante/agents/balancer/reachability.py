@@ -1,7 +1,7 @@
 """Decides whether this host has lost its path to the backends. Performs no I/O, and takes the time as an argument.
 
-Failed checks alone do not show that, because the backends may be dead for everybody. Moving the traffic would then help
-nobody, and withdrawing every gateway's route would end the connections that still work."""
+Failed checks alone do not show that, because the backends may be down for all balancers. Moving the traffic would then
+not help, and withdrawing every gateway's route would end the connections that still work."""
 
 from __future__ import annotations
 

@@ -38,14 +38,14 @@ def announce_routes(control: Path, table: int, report: Callable[[str], None]) ->
             now_s = time.monotonic()
             if _has_rules(nftables):
                 rules_seen_s = now_s
-            wanted = _load_routes(control) if now_s - rules_seen_s < constants.MISSING_RULES_GRACE_S else set()
-            if wanted != installed or now_s - verified_s >= constants.ANNOUNCE_VERIFY_INTERVAL_S:
+            desired = _load_routes(control) if now_s - rules_seen_s < constants.MISSING_RULES_GRACE_S else set()
+            if desired != installed or now_s - verified_s >= constants.ANNOUNCE_VERIFY_INTERVAL_S:
                 verified_s = now_s
                 installed = _read_routes(table)
-            if wanted != installed:
-                _change_routes(table, installed, wanted)
-                installed = wanted
-                names = ", ".join(f"{address} (metric {metric})" for address, metric in sorted(wanted))
+            if desired != installed:
+                _change_routes(table, installed, desired)
+                installed = desired
+                names = ", ".join(f"{address} (metric {metric})" for address, metric in sorted(desired))
                 report(f"announcing {names or 'nothing, because this gateway cannot serve'}")
             time.sleep(constants.ANNOUNCE_INTERVAL_S)
 
@@ -76,11 +76,11 @@ def _read_routes(table: int) -> Routes:
     return {(_normalize(route["dst"]), route.get("metric", 0)) for route in routes if route.get("table") == str(table)}
 
 
-def _change_routes(table: int, installed: Routes, wanted: Routes) -> None:
+def _change_routes(table: int, installed: Routes, desired: Routes) -> None:
     """Adds the new routes first, so that an address whose metric changes stays announced."""
     lines = [
         f"route {action} blackhole {address} table {table} protocol {_PROTOCOL} metric {metric}\n"
-        for action, routes in (("replace", wanted - installed), ("delete", installed - wanted))
+        for action, routes in (("replace", desired - installed), ("delete", installed - desired))
         for address, metric in sorted(routes)
     ]
     _run_ip("-batch", "-", text="".join(lines))

@@ -13,7 +13,7 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES, NFT_TIMEOUT_S, NFTABLES_EVENTS_BUFFER_BYTES
 from rocinante.agents.conntrack.ctnetlink import NetlinkSocket, open_netfilter_socket
-from rocinante.agents.conntrack.nftables_socket import EVENT_GROUP, NftablesSocket, concerns_table
+from rocinante.agents.conntrack.nftables_socket import EVENT_GROUP, NftablesSocket, affects_table
 from rocinante.agents.conntrack.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
 from rocinante.agents.errors import AgentError
 
@@ -71,7 +71,7 @@ class NftablesTable:
         while self._ruleset is not None and self._events is not None:
             try:
                 events = netlink.split_messages(self._events.recv(DATAGRAM_BYTES))
-                if any(concerns_table(event, TABLE_NAME) for event in events):
+                if any(affects_table(event, TABLE_NAME) for event in events):
                     self._close_events()
             except BlockingIOError:
                 return True

@@ -116,7 +116,7 @@ class NftablesSocket:
             raise DataPlaneError(f"cannot query nftables: {error.strerror}") from None
 
 
-def concerns_table(event: netlink.NetlinkMessage, table: str) -> bool:
+def affects_table(event: netlink.NetlinkMessage, table: str) -> bool:
     """Every event about a table, or about an object in it, has the table's name as its attribute 1."""
     if event.data[netlink.HEADER_BYTES] != _INET_HEADER[0]:
         return False

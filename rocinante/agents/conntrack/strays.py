@@ -1,4 +1,4 @@
-"""Decides when the entry of a TCP connection is gone for good. Performs no I/O, and takes the time as an argument.
+"""Decides when the entry of a TCP connection is lost. Performs no I/O, and takes the time as an argument.
 
 A *stray* is a connection whose client sends packets although this gateway has no entry for it. The entry may be on its
 way. It may also have died with a gateway that could not write it, and the client would then hang for many minutes."""

@@ -1,4 +1,4 @@
-"""Tells both ends of a TCP connection that it was cut, even if they only wait for data.
+"""Resets both ends of a TCP connection that was cut, even if they only wait for data.
 
 A host accepts a reset only with the exact sequence number, which conntrack does not reveal. The agent therefore sends a
 *probe*: an empty segment in the name of the other end, with an arbitrary sequence number. The host responds with an
