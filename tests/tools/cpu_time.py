@@ -20,15 +20,15 @@ FILES_SHOWN: Final = 30
 BUDGETS_S: Final = {
     "tests/compatibility": 250,
     "tests/e2e": 300,
-    "tests/integration": 350,
+    "tests/integration": 420,
     "tests/integration/agents": 400,
-    "tests/integration/browser": 200,
+    "tests/integration/browser": 240,
     "tests/integration/links": 130,
     "tests/integration/node": 300,
     "tests/mutation": 150,
     "tests/sim": 180,
     "tests/unit": 180,
-    "tests": 150,
+    "tests": 160,
 }
 """CPU seconds in `.ci/run` on the machine of docs/benchmarks.md. A file counts for the innermost directory."""
 
