@@ -109,3 +109,7 @@ LINK_SKEW_MS_MAX: Final = 5_000
 FLOW_RECORDS_MAX: Final = 32_000_000
 """Maximum flow records across all origins, at about 250 bytes of memory each. A batch that might exceed it is
 rejected."""
+
+CLOCK_JUMP_MS: Final = 2_000
+"""If a node's clock and the monotonic clock diverge by more than this between two checks, the clock has been
+stepped."""

@@ -29,19 +29,10 @@ PROBE_INTERVAL_S: Final = 1.0
 """Interval at which an agent checks that the cluster is reachable."""
 PROBE_TIMEOUT_S: Final = 4.0
 """Time without a response from the cluster after which a standby agent reports that it is not ready."""
-CONNECTION_SCAN_INTERVAL_S: Final = 0.5
-"""Minimum interval between the scans of the socket table while a backend's connections are counted."""
-CONNECTION_SCAN_CPU_SHARE: Final = 0.01
-"""Share of one core that the scans may take, so that few requests coincide with one. They become rarer if there are
-many sockets."""
 OLDER_SESSION_TTLS: Final = 2
 """Exceeds the lifetime of a session that only a previous process has renewed."""
 UNSCANNED_HOLD_S_MAX: Final = 900.0
 """Time for which a request holds its session while the scans fail. If they never work, sessions must still expire."""
-CONNECTION_SETTLE_S: Final = 0.5
-"""Time that a proxy gets to connect to a backend that was chosen just before it stopped getting new sessions."""
-CONNECTION_REPORT_INTERVAL_S: Final = 5.0
-"""Minimum interval between changes of a reported count, unless it changes from or to zero."""
 HOLD_SCAN_TTLS: Final = 1 / 8
 HOLD_SCAN_INTERVAL_S_MAX: Final = 10.0
 """While nothing drains, a service's connections are scanned every `HOLD_SCAN_TTLS`, and at least this often."""

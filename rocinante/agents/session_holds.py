@@ -35,8 +35,8 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.agents import constants
 from rocinante.agents.socket_table import Connections
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows import Backend
-from rocinante.formats.backend_records import parse_backend_address
 
 log = logging.getLogger(__name__)
 _KERNEL_TICK_S: Final = 0.01

@@ -289,7 +289,7 @@ def _change(client: Client, request: _Request, new_option: str = "") -> _Respons
 
 
 def _change_on_old_nodes(client: Client, request: _Request) -> BackendChanges:
-    from rocinante.formats.backend_records import parse_backend_address  # loads numpy
+    from rocinante.backends.records import parse_backend_address  # loads numpy
 
     address = str(parse_backend_address(request.backends[0], "address"))
     state = request.state

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.formats.backend_votes import REPORT_INTERVAL_MS
+from rocinante.backends.votes import REPORT_INTERVAL_MS
 from rocinante.limits import MIB
 
 # --- flows
@@ -175,7 +175,6 @@ BACKEND_STATUS_PAUSE_FACTOR: Final = 4
 """After evaluating the votes, a balancer pauses for this multiple of the time taken, which bounds its CPU usage."""
 BACKEND_REPORT_PAUSE_S: Final = 0.05
 """Minimum time between two reports, so that the results of one round of checks share a write."""
-BACKEND_VOTES_RECHECK_S: Final = 10.0
 BACKEND_RETRY_S: Final = 0.5
 BACKEND_COUNT_SETTLE_S: Final = 1.0
 BACKEND_COUNT_REPORT_S: Final = 5.0

@@ -14,7 +14,7 @@ www/js/session-flow.js repeat it.
 A *listing* records that some affinity agent has a backend in its file. Its key is the backend, and its source port is
 1, so that no session key can produce it.
 
-*Status records* (formats/backend_records.py) have further source ports. The first bit of their destination is set, so
+*Status records* (backends/records.py) have further source ports. The first bit of their destination is set, so
 that a mirror of the service's sessions does not receive them. A request selects them only if it names their zone
 (`FlowFilter.for_request`). `is_status_key` defines them, and the two functions after it are its forms for many keys."""
 

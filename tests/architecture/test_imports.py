@@ -36,6 +36,7 @@ ALLOWED = {
     "server.api": "",
     "tools": "",
     # Libraries
+    "backends": "flows tables",
     "config": "",
     "flows": "enums errors native",
     "native": "",
@@ -51,17 +52,17 @@ ALLOWED = {
     # The server
     "server.interfaces": "state tables",
     "server.shared_digest": "native server.interfaces state",
-    "server.auth": "config flows state tables",
+    "server.auth": "backends config flows state tables",
     "server.peers": "native net raft server.interfaces",
     "server.datacenter_links": "config flows net server.interfaces server.shared_digest state tables",
-    "server.monitoring": "flows server.interfaces state tables",
-    "server.api.handlers": "flows server.auth server.interfaces state stick_tables tables",
+    "server.monitoring": "backends flows server.interfaces state tables",
+    "server.api.handlers": "backends flows server.auth server.interfaces state stick_tables tables",
     "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces server.shared_digest "
     "state stick_tables tables",
     "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces "
     "state stick_tables tables",
     "server.node": (
-        "config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
+        "backends config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
         "server.datacenter_links "
         "server.monitoring server.peers state stick_tables storage tables"
     ),
@@ -70,17 +71,17 @@ ALLOWED = {
         "server.monitoring server.node server.peers state storage"
     ),
     # The client and the programs that use it
-    "client": "flows native net ratelimit stick_tables tables",
-    "agents": "client config flows native net ratelimit stick_tables tables",
+    "client": "backends flows native net ratelimit stick_tables tables",
+    "agents": "backends client config flows native net ratelimit stick_tables tables",
+    "agents.affinity": "agents backends client config flows net",
     "kubernetes": "client config",
     "tools.dev": "agents client config flows",
     "tools.netns": "agents",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents client config flows kubernetes native net net.ca ratelimit server.auth server.daemon server.node "
-        "stick_tables "
-        "tools.bench tools.dev tools.netns"
+        "agents agents.affinity backends client config flows kubernetes native net net.ca ratelimit server.auth "
+        "server.daemon server.node stick_tables tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",
 }
@@ -93,7 +94,7 @@ EXCEPTIONS = {
 }
 """Maps (importer, imported module or package) to the reason why the import is allowed."""
 
-PURE = {"flows", "raft", "ratelimit", "state", "stick_tables", "tables"}
+PURE = {"backends", "flows", "raft", "ratelimit", "state", "stick_tables", "tables"}
 IMPURE_MODULES = {
     "asyncio", "concurrent", "datetime", "glob", "grpc", "io", "logging", "multiprocessing", "os", "pathlib", "plyvel",
     "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "subprocess", "tempfile",
@@ -101,6 +102,8 @@ IMPURE_MODULES = {
 }  # fmt: skip
 """Modules that provide clocks, threads, sockets, files or unseeded randomness."""
 PURE_EXCEPTIONS = {
+    ("rocinante.backends.pool", "logging"): "logs changes of health; it affects no result",
+    ("rocinante.backends.settings", "pathlib"): "names the CA file; opens none",
     ("rocinante.flows.column_input", "socket"): "parses addresses; opens no socket",
     ("rocinante.state.kv.version_cache", "secrets"): "seeds a hash table; no replicated data depends on the seed",
     ("rocinante.state.machine", "threading"): "the lock that admits readers between entries; it affects no result",

@@ -27,12 +27,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
+from rocinante.backends.records import BalancerReport, decode_report, merge_report_parts
+from rocinante.backends.verdicts import CHECKERS_PER_GROUP
+from rocinante.backends.votes import Vote
 from rocinante.client import Client, FlowSelection
 from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
 from rocinante.flows.session import SESSION_ZONE, StatusKind
-from rocinante.formats.backend_records import BalancerReport, decode_report, merge_report_parts
-from rocinante.formats.backend_verdicts import CHECKERS_PER_GROUP
-from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendHealth, ServiceStatus
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.tools.bench.stats import describe_host

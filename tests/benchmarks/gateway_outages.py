@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from rocinante.agents.affinity.constants import SERVICES_MAX
+from rocinante.agents.services.constants import SERVICES_MAX
 from tests.benchmarks import gateway_traffic
 from tests.benchmarks.harness import create_parser
 from tests.e2e.layer4.echo import TCP, UDP, EchoServer, Flow, describe_services, open_flows, open_socket

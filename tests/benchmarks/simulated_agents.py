@@ -19,8 +19,18 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
-from rocinante.agents.affinity.constants import CHECK_INTERVAL_S, DEAD_AFTER_HTTP_CHECKS
-from rocinante.agents.constants import CONNECTION_SETTLE_S
+from rocinante.agents.services.constants import DEAD_AFTER_HTTP_CHECKS
+from rocinante.backends.constants import CHECK_INTERVAL_S, CONNECTION_SETTLE_S
+from rocinante.backends.records import (
+    ABSENCE_MS_MAX,
+    BalancerReport,
+    decode_intent,
+    digest_intents,
+    encode_report,
+    extract_votes,
+)
+from rocinante.backends.verdicts import ServiceVerdict, decode_verdict
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client import constants
 from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.flow_messages import FLOW_UPDATE, FLOW_WATCH
@@ -32,16 +42,6 @@ from rocinante.flows import encode_batch, format_address, iter_pairs, service_ad
 from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.backend_records import (
-    ABSENCE_MS_MAX,
-    BalancerReport,
-    decode_intent,
-    digest_intents,
-    encode_report,
-    extract_votes,
-)
-from rocinante.formats.backend_verdicts import ServiceVerdict, decode_verdict
-from rocinante.formats.backend_votes import BackendEntry, Vote
 from rocinante.formats.backends import BackendState
 from rocinante.net.http2_extension_frames import HEADER_BYTES
 from rocinante.pb.v1 import cluster_pb2, flow_pb2

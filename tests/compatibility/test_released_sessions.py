@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 import yaml
 
-from rocinante.agents.affinity.saved_state import StateDatabase
+from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.client import Client
 from rocinante.config import load_config
 from rocinante.server.node.bootstrap import load_node_storage

@@ -10,7 +10,7 @@ _WATCHER: Final = "agents/config_watcher.py"
 _MONITOR: Final = "agents/write_monitor.py"
 _SAVER: Final = "client/affinity/mirror_saver.py"
 _HISTORY: Final = "client/affinity/response_history.py"
-_STATE: Final = "agents/affinity/saved_state.py"
+_STATE: Final = "agents/services/saved_state.py"
 _AGENT_TESTS: Final = "tests/integration/agents/test_half_written_files.py"
 
 
@@ -58,7 +58,7 @@ AGENT_FILES: Final = (
     ),
     _reload_mutant(
         "the affinity agent applies a file that was rewritten during its load",
-        ("agents/affinity/service_file.py", "if not self.watcher.is_load_valid(time.monotonic()):", "if False:"),
+        ("agents/services/service_file.py", "if not self.watcher.is_load_valid(time.monotonic()):", "if False:"),
         "test_affinity_agent_discards_file_rewritten_during_load",
         _AGENT_TESTS,
     ),

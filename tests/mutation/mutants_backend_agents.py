@@ -6,14 +6,14 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_POOL: Final = "agents/affinity/backends.py"
-_RECORD: Final = "agents/affinity/backend_record.py"
-_MONITOR: Final = "agents/affinity/backend_monitor.py"
-_SELECTION: Final = "agents/affinity/selection.py"
-_CHECK: Final = "agents/affinity/health_check.py"
-_STATUS: Final = "agents/affinity/shared_status.py"
-_VIEW: Final = "client/backends/view.py"
-_VOTES: Final = "formats/backend_votes.py"
+_POOL: Final = "backends/pool.py"
+_RECORD: Final = "backends/backend_record.py"
+_MONITOR: Final = "agents/services/backend_monitor.py"
+_SELECTION: Final = "backends/policy.py"
+_CHECK: Final = "agents/services/health_check.py"
+_STATUS: Final = "agents/services/shared_status.py"
+_VIEW: Final = "backends/view.py"
+_VOTES: Final = "backends/votes.py"
 
 _Rule = tuple[str, str, str, str, str]
 """The mutant's name, its file, the old and the new text, and the test without its prefix."""
@@ -207,7 +207,7 @@ _MONITOR_RULES: Final = _define(
     ),
     (
         "the listing of a guest in use expires",
-        *("agents/affinity/listings.py", "if renews", "if False"),
+        *("agents/services/listings.py", "if renews", "if False"),
         "listing_of_a_guest_in_use_is_kept_alive",
     ),
     (
@@ -260,7 +260,7 @@ _CHECKS: Final = _define(
     ),
     (
         "all checks start at once",
-        *("agents/affinity/checker.py", "await self._pacer.wait_for_turn()", "pass"),
+        *("agents/services/checker.py", "await self._pacer.wait_for_turn()", "pass"),
         "round_over_many_backends_leaves_the_event_loop_to_requests",
     ),
     ("`check.port` is ignored", _CHECK, "check.port or backend.port", "backend.port", "check_uses_its_own_port"),

@@ -7,7 +7,7 @@ from typing import Final
 from tests.mutation.mutant import Mutant, mutant
 
 _COMMAND: Final = "state/flow_preconditions.py"
-_DEADLINES: Final = "server/monitoring/backend_deadlines.py"
+_DEADLINES: Final = "backends/deadlines.py"
 _ENFORCER: Final = "server/node/maintenance/drain_deadlines.py"
 _HANDLER: Final = "server/api/handlers/backends.py"
 _INTENTS: Final = "server/api/handlers/backend_intents.py"

@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, mutant
 
-_EVIDENCE: Final = "server/monitoring/backend_evidence.py"
-_STATUS: Final = "server/monitoring/backend_status.py"
-_INDEX: Final = "server/monitoring/backend_index.py"
-_PLANNER: Final = "server/monitoring/backend_verdicts.py"
+_EVIDENCE: Final = "backends/evidence.py"
+_STATUS: Final = "backends/status.py"
+_INDEX: Final = "backends/index.py"
+_PLANNER: Final = "backends/verdict_planner.py"
 _EVENTS: Final = "server/monitoring/backend_events.py"
 _PUBLISHER: Final = "server/node/maintenance/verdicts.py"
 

@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_POOL: Final = "agents/affinity/backends.py"
+_POOL: Final = "backends/pool.py"
 _JUDGE: Final = "server/monitoring/backend_sessions.py"
-_EVIDENCE: Final = "server/monitoring/backend_evidence.py"
-_DEADLINES: Final = "server/monitoring/backend_deadlines.py"
+_EVIDENCE: Final = "backends/evidence.py"
+_DEADLINES: Final = "backends/deadlines.py"
 _SCANNER: Final = "agents/affinity/connection_scanner.py"
 _HOLDS: Final = "agents/session_holds.py"
 _ABSENCE_TEST: Final = "test_drains.py::test_drain_waits_for_a_crashed_and_a_stopped_agent_until_both_are_excluded"
@@ -25,7 +25,7 @@ def _mutant(name: str, file: str, old: str, new: str, *, seed: int = 0, test: st
 BACKEND_SIMULATION: Final = (
     _mutant(
         "the listings of a lost datacenter expire",
-        "agents/affinity/listings.py",
+        "agents/services/listings.py",
         "self._store.find if renews else ",
         "",
         seed=38,
@@ -53,7 +53,7 @@ BACKEND_SIMULATION: Final = (
     ),
     _mutant(
         "the first backend to recover takes all sessions",
-        "agents/affinity/backend_record.py",
+        "backends/backend_record.py",
         "return self.may_recover(now_s) or now_s < self.held_until_s",
         "return now_s < self.held_until_s",
         seed=54,
@@ -62,7 +62,7 @@ BACKEND_SIMULATION: Final = (
     _mutant("a dead backend keeps its sessions", _POOL, _AGREEMENT, "if False:", seed=22),
     _mutant(
         "a restarted agent serves with the saved states",
-        "agents/affinity/backend_monitor.py",
+        "agents/services/backend_monitor.py",
         "wait_loaded(constants.RESTART_STATES_WAIT_S)",
         "wait_loaded(0.0)",
         test="test_situations.py::test_restarted_agent_avoids_a_backend_that_was_drained_while_it_was_stopped",
@@ -88,7 +88,7 @@ BACKEND_SIMULATION: Final = (
     ),
     _mutant(
         "a backend that drains itself gets new sessions",
-        "agents/affinity/selection.py",
+        "backends/policy.py",
         "return Rank.SELF_DRAINED\n",
         "return Rank.BEST\n",
         seed=11,
@@ -135,7 +135,7 @@ BACKEND_SIMULATION: Final = (
     ),
     _mutant(
         "a crash during an outage forgets the held sessions",
-        "agents/affinity/session_store.py",
+        "agents/services/session_store.py",
         "self.affinity.keep_saved_alive(unknown, backend)",
         "pass",
         test="test_drains.py::test_connections_keep_their_sessions_across_a_crash_without_the_cluster",

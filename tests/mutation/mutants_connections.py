@@ -6,9 +6,9 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_COUNTER: Final = "agents/connection_counter.py"
+_COUNTER: Final = "backends/connection_counter.py"
 _HOLDS: Final = "agents/session_holds.py"
-_REPORT: Final = "agents/affinity/connection_report.py"
+_REPORT: Final = "backends/connection_report.py"
 _CALLERS: Final = "agents/affinity/callers.py"
 
 

@@ -7,10 +7,10 @@ from typing import Final
 from tests.mutation.mutant import Mutant, mutant
 
 _DIRECTORY: Final = "server/monitoring/backends.py"
-_EVIDENCE: Final = "server/monitoring/backend_evidence.py"
-_INDEX: Final = "server/monitoring/backend_index.py"
+_EVIDENCE: Final = "backends/evidence.py"
+_INDEX: Final = "backends/index.py"
 _SESSIONS: Final = "server/monitoring/backend_sessions.py"
-_UPKEEP: Final = "server/monitoring/backend_upkeep.py"
+_UPKEEP: Final = "backends/upkeep.py"
 
 
 def _rule(name: str, test: str, path: str, old: str, new: str) -> Mutant:

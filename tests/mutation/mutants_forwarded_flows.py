@@ -41,7 +41,7 @@ FORWARDED_FLOWS: Final = (
         ("a smaller report hides them", "test_reports_and_flows_count_a_connection_once",
          "server/monitoring/backend_sessions.py", " and use.forwarded.connections >= flows.total()", ""),
         ("the reports of gateways add up", "test_reports_and_flows_count_a_connection_once",
-         "server/monitoring/backend_evidence.py", "report.kind in (CONNTRACK_AGENT, IPVS_AGENT)", "False"),
+         "backends/evidence.py", "report.kind in (CONNTRACK_AGENT, IPVS_AGENT)", "False"),
         ("those of 0.7.0 do not count", "test_flow_counts_in_every_layout_without_any_balancer",
          _SCAN, "(flags & HAS_BACKEND != 0) | (flags & _HAS_DNAT == _HAS_DNAT)", "flags & HAS_BACKEND != 0"),
         ("closed ones count", "test_only_an_open_connection_blocks_a_drain",

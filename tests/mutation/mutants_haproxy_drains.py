@@ -169,7 +169,7 @@ HAPROXY_DRAINS: Final = (
         ),
     ),
     *_define(
-        "server/monitoring/backend_evidence.py",
+        "backends/evidence.py",
         "server/monitoring/test_stick_sessions.py",
         (
             "a stopped agent's stick entries count as complete",

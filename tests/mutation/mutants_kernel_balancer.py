@@ -6,13 +6,13 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_PLANNER: Final = "agents/balancer/planner.py"
+_PLANNER: Final = "backends/flow_planner.py"
 _RULES: Final = "agents/balancer/service_rules.py"
 _SYNC: Final = "agents/balancer/synchronizer.py"
-_CHECK: Final = "agents/affinity/health_check.py"
-_CHECKER: Final = "agents/affinity/checker.py"
-_POOL: Final = "agents/affinity/backends.py"
-_STATUS: Final = "agents/affinity/shared_status.py"
+_CHECK: Final = "agents/services/health_check.py"
+_CHECKER: Final = "agents/services/checker.py"
+_POOL: Final = "backends/pool.py"
+_STATUS: Final = "agents/services/shared_status.py"
 
 
 def _define(test_file: str, *rules: tuple[str, str, str, str, str]) -> list[Mutant]:
@@ -211,7 +211,7 @@ KERNEL_BALANCER: Final = (
         (
             "different datagrams share a check",
             "checks_with_other_datagrams_are_not_shared",
-            "agents/affinity/observer_report.py",
+            "backends/report.py",
             "if check.send:",
             "if False:",
         ),

@@ -6,8 +6,8 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_LEASES: Final = "agents/affinity/leases.py"
-_STATUS: Final = "agents/affinity/shared_status.py"
+_LEASES: Final = "agents/services/leases.py"
+_STATUS: Final = "agents/services/shared_status.py"
 _SCANNER: Final = "agents/affinity/connection_scanner.py"
 _HOLDS: Final = "agents/session_holds.py"
 
@@ -46,7 +46,7 @@ _COUNTS: Final = _define(
     "tests/unit/agents/affinity/test_connection_report.py",
     (
         "connections are counted during a lease",
-        "agents/affinity/connection_report.py",
+        "backends/connection_report.py",
         " if backend not in leased)",
         ")",
         "connections_are_unknown_until_leases_have_ended",
@@ -57,7 +57,7 @@ _DRAINS: Final = _define(
     ("a state is confirmed during a lease", _STATUS, "digest ^= 1", "pass", "disable_waits_for_lease"),
     (
         "the previous process is forgotten",
-        "agents/affinity/backend_monitor.py",
+        "agents/services/backend_monitor.py",
         "LeaseLedger(state.load_lease_end(),",
         "LeaseLedger(0,",
         "disable_waits_for_lease_of_crashed_agent",

@@ -28,7 +28,7 @@ LOST_PROXIES: Final = (
     mutant(
         "lost proxy: an agent without users does not wait for its last reports",
         _SOURCE,
-        ("agents/affinity/service_runtime.py", "if service.pool.is_connected and not is_serving:", "if False:"),
+        ("agents/services/service_runtime.py", "if service.pool.is_connected and not is_serving:", "if False:"),
         script="tests/integration/agents/affinity/test_absent_balancers.py"
         "::test_agent_without_users_waits_for_its_slow_last_reports",
     ),

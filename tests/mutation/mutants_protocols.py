@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_TLS: Final = "agents/affinity/backend_tls.py"
-_CHECK: Final = "agents/affinity/health_check.py"
-_HTTP2: Final = "agents/affinity/check_http2.py"
-_REPORT: Final = "agents/affinity/observer_report.py"
+_TLS: Final = "agents/services/backend_tls.py"
+_CHECK: Final = "agents/services/health_check.py"
+_HTTP2: Final = "agents/services/check_http2.py"
+_REPORT: Final = "backends/report.py"
 _STALE: Final = "agents/affinity/stale_files.py"
 _IDENTITY: Final = "agents/affinity/proxy_identity.py"
 

@@ -9,7 +9,7 @@ from tests.mutation.mutant import Mutant, mutant
 _ACCESS: Final = "server/auth/flow_access.py"
 _PERMISSIONS: Final = "server/auth/permissions.py"
 _SESSION: Final = "flows/session.py"
-_POOL: Final = "agents/affinity/backends.py"
+_POOL: Final = "backends/pool.py"
 _KEYS_TEST: Final = "service_token_writes_only_records_of_its_balancers"
 _COVERS_TEST: Final = "permission_covers_only_narrower_ones"
 _FILTER_TEST: Final = "filter_must_name_only_permitted_services"
@@ -102,7 +102,7 @@ _NETWORKS: Final = _define(
     ),
     (
         "a route cookie leads anywhere",
-        "agents/affinity/listings.py",
+        "agents/services/listings.py",
         "is not None and self._pool.config.allows_guest(backend) else",
         "is not None else",
         "route_cookie_finds_no_listing_outside_networks",

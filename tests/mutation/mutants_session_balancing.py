@@ -6,8 +6,8 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_BALANCER: Final = "agents/affinity/balancing.py"
-_UPDATER: Final = "agents/affinity/session_counts.py"
+_BALANCER: Final = "backends/balancing.py"
+_UPDATER: Final = "agents/services/session_counts.py"
 _TABLE: Final = "client/affinity/counting_table.py"
 _CACHE: Final = "server/monitoring/session_count_cache.py"
 _TEST_FILES: Final = {

@@ -6,14 +6,14 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant, agent_mutant
 
-_POOL: Final = "agents/affinity/backends.py"
-_SELECTION: Final = "agents/affinity/selection.py"
-_REPORT: Final = "agents/affinity/observer_report.py"
-_MONITOR: Final = "agents/affinity/backend_monitor.py"
+_POOL: Final = "backends/pool.py"
+_SELECTION: Final = "backends/policy.py"
+_REPORT: Final = "backends/report.py"
+_MONITOR: Final = "agents/services/backend_monitor.py"
 _ROUTING: Final = "agents/affinity/routing.py"
 _COOKIES: Final = "agents/affinity/cookies.py"
 _LOGOUTS: Final = "agents/affinity/logouts.py"
-_VIEW: Final = "client/backends/view.py"
+_VIEW: Final = "backends/view.py"
 
 
 def _define(test: str, *rules: tuple[str, str, str, str]) -> list[Mutant]:
@@ -100,7 +100,7 @@ SESSION_ENDS: Final = (
         ("a self-drain is ignored", _SELECTION, "return Rank.SELF_DRAINED\n", "return Rank.BEST\n"),
         (
             "a self-drain is a failure",
-            "agents/affinity/health_check.py",
+            "agents/services/health_check.py",
             "in (CheckOutcome.PASSED, CheckOutcome.DRAINING)",
             "is CheckOutcome.PASSED",
         ),
@@ -142,18 +142,18 @@ SESSION_ENDS: Final = (
         "server/monitoring/test_backend_verdicts::one_live_checker_announces_a_self_drain_which_is_no_failure",
         (
             "a silent observer extends a self-drain",
-            "server/monitoring/backend_verdicts.py",
+            "backends/verdict_planner.py",
             "announces_self_drain and statement.has_vote",
             "announces_self_drain",
         ),
     ),
     *_define(
         "server/monitoring/test_backend_verdicts::verdict_has_the_cookie_scopes_of_all_reports",
-        ("a new scope does not change the verdict", "server/monitoring/backend_index.py", ", report.cookie_scopes", ""),
+        ("a new scope does not change the verdict", "backends/index.py", ", report.cookie_scopes", ""),
     ),
     *_define(
         "client/backends/test_view::self_drain_arrives_with_the_votes_while_there_is_no_verdict",
-        ("the votes omit a self-drain", "formats/backend_records.py", " or entry.announces_self_drain", ""),
+        ("the votes omit a self-drain", "backends/records.py", " or entry.announces_self_drain", ""),
     ),
     *_define(
         "client/backends/test_view::self_drain_lasts_until_the_observers_have_reconnected",

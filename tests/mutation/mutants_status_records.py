@@ -7,7 +7,7 @@ from typing import Final
 from tests.mutation.mutant import Mutant, linked_mutant
 
 _HANDLER: Final = "server/api/handlers/backends.py"
-_RECORDS: Final = "formats/backend_records.py"
+_RECORDS: Final = "backends/records.py"
 _RESERVE: Final = "tables/status_records.py"
 _WATCH: Final = "server/api/grpc/watch/flows.py"
 _TABLE_TESTS: Final = "tests/unit/state/test_status_records.py"

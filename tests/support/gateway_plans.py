@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from rocinante.agents.affinity.config import BackendConfig, Protocol, ServiceConfig
-from rocinante.agents.balancer.data_plane import ServicePlan
+from rocinante.backends.flow_planner import ServicePlan
+from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.flows import Backend, parse_address
 
 

@@ -19,9 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.backend_record import Health, Membership
 from rocinante.agents.affinity.callers import CallerDispatcher
-from rocinante.agents.affinity.config import ServiceConfig, load_services
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
 from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
@@ -30,12 +28,16 @@ from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.service_connections import ServiceConnections
-from rocinante.agents.affinity.service_file import ServiceFile
-from rocinante.agents.affinity.service_runtime import RuntimeOptions, ServiceRuntime
-from rocinante.agents.affinity.session_store import AFFINITY_COUNTERS
 from rocinante.agents.affinity.stale_files import ProxyFiles
 from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.runner import Agent
+from rocinante.agents.services import constants as service_constants
+from rocinante.agents.services.config import load_services
+from rocinante.agents.services.service_file import ServiceFile
+from rocinante.agents.services.service_runtime import RuntimeOptions, ServiceRuntime
+from rocinante.agents.services.session_store import AFFINITY_COUNTERS
+from rocinante.backends.backend_record import Health, Membership
+from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
 from rocinante.net.http1 import HttpServer
 
@@ -47,8 +49,8 @@ class AffinityAgentOptions:
     services: Path
     listen: tuple[str, ...] = (constants.DEFAULT_LISTEN_ADDRESS,)
     """Loopback addresses (IP:PORT) and paths of Unix sockets."""
-    startup_wait_s: float = constants.STARTUP_WAIT_S
-    cluster_wait_s: float = constants.CLUSTER_WAIT_S
+    startup_wait_s: float = service_constants.STARTUP_WAIT_S
+    cluster_wait_s: float = service_constants.CLUSTER_WAIT_S
     state_directory: Path | None = None
 
 
@@ -72,7 +74,7 @@ class AffinityAgent(Agent[Client]):
         self._file = ServiceFile(options.services, load_services, watcher)
         self._warnings: list[str] = []
         runtime_options = RuntimeOptions(
-            options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
+            constants.PROGRAM, options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
         )
         self._runtime = ServiceRuntime(client, runtime_options, report)
         self._routers: dict[str, RequestRouter] = {}
@@ -127,7 +129,7 @@ class AffinityAgent(Agent[Client]):
             self._listeners.callback(server.close)
 
     async def run_iteration(self) -> bool:
-        await asyncio.sleep(constants.TICK_S)
+        await asyncio.sleep(service_constants.TICK_S)
         await self._file.reload_if_due(self._apply_configs, self._report)
         self._scanner.raise_if_failed()
         self._handler.missing_services.advance(self._routers, time.monotonic())
@@ -183,7 +185,8 @@ class AffinityAgent(Agent[Client]):
             own = (self._describe_stale_files([router]) or router.service.monitor.problem) if router else ""
             return self._file.problem or self._runtime.database.problem or own
 
-        service, state = self._runtime.create_service(config, get_problem)
+        base, state = self._runtime.create_service(config, get_problem)
+        service = SessionService(config, base.store, base.monitor)
         self._scanner.services[config.name] = ServiceConnections(service, state)
         return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.services import constants as service_constants
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
 from rocinante.net.http1 import HttpReply, LongPoll
@@ -51,7 +52,7 @@ class BackendWatches:
         reply = KEEP  # after a cancellation, the proxy asks again
         try:
             while polls and not await self._must_move(backend):
-                await asyncio.sleep(constants.TICK_S)
+                await asyncio.sleep(service_constants.TICK_S)
             reply = MOVE
         finally:
             del self._polls[backend]

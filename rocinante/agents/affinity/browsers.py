@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.agents.services import constants
+from rocinante.backends.settings import ServiceConfig
 from rocinante.net.http1 import HttpRequest
 
 _TLS_ATTRIBUTES: Final = "Path=/; HttpOnly; SameSite=None; Secure"

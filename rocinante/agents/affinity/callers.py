@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import ipaddress
-import math
 import socket
 import struct
 from array import array
@@ -19,25 +18,6 @@ from rocinante.limits import KIB
 _SO_NETNS_COOKIE: Final = 71
 _SIOCGIFCONF: Final = 0x8912
 _INTERFACE_LIST_BYTES: Final = 16 * KIB
-
-
-class CallerHistory:
-    """Remembers the routing requests from other namespaces. Performs no I/O, and takes the time as an argument.
-
-    Such a proxy's connections can stay open for days without a request, so silence does not end the condition. It ends
-    when local requests, and no others, have arrived for one TTL. A single one, such as an operator's, is not enough."""
-
-    def __init__(self, *, has_foreign_proxy: bool = False) -> None:
-        self.has_foreign_proxy = has_foreign_proxy
-        self._local_since_s = math.inf
-
-    def record_requests(self, now_s: float, ttl_s: float, *, has_local: bool, has_foreign: bool) -> None:
-        if has_foreign:
-            self.has_foreign_proxy = True
-            self._local_since_s = math.inf
-        elif has_local:
-            self._local_since_s = min(self._local_since_s, now_s)
-            self.has_foreign_proxy &= now_s - self._local_since_s < ttl_s
 
 
 class CallerDispatcher(asyncio.Protocol):

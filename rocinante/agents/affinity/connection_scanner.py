@@ -10,10 +10,11 @@ from contextlib import suppress
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.service_connections import ScanOrder, ServiceConnections
-from rocinante.agents.connection_counter import compute_scan_pause
-from rocinante.agents.constants import CONNECTION_SETTLE_S
+from rocinante.agents.services.constants import LEASE_S_MAX
 from rocinante.agents.session_holds import Renewals, Scan
 from rocinante.agents.socket_table import Connections, KernelSocketTable, SocketTable, describe_query_error
+from rocinante.backends.connection_counter import compute_scan_pause
+from rocinante.backends.constants import CONNECTION_SETTLE_S
 from rocinante.flows import Backend
 
 _Outcome = tuple[Scan, str, Renewals | None]
@@ -102,7 +103,7 @@ class ConnectionScanner:
             service.record_callers(now_s)
         await self._scan_all()
         idle = [item for item in self.services.values() if not item.may_have_connections]
-        leased_s = min(max((item.leased_s for item in idle), default=0.0), constants.LEASE_S_MAX)
+        leased_s = min(max((item.leased_s for item in idle), default=0.0), LEASE_S_MAX)
         if leased_s or any(item.was_used_recently(now_s) for item in idle):
             await asyncio.sleep(leased_s + CONNECTION_SETTLE_S)  # the proxy may be about to connect
             await self._scan_all()

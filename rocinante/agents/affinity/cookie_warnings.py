@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from rocinante.agents.affinity.browsers import parse_attributes
-from rocinante.agents.affinity.config import ServiceConfig
+from rocinante.backends.settings import ServiceConfig
 
 _KNOWN_ATTRIBUTES: Final = frozenset(
     {"path", "domain", "max-age", "expires", "secure", "httponly", "samesite", "partitioned", "priority"}

@@ -32,7 +32,9 @@ from functools import lru_cache
 from hashlib import blake2s
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity import constants
+from rocinante.agents.services import constants
+from rocinante.agents.services.cookie_scopes import CookieChanges
+from rocinante.backends.constants import BACKENDS_MAX
 from rocinante.flows import Backend
 from rocinante.flows.session import listing_flow
 
@@ -51,15 +53,6 @@ _COOKIE_SEPARATOR: Final = re.compile(rb",(?=[^;,=]*+=)")
 """A comma between two Set-Cookie values, as opposed to the one in a date."""
 _DELETED_VALUES: Final = (b"", b'""', b"deleted")
 """The values with which frameworks overwrite a cookie. Many users would share them as a key."""
-
-
-class CookieChanges(NamedTuple):
-    """What a response does to the cookies of one name. A scope is a hash of a cookie's Path and Domain."""
-
-    value: bytes
-    """The last value that the client keeps, or b""."""
-    set_scopes: frozenset[int]
-    deleted_scopes: frozenset[int]
 
 
 class RouteCookie(NamedTuple):
@@ -126,12 +119,12 @@ def _encode_service_part(service: str) -> bytes:
     return urlsafe_b64encode(blake2s(service.encode(), digest_size=3).digest())
 
 
-@lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
+@lru_cache(maxsize=constants.SERVICES_MAX * BACKENDS_MAX)
 def _encode_backend_part(service: str, backend: Backend) -> bytes:
     return urlsafe_b64encode(_LAYOUT.pack(b"", 0, _hash_listing(service, backend), b""))[_BACKEND_PART]
 
 
-@lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
+@lru_cache(maxsize=constants.SERVICES_MAX * BACKENDS_MAX)
 def _hash_listing(service: str, backend: Backend) -> bytes:
     return listing_flow(service, backend).source
 

@@ -27,8 +27,9 @@ from rocinante.agents.affinity.browsers import (
     widen_attributes,
     withholds_old_cookies,
 )
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.cookies import RouteCookie, get_session_part, is_of_other_service, needs_recent_copy
+from rocinante.agents.services.constants import SERVICES_MAX
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 from rocinante.net.http1 import HttpRequest
 
@@ -119,7 +120,7 @@ def _get_service_suffix(service: str) -> bytes:
     return b"-" + service.encode()
 
 
-@lru_cache(maxsize=2 * constants.SERVICES_MAX)
+@lru_cache(maxsize=2 * SERVICES_MAX)
 def _compile_pattern(service: str, name: bytes) -> re.Pattern[bytes]:
     """Returns a pattern whose groups are the suffix of a cookie's name, its key, and a spare's time."""
     parts = re.escape(name), re.escape(_get_service_suffix(service)), _SPARE_SUFFIX

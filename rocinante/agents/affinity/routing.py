@@ -37,9 +37,10 @@ from rocinante.agents.affinity.issued_cookies import (
     read_held_cookies,
 )
 from rocinante.agents.affinity.logouts import is_accepted_delete
-from rocinante.agents.affinity.selection import gets_new_sessions
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.stale_files import ProxyFiles
+from rocinante.agents.services.constants import UNSTORED_SESSION_S
+from rocinante.backends.policy import gets_new_sessions
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple, session_flow
 from rocinante.flows.session import SESSION_KEY_BYTES_MAX, listing_flow_by_hash, pack_session_id
@@ -182,7 +183,7 @@ class RequestRouter:
             value = RouteCookie.issue(config.name, backend).encode()
             return f"{self._learned_route_cookie.decode()}={value}; {choose_attributes(config, request)}"
         if config.is_learned:
-            self.service.pool.await_session(backend, time.monotonic() + constants.UNSTORED_SESSION_S)
+            self.service.pool.await_session(backend, time.monotonic() + UNSTORED_SESSION_S)
         return ""
 
     def _update_cookie(self, request: HttpRequest, held: HeldCookies, key: bytes, backend: Backend) -> str:

@@ -29,25 +29,27 @@ from functools import lru_cache
 from typing import Final
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import KEY_HEADER
 from rocinante.agents.affinity.cookies import find_cookie
 from rocinante.agents.affinity.fast_path import parse_route_request
-from rocinante.agents.affinity.leases import (
+from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
+from rocinante.agents.affinity.routing import RequestRouter, RoutingDecision
+from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.affinity.stale_files import MissingServices
+from rocinante.agents.metrics import AgentMetrics
+from rocinante.agents.services.constants import SERVICES_MAX
+from rocinante.agents.services.leases import (
     KEY_DIGITS,
     LEASE_HEADER,
     LEASE_KEY_HEADER,
     sign_lease,
     supports_lease_cookie,
 )
-from rocinante.agents.affinity.proxy_identity import Proxy, identify_proxy
-from rocinante.agents.affinity.routing import RequestRouter, RoutingDecision
-from rocinante.agents.affinity.service import SessionService
-from rocinante.agents.affinity.stale_files import MissingServices
-from rocinante.agents.metrics import AgentMetrics
+from rocinante.backends.constants import BACKENDS_MAX
+from rocinante.backends.records import parse_backend_address
+from rocinante.backends.settings import KEY_HEADER
 from rocinante.errors import InvalidArgument, RocinanteError, Unavailable
 from rocinante.flows import Backend, session_flow
 from rocinante.flows.session import pack_session_id
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.http1 import METRICS_CONTENT_TYPE, HttpReply, HttpRequest
 
 _BACKEND_HEADER: Final = b"x-affinity-backend"
@@ -254,12 +256,12 @@ def _record_unknown_key(router: RequestRouter, request: HttpRequest) -> None:
         router.proxy_files.record_unknown_key(sender, time.monotonic())
 
 
-@lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
+@lru_cache(maxsize=SERVICES_MAX * BACKENDS_MAX)
 def _serialize_route_reply(backend: Backend) -> bytes:
     return f"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nX-Affinity-Backend: {backend}\r\n\r\n".encode()
 
 
-@lru_cache(maxsize=constants.SERVICES_MAX * constants.BACKENDS_MAX)
+@lru_cache(maxsize=SERVICES_MAX * BACKENDS_MAX)
 def _build_route_reply(backend: Backend) -> HttpReply:
     """Builds a response without a body, because nginx does not reuse a connection on which it has ignored one."""
     return HttpReply(200, headers=(("X-Affinity-Backend", str(backend)),))

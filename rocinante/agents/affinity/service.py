@@ -6,14 +6,15 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from rocinante.agents.affinity.backend_monitor import BackendMonitor
 from rocinante.agents.affinity.backend_watches import BackendWatches
-from rocinante.agents.affinity.backends import Decision
-from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.affinity.selection import choose_backend, choose_replacement, gets_new_sessions
-from rocinante.agents.affinity.session_store import SessionStore
 from rocinante.agents.constants import HELD_FIRST_VISITS_MAX
+from rocinante.agents.services.backend_monitor import BackendMonitor
+from rocinante.agents.services.service_runtime import Service
+from rocinante.agents.services.session_store import SessionStore
 from rocinante.agents.session_holds import RequestLog
+from rocinante.backends.policy import choose_backend, choose_replacement, gets_new_sessions
+from rocinante.backends.pool import Decision
+from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend, FlowTuple
 from rocinante.flows.session import pack_session_id
@@ -22,14 +23,11 @@ from rocinante.formats.backends import BackendState
 _STAYS: Final = (Decision.KEEP, Decision.UNDECIDED)
 
 
-class SessionService:
+class SessionService(Service):
     """Combines the stored sessions of a service with the state of its backends."""
 
     def __init__(self, config: ServiceConfig, store: SessionStore, monitor: BackendMonitor) -> None:
-        self.config = config
-        self.store = store
-        self.monitor = monitor
-        self.pool = monitor.pool
+        super().__init__(config, store, monitor)
         self.requests = RequestLog({}, {})
         self.request_origins: set[bool] = set()
         """Contains True after a routing request from this network namespace, and False after one from another."""
@@ -49,14 +47,6 @@ class SessionService:
     def _record_request(self, flow: FlowTuple, backend: Backend) -> Backend:
         self.requests.sessions[flow.key()] = backend
         return backend
-
-    @property
-    def problem(self) -> str:
-        if denial := self.monitor.status.denial:
-            return denial
-        if (error := self.store.affinity.problem) is not None:
-            return error.message
-        return self.monitor.problem if self.store.affinity.ready else "the sessions have not been loaded yet"
 
     def find_usable(self, flow_id: bytes) -> Backend | None:
         """Returns a session's backend if that takes no waiting and no move."""

@@ -16,23 +16,23 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.backend_record import Membership
-from rocinante.agents.affinity.config import KEY_HEADER, Protocol, ServiceConfig
-from rocinante.agents.affinity.saved_state import ServiceState
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.constants import (
-    CONNECTION_SETTLE_S,
     HELD_SESSIONS_MAX,
     HOLD_SCAN_DELAY_TTLS_MAX,
     HOLD_SCAN_INTERVAL_S_MAX,
     HOLD_SCAN_TTLS,
 )
+from rocinante.agents.services.saved_state import ServiceState
 from rocinante.agents.session_holds import Renewals, RequestLog, Scan, SessionHolds
+from rocinante.backends import constants
+from rocinante.backends.backend_record import Membership
+from rocinante.backends.constants import CONNECTION_SETTLE_S
+from rocinante.backends.records import parse_backend_address
+from rocinante.backends.settings import KEY_HEADER, Protocol, ServiceConfig
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend
 from rocinante.flows.key import unpack_key
-from rocinante.formats.backend_records import parse_backend_address
 
 _CLOCK_TOLERANCE_S: Final = 5.0
 

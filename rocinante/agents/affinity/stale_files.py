@@ -11,24 +11,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Container
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import Protocol, ServiceConfig
 from rocinante.agents.affinity.proxy_config.options import compute_fingerprint, find_queue_target
 from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity
+from rocinante.agents.services.constants import SERVICES_MAX
+from rocinante.agents.services.saved_state import Learning
+from rocinante.backends.settings import Protocol, ServiceConfig
 from rocinante.identity import is_valid_name
 
 log = logging.getLogger(__name__)
-
-
-class Learning(NamedTuple):
-    """What the proxy must observe for a service. It is saved across restarts."""
-
-    source: str
-    """The response header that has the key, or "" if the service is not learned."""
-    is_new: bool = False
-    """Whether it has replaced another source, and no response has been observed since."""
 
 
 @dataclass(slots=True)
@@ -163,7 +155,7 @@ class MissingServices:
 
     def record_request(self, name: str, sender: ProxyIdentity, now_s: float) -> None:
         is_new = name not in self._requests
-        if not is_valid_name(name) or (is_new and len(self._requests) >= constants.SERVICES_MAX):
+        if not is_valid_name(name) or (is_new and len(self._requests) >= SERVICES_MAX):
             return
         problem = f"{sender.proxy} requests the unknown service {name}: add it, or {_format_remedy(sender.proxy)}"
         self._requests[name] = problem, now_s

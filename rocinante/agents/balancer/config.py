@@ -6,7 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig, load_services
+from rocinante.agents.services.config import load_services
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
 _FAMILIES: Final = {4: "IPv4", 16: "IPv6"}

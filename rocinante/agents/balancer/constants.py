@@ -17,8 +17,6 @@ ROUTINE_COUNT_PAUSE_S: Final = 2.0
 ROUTINE_COUNT_TIME_SHARE: Final = 0.02
 """The same for the other counts, which find the flows that another balancer has created."""
 COUNT_PAUSE_S_MAX: Final = 30.0
-SILENCE_BEFORE_CUT_S: Final = 30.0
-"""Time for which a backend must be silent before its TCP connections are cut. TCP survives a shorter outage."""
 DISPUTE_MARGIN_S: Final = 1.0
 """Time beyond one check for which another observer must disagree, so that its next result can arrive."""
 ISOLATION_S: Final = 10.0

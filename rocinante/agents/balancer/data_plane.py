@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Protocol
 
-from rocinante.agents.affinity.config import Frontend, ServiceConfig
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
 
@@ -14,45 +14,6 @@ class DataPlaneError(Exception):
     """An operation on the kernel has failed. The message is shown to operators."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServicePlan:
-    """What the data plane must do for one service. `targets`, `kept` and `ending` are disjoint."""
-
-    config: ServiceConfig
-    targets: Mapping[Backend, int]
-    """The backends for new flows, with their weights. A frontend without one in its family rejects new flows."""
-    kept: frozenset[Backend] = frozenset()
-    """The known backends that get no new flows, but keep those that they have. So does any unknown one."""
-    ending: frozenset[Backend] = frozenset()
-    """The backends whose flows must end."""
-    former_frontends: tuple[Frontend, ...] = ()
-    """The frontends that a reload has removed. They get no new flows, but may still have some."""
-    spared: frozenset[Backend] = frozenset()
-    """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
-    cannot spare them, because it moves persistent clients only by removing their server."""
-
-    @property
-    def counted_frontends(self) -> tuple[Frontend, ...]:
-        """The frontends whose flows are counted and cut."""
-        return *self.config.frontends, *self.former_frontends
-
-    def select_targets(self, frontend: Frontend) -> dict[Backend, int]:
-        """Returns the targets in the address family of a frontend."""
-        size = len(frontend.address.address)
-        return {backend: weight for backend, weight in self.targets.items() if len(backend.address) == size}
-
-    def identify_backend(self, frontend: Frontend, destination: Backend) -> Backend:
-        """Returns the backend of a frontend's flow that goes to `destination`. On an extra port, that is the backend
-        on the same host. An unknown host is assumed to use the port of the first backend in the file."""
-        if not frontend.is_extra:
-            return destination
-        known = (*self.targets, *sorted(self.kept, key=str), *sorted(self.ending, key=str))
-        default = Backend(destination.address, self.config.backends[0].address.port)
-        return next((backend for backend in known if backend.address == destination.address), default)
-
-
-Plan = Mapping[str, ServicePlan]
-"""All TCP and UDP services of the file, by name."""
 ConnectionCounts = Mapping[str, Mapping[Backend, int]]
 """The number of open connections by service and backend. An omitted one has none."""
 

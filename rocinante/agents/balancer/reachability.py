@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from rocinante.agents.affinity.backend_record import BackendRecord, Health
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.health_check import CheckOutcome
 from rocinante.agents.balancer import constants
-from rocinante.client.backends.view import NO_FAILURE
+from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health
+from rocinante.backends.pool import BackendPool
+from rocinante.backends.view import NO_FAILURE
 
 DISPUTED: Final = "this host reaches no backend, although other balancers do: check its network"
 ISOLATED: Final = "this host reaches neither a backend nor the cluster: check its network"

@@ -14,12 +14,6 @@ from pathlib import Path
 
 import uvloop
 
-from rocinante.agents.affinity import constants as affinity_constants
-from rocinante.agents.affinity.backend_record import Health, Membership
-from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.affinity.service import SessionService
-from rocinante.agents.affinity.service_file import ServiceFile
-from rocinante.agents.affinity.service_runtime import RuntimeOptions, ServiceRuntime
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.config import load_balanced_services
 from rocinante.agents.balancer.data_plane import DataPlane
@@ -28,6 +22,12 @@ from rocinante.agents.balancer.metrics import BalancingMetrics
 from rocinante.agents.balancer.reachability import ReachabilityMonitor
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
+from rocinante.agents.services import constants as service_constants
+from rocinante.agents.services.service_file import ServiceFile
+from rocinante.agents.services.service_runtime import RuntimeOptions, Service, ServiceRuntime
+from rocinante.backends.backend_record import Health, Membership
+from rocinante.backends.constants import BACKENDS_MAX
+from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
 from rocinante.flows import Backend
@@ -41,7 +41,7 @@ class BalancerOptions:
     location: str = ""
     """What tells apart several agents of one kind on a host. It must be the same after a restart."""
     state_directory: Path | None = None
-    startup_wait_s: float = affinity_constants.STARTUP_WAIT_S
+    startup_wait_s: float = service_constants.STARTUP_WAIT_S
     control: Path | None = None
     """The agent's control socket, next to which the fault file is kept."""
     return_addresses: tuple[str, ...] = ()
@@ -69,15 +69,15 @@ class BalancerRunner:
         load = partial(load_balanced_services, explain_unsupported=plane.explain_unsupported)
         self._file = ServiceFile(options.services, load)
         runtime_options = RuntimeOptions(
+            options.kind,
             [options.kind, options.location],
             options.startup_wait_s,
             state_directory=options.state_directory,
-            program=options.kind,
             has_sessions=False,
         )
         self._runtime = ServiceRuntime(make_client(), runtime_options, report)
         self._synchronizer = DataPlaneSynchronizer(plane, self._runtime.database)
-        self._services: dict[str, SessionService] = {}
+        self._services: dict[str, Service] = {}
         self._rules: dict[str, ServiceRules] = {}
         self._loop = uvloop.new_event_loop()
         self._result: Future[None] | None = None
@@ -165,7 +165,7 @@ class BalancerRunner:
             group.create_task(self._synchronize())
             group.create_task(self._find_guests())
             while True:
-                await asyncio.sleep(affinity_constants.TICK_S)
+                await asyncio.sleep(service_constants.TICK_S)
                 await self._file.reload_if_due(self._reload_services, self._report)
                 await self._runtime.maintain(list(self._services.values()))
                 self._update_fault()
@@ -188,11 +188,11 @@ class BalancerRunner:
     async def _find_guests(self) -> None:
         """Adds the backends that have flows here and that another host lists, so that they are checked too."""
         while True:
-            await asyncio.sleep(affinity_constants.LISTING_INTERVAL_S)
+            await asyncio.sleep(service_constants.LISTING_INTERVAL_S)
             for service in list(self._synchronizer.services.values()):
                 unknown = service.rules.planner.connected - service.monitor.pool.records.keys()
                 with suppress(Unavailable):
-                    for backend in sorted(unknown, key=str)[: affinity_constants.BACKENDS_MAX]:
+                    for backend in sorted(unknown, key=str)[:BACKENDS_MAX]:
                         await service.monitor.listings.look_up(backend)
 
     async def _start_services(self) -> None:
@@ -221,7 +221,7 @@ class BalancerRunner:
             await self._close_service(name, is_serving=is_serving)
             await self._runtime.delete_saved_state(name)
 
-    def _create_service(self, config: ServiceConfig) -> SessionService:
+    def _create_service(self, config: ServiceConfig) -> Service:
         def get_problem() -> str:
             service = self._services.get(config.name)
             own = (service.monitor.status.denial or service.monitor.problem) if service else ""

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.balancer.data_plane import ServicePlan
-from rocinante.agents.balancer.planner import ServicePlanner
+from rocinante.backends.flow_planner import ServicePlan, ServicePlanner
+from rocinante.backends.pool import BackendPool
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 

@@ -15,13 +15,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from rocinante.agents.affinity.backend_monitor import BackendMonitor
-from rocinante.agents.affinity.backend_record import Health
-from rocinante.agents.affinity.saved_state import StateDatabase
 from rocinante.agents.balancer import constants
-from rocinante.agents.balancer.data_plane import DataPlane, DataPlaneError, Plan, ServicePlan
-from rocinante.agents.balancer.planner import plan_abandoned_flows
+from rocinante.agents.balancer.data_plane import DataPlane, DataPlaneError
 from rocinante.agents.balancer.service_rules import ServiceRules
+from rocinante.agents.services.backend_monitor import BackendMonitor
+from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.backends.backend_record import Health
+from rocinante.backends.flow_planner import Plan, ServicePlan, plan_abandoned_flows
 from rocinante.flows import Backend
 
 log = logging.getLogger(__name__)

@@ -25,9 +25,9 @@ from rocinante.agents.conntrack.tcp_reset import ResetSender
 from rocinante.agents.conntrack.upkeep import GatewayUpkeep
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
+from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client
 from rocinante.flows import format_address
-from rocinante.formats.backend_records import CONNTRACK_AGENT
 
 
 class BalancingGatewayAgent(ConntrackAgent):

@@ -12,9 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
-from rocinante.agents.affinity import config as services
-from rocinante.agents.affinity.config import Frontend, ServiceConfig
-from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError, Plan
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable, get_route
@@ -23,10 +21,13 @@ from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.conntrack.ruleset import build_ruleset
 from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.backends import settings
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Frontend, ServiceConfig
 from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
 
-_PROTOCOL_NUMBERS: Final = {services.Protocol.TCP: 6, services.Protocol.UDP: 17}
+_PROTOCOL_NUMBERS: Final = {settings.Protocol.TCP: 6, settings.Protocol.UDP: 17}
 _TCP: Final = 6
 _SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
 _NO_CLIENT_STATES: Final = CLOSED_STATES | HALF_OPEN_STATES

@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 
-from rocinante.agents.balancer.data_plane import Plan
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.return_rules import TEST_PRIORITY
+from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend, format_address
 
 Requests = Mapping[Backend, bytes]

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.config import Protocol
-from rocinante.agents.balancer.data_plane import Plan
 from rocinante.agents.conntrack.constants import RETURN_PORTS
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Protocol
 from rocinante.flows import Backend, format_address
 
 TEST_PRIORITY: Final = 0x526F6369

@@ -18,13 +18,13 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.config import Balance, Frontend, Protocol
-from rocinante.agents.affinity.constants import SERVICES_MAX
-from rocinante.agents.balancer.data_plane import Plan
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.buckets import BUCKETS, HASH_SEED, assign_buckets
 from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
 from rocinante.agents.conntrack.tcp_reset import PROBE_SEQUENCE
+from rocinante.agents.services.constants import SERVICES_MAX
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Balance, Frontend, Protocol
 from rocinante.flows import Backend
 
 TABLE_NAME: Final = "rocinante_services"

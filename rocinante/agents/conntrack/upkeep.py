@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 
-from rocinante.agents.balancer.data_plane import DataPlaneError, Plan
+from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.data_plane import NftablesDataPlane
@@ -22,6 +22,7 @@ from rocinante.agents.conntrack.routes import find_transit_interfaces
 from rocinante.agents.conntrack.ruleset import TABLE_NAME
 from rocinante.agents.conntrack.strays import StrayTracker, are_links_current, decode_stray
 from rocinante.agents.state_file import AgentStateStorage
+from rocinante.backends.flow_planner import Plan
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 

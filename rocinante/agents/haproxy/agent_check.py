@@ -20,7 +20,6 @@ from typing import Final
 
 import psutil
 
-from rocinante.agents.connection_counter import ConnectionCounter, compute_scan_pause
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
@@ -30,14 +29,15 @@ from rocinante.agents.haproxy.unreported_services import UnreportedServices
 from rocinante.agents.instance import derive_instance
 from rocinante.agents.socket_table import Connections, KernelSocketTable, describe_query_error
 from rocinante.agents.state_file import AgentStateStorage
+from rocinante.backends.connection_counter import ConnectionCounter, compute_scan_pause
+from rocinante.backends.records import HAPROXY_AGENT, parse_backend_address
+from rocinante.backends.votes import BackendEntry
 from rocinante.client import Client
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backend_records import HAPROXY_AGENT, parse_backend_address
-from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.backends import BackendState
 
 log = logging.getLogger(__name__)

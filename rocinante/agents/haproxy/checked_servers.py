@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rocinante.agents.haproxy import constants
-from rocinante.client.backends.view import ServiceView
+from rocinante.backends.view import ServiceView
 from rocinante.formats.backends import BackendState
 
 _STICK_SERVERS_MAX: Final = 4

@@ -15,15 +15,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, cast
 
-from rocinante.agents.connection_counter import compute_scan_pause
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import HaproxyServer
 from rocinante.agents.haproxy.replicator import StickReplicator
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.session_holds import Renewals, RequestLog, Scan, SessionHolds
 from rocinante.agents.socket_table import KernelSocketTable, describe_query_error
+from rocinante.backends.connection_counter import compute_scan_pause
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows import Backend
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.stick_tables import KeyType, StickTable, decode_data, encode_data
 from rocinante.stick_tables.values import Rate, ScalarValue, Value
 

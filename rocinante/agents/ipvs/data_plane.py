@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError, Plan
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ipvs import constants, server_plan
 from rocinante.agents.ipvs.kernel_state import IpvsKernel
@@ -16,6 +15,8 @@ from rocinante.agents.ipvs.server_counts import ServerCounter, count_open
 from rocinante.agents.ipvs.server_plan import ServerSetting
 from rocinante.agents.ipvs.services import BalancerLink, RealServer
 from rocinante.agents.ipvs.track_files import TrackFiles
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import EXIT_USAGE
 
 _KEEPALIVED_HINT: Final = "include the output of `rocinante agent ipvs config` in its configuration, and reload it"

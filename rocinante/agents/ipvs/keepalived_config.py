@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.affinity.config import Frontend, ServiceConfig
 from rocinante.agents.ipvs.constants import ForwardingMethod
 from rocinante.agents.ipvs.server_plan import get_persistence_s, list_servers
 from rocinante.agents.ipvs.track_files import (
@@ -17,6 +16,7 @@ from rocinante.agents.ipvs.track_files import (
     WEIGHT_SUFFIX,
     format_file_stem,
 )
+from rocinante.backends.settings import Frontend, ServiceConfig
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, format_address
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rocinante.agents.balancer.data_plane import ConnectionCounts, Plan
+from rocinante.agents.balancer.data_plane import ConnectionCounts
 from rocinante.agents.ipvs.constants import KERNEL_REPORT_DELAY_MS
 from rocinante.agents.ipvs.server_plan import to_virtual_service
 from rocinante.agents.ipvs.services import RealServer, ServerLoad, Services
+from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend
 from rocinante.flows.key import PROTOCOL_UDP
 

@@ -12,10 +12,10 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from rocinante.agents.affinity.config import Balance, Frontend, Protocol, ServiceConfig
-from rocinante.agents.balancer.data_plane import Plan
 from rocinante.agents.ipvs.constants import PERSISTENCE_S_MAX
 from rocinante.agents.ipvs.services import RealServer, Services, VirtualService
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Balance, Frontend, Protocol, ServiceConfig
 from rocinante.flows import Backend
 from rocinante.flows.key import PROTOCOL_TCP, PROTOCOL_UDP
 

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.services.constants import CLUSTER_WAIT_S, STARTUP_WAIT_S
 from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config
 from rocinante.cli.agent.control import (
@@ -65,7 +66,7 @@ def affinity(
     listen: ListenOption = None,
     control: ControlSocketOption = None,
     metrics: MetricsOption = "",
-    wait: WaitOption = constants.STARTUP_WAIT_S,
+    wait: WaitOption = STARTUP_WAIT_S,
     quiet: QuietOption = False,
     state_dir: StateOption = None,
 ) -> None:
@@ -113,7 +114,7 @@ def affinity(
         services=services,
         listen=addresses,
         startup_wait_s=wait,
-        cluster_wait_s=settings.timeout_s or constants.CLUSTER_WAIT_S,
+        cluster_wait_s=settings.timeout_s or CLUSTER_WAIT_S,
         state_directory=state_dir,
     )
     with AgentRunner(
@@ -189,8 +190,8 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     an IPv6 address and its port in quotes.
 
     Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
-    from rocinante.agents.affinity.config import load_services
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+    from rocinante.agents.services.config import load_services
 
     services = load_services(file)
     warnings = list_cookie_warnings(services)

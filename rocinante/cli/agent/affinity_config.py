@@ -17,8 +17,8 @@ from rocinante.cli.output import print_error
 from rocinante.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from rocinante.agents.affinity.config import ServiceConfig
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+    from rocinante.backends.settings import ServiceConfig
 
 DEFAULT_SERVICES_FILE: Final = Path("/etc/rocinante/services.yaml")
 ServicesOption = Annotated[Path, option("--services FILE", "YAML file with the services and their backends.")]
@@ -112,10 +112,10 @@ def print_proxy_config(
 
     If the agent does not respond, the proxy returns 503 or closes the connection by default, because a wrong backend
     could log the user out."""
-    from rocinante.agents.affinity.config import load_services
     from rocinante.agents.affinity.listeners import parse_local_address
     from rocinante.agents.affinity.proxy_config import caddy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+    from rocinante.agents.services.config import load_services
 
     for name, value, kind in (("--part", part, "nginx"), ("--relay", relay, "nginx"), ("--bind", bind, "envoy")):
         if value and proxy != kind:
@@ -156,7 +156,7 @@ def _select_served(
     services: list[ServiceConfig], proxy: ProxyKind, part: NginxPart | None
 ) -> tuple[list[ServiceConfig], list[str]]:
     """Returns the services that belong in the output, and warnings. Raises InvalidArgument if there are none."""
-    from rocinante.agents.affinity.config import KEY_HEADER
+    from rocinante.backends.settings import KEY_HEADER
 
     served, warnings = [], []
     for service in services:
@@ -177,7 +177,7 @@ def _select_served(
 
 
 def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: NginxPart | None) -> str:
-    from rocinante.agents.affinity.config import Balance, Protocol
+    from rocinante.backends.settings import Balance, Protocol
 
     if service.balance is Balance.CONNECTION:
         return "with balance: connection, which requires the conntrack agent with --services"

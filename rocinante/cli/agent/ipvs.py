@@ -116,7 +116,7 @@ def ipvs(
             from rocinante.agents.balancer.agent import BalancingAgent
             from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
             from rocinante.agents.ipvs.data_plane import IpvsDataPlane
-            from rocinante.formats.backend_records import IPVS_AGENT
+            from rocinante.backends.records import IPVS_AGENT
 
             options = BalancerOptions(
                 services=Path(services), kind=IPVS_AGENT, location=location, state_directory=state_dir, control=control

@@ -3,7 +3,6 @@
 api.py         `client.backends`: lists backends and sets their states
 tracker.py     the local lookup for Python balancers
 follower.py    mirrors a service's status records, for the tracker and the agents
-view.py        condenses them into states and a verdict
 publisher.py   writes a balancer's report"""
 
 __all__: list[str] = []

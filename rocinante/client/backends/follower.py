@@ -8,8 +8,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
+from rocinante.backends.records import decode_report
+from rocinante.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
 from rocinante.client import constants
-from rocinante.client.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
 from rocinante.client.connection import Connection
 from rocinante.client.denials import describe_service_denial
 from rocinante.client.flow_messages import FlowSelection
@@ -21,7 +22,6 @@ from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import format_address
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.flows.value import times_ms, unpack_variable_fields
-from rocinante.formats.backend_records import decode_report
 from rocinante.pb.v1 import flow_pb2
 
 logger = logging.getLogger(__name__)

@@ -12,6 +12,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from rocinante.backends.records import (
+    ABSENCE_MS_MAX,
+    RESTART_MS,
+    BalancerReport,
+    encode_report,
+    extract_votes,
+)
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client import constants
 from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.connection import Connection
@@ -20,14 +28,6 @@ from rocinante.client.flows import FlowTableClient
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import (
-    ABSENCE_MS_MAX,
-    RESTART_MS,
-    BalancerReport,
-    encode_report,
-    extract_votes,
-)
-from rocinante.formats.backend_votes import BackendEntry, Vote
 
 logger = logging.getLogger(__name__)
 _HOST_CHARACTERS_MAX: Final = 64

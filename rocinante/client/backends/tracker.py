@@ -12,20 +12,20 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractContextManager, suppress
 from functools import lru_cache
 
+from rocinante.backends.records import PYTHON_BALANCER
+from rocinante.backends.view import ServiceView
+from rocinante.backends.votes import BackendEntry
 from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import parse_backend
 from rocinante.client.backends.connection_counts import ConnectionCounts
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
-from rocinante.client.backends.view import ServiceView
 from rocinante.client.blocking_primitives import run_blocking, wait_for_result
 from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.shutdown import register_exit_hook
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backend_records import PYTHON_BALANCER
-from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.backends import BackendState
 
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from rocinante.backends.records import decode_report, parse_backend_address
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowFilter, iter_pairs, unpacked
 from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, peek_header
@@ -29,7 +30,6 @@ from rocinante.flows.session import (
     parse_service_key,
 )
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.backend_records import decode_report, parse_backend_address
 from rocinante.server.auth.permissions import WRITE_STICKS, PermissionKind
 from rocinante.server.auth.principal import Principal
 from rocinante.tables.flow_commands import decode_keys

@@ -13,10 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from rocinante.backends.records import BackendIntent, decode_enable_marker, decode_intent
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.backend_records import BackendIntent, decode_enable_marker, decode_intent
 from rocinante.formats.backends import BackendState, describe_usage
 from rocinante.formats.health import BACKEND_STATE, ClusterEvent
+from rocinante.limits import CLOCK_JUMP_MS
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
 
@@ -77,7 +78,7 @@ class _Change:
         if event.log_index:
             return event.log_index == self.time.log_index
         # Up to 0.7.0, the node that served the command recorded it, and only that node knew who enabled a backend.
-        is_recent = event.at_ms >= self.time.cluster_ms - constants.CLOCK_JUMP_MS
+        is_recent = event.at_ms >= self.time.cluster_ms - CLOCK_JUMP_MS
         return is_recent and event.text.startswith(self.describe())
 
 

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
+from rocinante.backends.index import StatusIndex
 from rocinante.flows import FlowFilter, iter_pairs
 from rocinante.flows.batch import HEADER_BYTES, PAIRS, BatchInfo, BatchKind, peek_header
 from rocinante.flows.columnar import PACKED_V6, ColumnarBatch
@@ -25,7 +26,6 @@ from rocinante.flows.session import (
     is_status_key,
 )
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
-from rocinante.server.monitoring.backend_index import StatusIndex
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeEvent

@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows import Backend, FlowError
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.server.monitoring import constants
 from rocinante.tables.backend_flows import BackendFlowGroup, FlowRole
 from rocinante.tables.flow_reads import FlowReadMixin

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from itertools import islice
 from typing import Final, NamedTuple
 
+from rocinante.backends.drains import SessionCount
+from rocinante.backends.evidence import BackendUse
+from rocinante.backends.records import OBSERVER_LIFETIME_MS
 from rocinante.flows import Backend, FlowFilter, service_address
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.key import unmap_address
 from rocinante.flows.session import SESSION_ZONE
-from rocinante.formats.backend_records import OBSERVER_LIFETIME_MS
-from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, BackendUsage
-from rocinante.server.monitoring import constants
-from rocinante.server.monitoring.backend_evidence import BackendUse
+from rocinante.formats.backends import BackendUsage
 from rocinante.server.monitoring.backend_flow_counts import BackendFlows, FlowTally
 from rocinante.server.monitoring.stick_sessions import UNKNOWN, StickSessions, count_stick_sessions
 from rocinante.state.machine import StateMachine
@@ -35,16 +34,6 @@ class SessionSources(NamedTuple):
     knows_stick_servers: bool
     unable_to_report: Sequence[str] = ()
     """Agents that cannot say where their sessions are."""
-
-
-class SessionCount(NamedTuple):
-    by_place: Counter[str]
-    unknown: list[str]
-    """Why there may be more."""
-
-    @property
-    def total(self) -> int | None:
-        return None if self.unknown else self.by_place.total()
 
 
 class SessionCounter:
@@ -146,42 +135,3 @@ class ExpiryTracker:
         with self._lock:
             oldest_ms = now_ms - OBSERVER_LIFETIME_MS
             self._expiries_ms = {key: time_ms for key, time_ms in self._expiries_ms.items() if time_ms > oldest_ms}
-
-
-def judge_drain(
-    backend: BackendStatus, sessions: SessionCount, use: BackendUse, *, is_confirmed: bool, expired_ms: int
-) -> BackendStatus:
-    """Adds what remains to the status of a backend that is out of service. `expired_ms` is from `ExpiryTracker`.
-
-    The sessions of a disabled backend move, so only its connections count. One that is agreed down serves nobody."""
-    keeps_sessions = backend.state is not BackendState.DISABLED
-    connections = sum(item.connections for item in use.connections)
-    is_count_known = use.is_complete and is_confirmed
-    waiting_for = list(abridge(use.unknown, constants.USAGE_LISTED_MAX))
-    if connections and not is_count_known:
-        waiting_for.append(
-            f"at least {connections:,} {'connection is' if connections == 1 else 'connections are'} open"
-        )
-    if keeps_sessions:
-        waiting_for += sessions.unknown
-        if use.awaiting:
-            waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
-        if use.reported_ms < expired_ms:
-            waiting_for.append("not all balancers have reported since the last session expired")
-    is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
-    is_dead = backend.health is BackendHealth.DOWN and not (backend.holds_sessions and keeps_sessions)
-    remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
-    remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
-    return replace(
-        backend,
-        connections=connections if is_count_known else None,
-        remaining=tuple(remaining[: constants.USAGE_LISTED_MAX]),
-        waiting_for=() if is_dead else tuple(waiting_for),
-        safe_to_stop=is_confirmed and (is_unused or is_dead),
-    )
-
-
-def abridge(causes: Iterable[str], count_max: int = constants.UNCONFIRMED_LISTED_MAX) -> tuple[str, ...]:
-    remaining = iter(causes)
-    listed = tuple(islice(remaining, count_max))
-    return (*listed, f"and {others} more") if (others := sum(1 for _ in remaining)) else listed

@@ -8,10 +8,15 @@ from dataclasses import replace
 from functools import cache
 from typing import Final, NamedTuple
 
+from rocinante.backends.drains import abridge, find_remaining_use, judge_drain
+from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence
+from rocinante.backends.index import ServiceIndex
+from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
+from rocinante.backends.status import describe_backends, explain_stranding
+from rocinante.backends.upkeep import list_forgettable
 from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backend_records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.formats.health import BACKEND_DOWN, Alert
@@ -19,19 +24,9 @@ from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTracker
-from rocinante.server.monitoring.backend_evidence import BackendUse, NodeKnowledge, ServiceEvidence
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_flow_counts import BackendFlowCounter
-from rocinante.server.monitoring.backend_index import ServiceIndex
-from rocinante.server.monitoring.backend_sessions import (
-    ExpiryTracker,
-    SessionCounter,
-    SessionSources,
-    abridge,
-    judge_drain,
-)
-from rocinante.server.monitoring.backend_status import describe_backends, explain_stranding
-from rocinante.server.monitoring.backend_upkeep import list_forgettable
+from rocinante.server.monitoring.backend_sessions import ExpiryTracker, SessionCounter, SessionSources
 from rocinante.server.monitoring.session_count_cache import SessionCountCache
 from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
@@ -256,7 +251,7 @@ class BackendDirectory:
             excluded=tuple(evidence.list_excluded()),
             backends=tuple(_with_readiness(backend, evidence) for backend in backends),
         )
-        uses = (_find_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
+        uses = (find_remaining_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
         kinds = {balancer.report.kind for balancer in service.balancers.values() if balancer.is_live}
         is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT}
         return status, [item._replace(is_forwarded=is_forwarded) for item in map(_combine_findings, sources, uses)]
@@ -269,15 +264,6 @@ class BackendDirectory:
 def _with_readiness(backend: BackendStatus, evidence: ServiceEvidence) -> BackendStatus:
     is_ready = backend.is_usable and evidence.gets_new_sessions(backend.address)
     return replace(backend, gets_new_sessions=True) if is_ready else backend
-
-
-def _find_use(backend: BackendStatus, evidence: ServiceEvidence, *, with_unlisted: bool) -> BackendUse | None:
-    """Returns None for a backend that is in service. That nobody lists it means something only if somebody reports."""
-    has_state = backend.state is not BackendState.ENABLED
-    is_known = evidence.is_listed(backend.address) or (with_unlisted and evidence.has_live_balancer)
-    if has_state or (is_known and evidence.is_drained_by_listers(backend.address)):
-        return evidence.find_use(backend.address, has_state=has_state)
-    return None
 
 
 def _combine_findings(sources: SessionSources, use: BackendUse | None) -> _Findings:

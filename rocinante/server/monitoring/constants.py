@@ -57,9 +57,6 @@ SYNC_MS_MAX: Final = 100.0
 TICKS_SKIPPED_MAX: Final = 1.0
 """Skipped ticks per second above which the process is considered starved of CPU."""
 
-CLOCK_JUMP_MS: Final = 2_000
-"""If a node's clock and the monotonic clock diverge by more than this between two checks, the clock has been
-stepped."""
 
 # --- balancers
 BALANCERS_MAX: Final = 10_000
@@ -74,12 +71,6 @@ BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
 """Maximum size of the reports that a node relays at a time, which is about 2,500 of them."""
 
 # --- backends
-BACKEND_FAILURES_LISTED_MAX: Final = 10
-UNCONFIRMED_LISTED_MAX: Final = 20
-USAGE_LISTED_MAX: Final = 10
-DATACENTER_RECORD_RENEWAL_MS: Final = 3_600_000
-BACKEND_LINK_LAG_MS_MAX: Final = 5_000
-"""Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
@@ -91,11 +82,6 @@ SESSION_COUNT_INTERVAL_S_MIN: Final = 1.0
 SESSION_COUNT_PAUSE_S_MAX: Final = 300.0
 SESSION_COUNT_REQUESTS_PER_S: Final = 20
 """The approximate rate at which all balancers together may request the counts."""
-CHECK_TIMEOUT_MS_MAX: Final = 3_600_000
-"""A longer timeout in a report counts as this one, so that the wait for responses fits into a verdict."""
-VERDICT_LIFETIME_MS: Final = 60_000
-"""Lifetime of a verdict record. Without one, the balancers count the votes themselves."""
-VERDICT_RENEWAL_MS: Final = VERDICT_LIFETIME_MS // 3
 STATE_EVENT_DELAY_S: Final = 3.0
 """How long the leader waits for the name of who enabled a backend, or for the event of a node that runs 0.7.0."""
 STATE_EVENT_FOLLOWER_DELAY_S: Final = 10.0

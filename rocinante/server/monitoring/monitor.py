@@ -34,6 +34,7 @@ from rocinante.formats.health import (
     TrafficSummary,
     metrics_by_name,
 )
+from rocinante.limits import CLOCK_JUMP_MS
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import NodeInterface, NodeStatus
 from rocinante.server.monitoring import constants
@@ -240,7 +241,7 @@ class ClusterMonitor:
         now_ms, now_s = self._node.now_ms(), self._env.monotonic()
         before_ms, before_s = self._last_check_at
         jump_ms = now_ms - before_ms - int(1000 * (now_s - before_s))
-        if before_ms and abs(jump_ms) > constants.CLOCK_JUMP_MS:
+        if before_ms and abs(jump_ms) > CLOCK_JUMP_MS:
             self._own_tracker.shift_timestamps(jump_ms)
             self._external_tracker.shift_timestamps(jump_ms)
         self._last_check_at = now_ms, now_s

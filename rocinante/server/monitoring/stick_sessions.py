@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from rocinante.server.monitoring.backend_index import ServiceIndex
+from rocinante.backends.index import ServiceIndex
 from rocinante.state.stick_tables.reads import ServerEntries
 
 UNKNOWN: Final = "HAProxy's sessions are unknown: "

@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 import yaml
 
-from rocinante.agents.affinity.config import load_services
+from rocinante.agents.services.config import load_services
 from rocinante.config import load_config
 from rocinante.flows.key import zone_for_group
 from rocinante.server.auth.access_file import read_caller_entries

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from ansible.errors import AnsibleError
 
-from rocinante.agents.affinity.config import load_services
+from rocinante.agents.services.config import load_services
 from rocinante.flows.session import SESSION_ZONE, abbreviate_service
 from rocinante.server.auth.access_file import read_caller_entries
 from rocinante.server.auth.permissions import parse_permission

@@ -12,7 +12,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rocinante.agents.affinity.config import Removal, load_services
+from rocinante.agents.services.config import load_services
+from rocinante.backends.settings import Removal
 from rocinante.config import load_config
 from rocinante.kubernetes import constants
 from tests.e2e.kubernetes import kustomize

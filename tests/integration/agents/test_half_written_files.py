@@ -9,9 +9,9 @@ import pytest
 
 from rocinante.agents import config_watcher
 from rocinante.agents.affinity import agent as affinity_agent
-from rocinante.agents.affinity import constants as affinity_constants
 from rocinante.agents.ratelimit import agent as ratelimit_agent
 from rocinante.agents.ratelimit.config import load_rules
+from rocinante.agents.services import constants as service_constants
 from rocinante.client import Client
 from tests.integration.agents.affinity.harness import Site
 from tests.integration.agents.ratelimit.harness import run_agent
@@ -77,7 +77,7 @@ def test_affinity_agent_discards_file_rewritten_during_load(cluster, tmp_path, m
     agent = affinity_agent.AffinityAgent(Client(cluster.endpoints), options, print)
     load_services = affinity_agent.load_services
     monkeypatch.setattr(agent._file, "_load", load_during_rewrite)
-    monkeypatch.setattr(affinity_constants, "TICK_S", 0)
+    monkeypatch.setattr(service_constants, "TICK_S", 0)
     metrics = asyncio.run(reload())
     assert list(agent.configs) == ["web", "shop"]
     assert metrics.why == ""

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.client import FlowSelection
 from rocinante.errors import InvalidArgument, PermissionDenied
 from rocinante.flows import FlowRecord, FlowTuple, session_flow
@@ -15,7 +16,6 @@ from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.key import INDEX_PROBE_KEY, unpack_key
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backend_records import BackendIntent, encode_intent
 from rocinante.formats.backends import BackendState
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state.cluster_versions import get_cluster_version

@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
+from rocinante.backends.records import AFFINITY_AGENT, BalancerReport, encode_report, parse_backend_address
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client import Client
 from rocinante.flows import FlowFilter, FlowRecord
 from rocinante.flows.session import StatusKind, listing_flow
 from rocinante.formats.agents import AgentView
-from rocinante.formats.backend_records import AFFINITY_AGENT, BalancerReport, encode_report, parse_backend_address
-from rocinante.formats.backend_votes import BackendEntry, Vote
 from rocinante.formats.health import AGENT_KINDS, FLOW_DATA_KINDS
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.tokens import TokenSet, bearer_header, bearer_metadata

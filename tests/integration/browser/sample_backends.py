@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from rocinante.flows import FlowRecord, session_flow
-from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     AFFINITY_AGENT,
     BackendIntent,
     BalancerReport,
@@ -14,7 +12,9 @@ from rocinante.formats.backend_records import (
     encode_intent,
     encode_report,
 )
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.flows import FlowRecord, session_flow
+from rocinante.flows.session import StatusKind
 from rocinante.formats.backends import BackendState
 from tests.integration.browser.demo_node import XSS_PAYLOAD, DemoNode
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     BackendIntent,
     encode_intent,
 )
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.formats.backends import BackendState, BackendStatus
 from tests.integration.browser.demo_node import XSS_PAYLOAD
 from tests.integration.browser.pages import DemoPage

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import listing_flow
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
 from rocinante.server.auth.policy import AccessFileEntry

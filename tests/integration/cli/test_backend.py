@@ -11,14 +11,14 @@ from itertools import count
 import httpx
 import pytest
 
+from rocinante.backends.records import AFFINITY_AGENT, BalancerReport, digest_intents, encode_report
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.cli import backend_wait
 from rocinante.client import Client, RestClient, aio
 from rocinante.client.connection import Connection
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, EXIT_USAGE, FailedPrecondition, Reason
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import AFFINITY_AGENT, BalancerReport, digest_intents, encode_report
-from rocinante.formats.backend_votes import BackendEntry, Vote
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.cli.runner import split_columns
 from tests.support.cluster import Cluster

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.backends.records import BalancerReport, encode_report
+from rocinante.backends.verdicts import decode_verdict, verdict_flow
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client import Client
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import BalancerReport, encode_report
-from rocinante.formats.backend_verdicts import decode_verdict, verdict_flow
-from rocinante.formats.backend_votes import BackendEntry, Vote
 from rocinante.formats.health import BACKEND_STATE
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.node.helpers import run_cli

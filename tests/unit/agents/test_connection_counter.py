@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rocinante.agents import constants
-from rocinante.agents.connection_counter import ConnectionCounter, compute_scan_pause
+from rocinante.backends import constants
+from rocinante.backends.connection_counter import ConnectionCounter, compute_scan_pause
 from rocinante.flows import Backend
 
 BACKEND = Backend("10.0.0.5", 8000)

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
-from rocinante.flows import service_address
-from rocinante.flows.key import format_address
-from rocinante.flows.session import StatusKind, label_flow
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     BackendIntent,
     BalancerReport,
     decode_intent,
@@ -18,8 +14,12 @@ from rocinante.formats.backend_records import (
     extract_votes,
     merge_report_parts,
 )
-from rocinante.formats.backend_verdicts import ServiceVerdict, choose_checkers, decode_verdict, encode_verdict
-from rocinante.formats.backend_votes import BackendEntry, BackendVerdict, Vote, VoteCounter, tally_ballots
+from rocinante.backends.verdicts import ServiceVerdict, choose_checkers, decode_verdict, encode_verdict
+from rocinante.backends.votes import BackendEntry, BackendVerdict, Vote, VoteCounter, tally_ballots
+from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
+from rocinante.flows import service_address
+from rocinante.flows.key import format_address
+from rocinante.flows.session import StatusKind, label_flow
 from rocinante.formats.backends import BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 
+from rocinante.backends.records import (
+    decode_intent,
+)
 from rocinante.errors import ResourceExhausted
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import TimeoutTable
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.backend_records import (
-    decode_intent,
-)
 from rocinante.formats.backends import BackendState
 from rocinante.server.api.handlers.backends import set_state
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL

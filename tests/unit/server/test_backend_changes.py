@@ -8,16 +8,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from rocinante.backends.deadlines import DEADLINE_RETRY_MS
+from rocinante.backends.records import BackendIntent, decode_intent, encode_intent
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Reason, RocinanteError, Unavailable
 from rocinante.flows import FlowFilter
-from rocinante.formats.backend_records import BackendIntent, decode_intent, encode_intent
 from rocinante.formats.backends import BackendChange
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.net.resolver import HostResolver
 from rocinante.server.api.handlers import backend_targets
 from rocinante.server.api.handlers.backend_intents import decide_intent
 from rocinante.server.api.handlers.backends import change_states
-from rocinante.server.monitoring.backend_deadlines import DEADLINE_RETRY_MS
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
 from rocinante.state.command import CommandKind

@@ -6,14 +6,14 @@ from itertools import product
 
 import pytest
 
-from rocinante.errors import FailedPrecondition
-from rocinante.flows import FlowFilter
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     ENABLE_MARKER_LIFETIME_MS,
     BackendIntent,
     decode_enable_marker,
     decode_intent,
 )
+from rocinante.errors import FailedPrecondition
+from rocinante.flows import FlowFilter
 from rocinante.formats.backends import BackendState
 from rocinante.pb.v1 import backend_pb2
 from tests.unit.server.backend_sites import (

@@ -14,9 +14,7 @@ from pathlib import Path
 from textwrap import indent
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
-from rocinante.agents.affinity.leases import LEASE_HEADER, LEASE_KEY_HEADER
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.options import (
     FINGERPRINT_HEADER,
@@ -28,6 +26,8 @@ from rocinante.agents.affinity.proxy_config.options import (
     get_response_header,
     list_fallback_backends,
 )
+from rocinante.agents.services.leases import LEASE_HEADER, LEASE_KEY_HEADER
+from rocinante.backends.settings import ServiceConfig
 from rocinante.limits import MIB
 
 TYPES: Final = "type.googleapis.com/envoy.extensions"

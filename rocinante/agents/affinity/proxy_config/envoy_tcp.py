@@ -10,7 +10,6 @@ import json
 from textwrap import indent
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.proxy_config.envoy import TYPES, format_address
 from rocinante.agents.affinity.proxy_config.options import (
     FINGERPRINT_HEADER,
@@ -19,6 +18,7 @@ from rocinante.agents.affinity.proxy_config.options import (
     compute_fingerprint,
     list_fallback_backends,
 )
+from rocinante.backends.settings import ServiceConfig
 
 _SCRIPT: Final = ConfigTemplate("""\
 function envoy_on_request(handle)

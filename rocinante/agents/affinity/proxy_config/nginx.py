@@ -10,7 +10,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.affinity.config import Protocol, ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     CONNECTION_MAP,
@@ -23,6 +22,7 @@ from rocinante.agents.affinity.proxy_config.nginx_blocks import (
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, require_distinct
 from rocinante.agents.affinity.proxy_config.nginx_relay import format_relay_upstream, render_relay
 from rocinante.agents.affinity.proxy_config.options import ConfigTemplate, ProxyOptions, format_local_address
+from rocinante.backends.settings import Protocol, ServiceConfig
 from rocinante.errors import InvalidArgument
 
 _HTTP: Final = ConfigTemplate("""\

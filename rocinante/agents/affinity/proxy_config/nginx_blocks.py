@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.proxy_config.options import (
     FINGERPRINT_HEADER,
@@ -16,6 +15,7 @@ from rocinante.agents.affinity.proxy_config.options import (
     get_request_header,
     list_fallback_backends,
 )
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
 CONNECTION_MAP: Final = """\

@@ -20,13 +20,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import ServiceConfig
-from rocinante.agents.affinity.leases import BACKEND_TAG_DIGITS, KEY_DIGITS, SERVICE_TAG_DIGITS, compute_tag
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import POOL_SETTINGS
 from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.agents.affinity.proxy_config.options import SHARED_CACHE_HEADERS, ConfigTemplate
+from rocinante.agents.services import constants
+from rocinante.agents.services.leases import BACKEND_TAG_DIGITS, KEY_DIGITS, SERVICE_TAG_DIGITS, compute_tag
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
 LEASE_LOOKUP: Final = "    auth_request_set $rocinante__grant $upstream_http_x_affinity_lease;\n"

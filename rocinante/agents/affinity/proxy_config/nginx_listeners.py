@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_names import (
     derive_listener,
@@ -21,6 +20,7 @@ from rocinante.agents.affinity.proxy_config.nginx_names import (
     format_server_address,
 )
 from rocinante.agents.affinity.proxy_config.options import ConfigTemplate
+from rocinante.backends.settings import ServiceConfig
 
 LISTENER_MAPS: Final = """\
 map $https $rocinante__tls { on __tls; default ""; }

@@ -13,7 +13,6 @@ from hashlib import sha256
 from textwrap import indent
 from typing import Final
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.nginx_blocks import list_agent_headers
@@ -27,6 +26,7 @@ from rocinante.agents.affinity.proxy_config.options import (
     get_request_header,
     get_response_header,
 )
+from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument
 
 FALLBACK_ROLE: Final = "fallback"

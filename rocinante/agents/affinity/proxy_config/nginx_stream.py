@@ -16,7 +16,6 @@ from functools import partial
 from typing import Final
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name, require_distinct
 from rocinante.agents.affinity.proxy_config.nginx_stream_script import SCRIPT_FILE
 from rocinante.agents.affinity.proxy_config.options import (
@@ -29,6 +28,7 @@ from rocinante.agents.affinity.proxy_config.options import (
     format_local_address,
     list_fallback_backends,
 )
+from rocinante.backends.settings import BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.flows import Backend
 from rocinante.limits import KIB
 

@@ -12,8 +12,8 @@ from string import Template
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import BackendConfig, Protocol, ServiceConfig
 from rocinante.agents.affinity.listeners import LocalAddress
+from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 

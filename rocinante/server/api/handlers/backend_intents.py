@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from rocinante.backends.records import CUT_COUNT_MAX, BackendIntent, encode_intent
 from rocinante.errors import FailedPrecondition, Reason
-from rocinante.formats.backend_records import CUT_COUNT_MAX, BackendIntent, encode_intent
 from rocinante.formats.backends import BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
+from rocinante.backends.records import parse_backend_address
 from rocinante.errors import InvalidArgument, NotFound, Reason
 from rocinante.flows import FlowError
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.backends import BackendStatus
 from rocinante.identity import format_endpoint, is_ip, normalize_address, split_endpoint
 from rocinante.net.resolver import RESOLVER, describe_lookup_error

@@ -1,6 +1,6 @@
 """Request handlers that list the application's backends, and drain, disable and enable them.
 
-A backend's state is a flow (formats/backend_records.py), so these requests work in every cluster version. Only an owner
+A backend's state is a flow (backends/records.py), so these requests work in every cluster version. Only an owner
 and a deadline need the conditional write of version 8. A request that names no service applies to those for which the
 caller has the permission."""
 
@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from rocinante.backends.records import BackendIntent, decode_intent, encode_intent, parse_backend_address
 from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, ResourceExhausted
 from rocinante.flows import FlowRecord, unpack_record
 from rocinante.flows.session import abbreviate_service
 from rocinante.formats import flow_messages
-from rocinante.formats.backend_records import BackendIntent, decode_intent, encode_intent, parse_backend_address
 from rocinante.formats.backends import BackendChange, BackendChanges, BackendState, ServiceStatus, SessionCounts
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.server.api.handlers import flows

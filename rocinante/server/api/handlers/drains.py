@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rocinante import limits
+from rocinante.backends.records import parse_backend_address
 from rocinante.errors import InvalidArgument, NotFound, Reason, Unavailable
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.formats.backends import BackendStatus, ServiceStatus
 from rocinante.formats.balancers import describe_balancer
 from rocinante.server.api.handlers import flows

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from rocinante.backends.deadlines import DeadlinePlanner, DeadlineWrite
 from rocinante.errors import RocinanteError
 from rocinante.flows.batch import encode_single_batch
 from rocinante.server.interfaces import NodeInterface
-from rocinante.server.monitoring.backend_deadlines import DeadlinePlanner, DeadlineWrite
 from rocinante.server.monitoring.backends import BackendDirectory
 from rocinante.server.monitoring.constants import SESSION_HISTORY_ROWS_MAX
 from rocinante.state.command import CommandKind

@@ -14,12 +14,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from rocinante import limits
+from rocinante.backends.verdict_planner import VerdictPlan, VerdictPlanner
 from rocinante.errors import RocinanteError
 from rocinante.flows import encode_batch
 from rocinante.raft.types import RaftRole
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.monitoring.backend_feed import StatusFeed
-from rocinante.server.monitoring.backend_verdicts import VerdictPlan, VerdictPlanner
 from rocinante.server.node import constants
 from rocinante.server.node.consensus.driver import PublishedStatus
 from rocinante.server.node.replica import Replica

@@ -16,9 +16,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from rocinante.backends.records import decode_report
 from rocinante.client import BackendState, Client
 from rocinante.flows.session import SESSION_ZONE, StatusKind
-from rocinante.formats.backend_records import decode_report
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import start_generated
 from tests.integration.agents.affinity.harness import Agent, Server, Site, load_recipe

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rocinante.agents.affinity import constants
+from rocinante.agents.services import constants
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
 from rocinante.client.affinity.reporter import AffinityReporter

@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
+from rocinante.backends.records import parse_backend_address
 from rocinante.client.backends.session_counts import fetch_session_counts
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowRecord, session_flow
-from rocinante.formats.backend_records import parse_backend_address
 from tests.integration.agents.affinity.harness import run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S, wait_until
 

@@ -12,12 +12,13 @@ from errno import EAFNOSUPPORT
 
 import pytest
 
-from rocinante.agents.affinity import callers, constants
-from rocinante.agents.affinity.connection_report import FOREIGN_PROXY
+from rocinante.agents.affinity import callers
+from rocinante.agents.services import constants
 from rocinante.agents.socket_table import KernelSocketTable
+from rocinante.backends.connection_report import FOREIGN_PROXY
+from rocinante.backends.records import BalancerReport, decode_report
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import SESSION_ZONE, StatusKind
-from rocinante.formats.backend_records import BalancerReport, decode_report
 from tests.integration.agents.affinity.drains import (
     TTL_S,
     drain,

@@ -7,9 +7,10 @@ import socket
 import pytest
 import yaml
 
-from rocinante.agents.affinity import constants
+from rocinante.agents.services import constants
+from rocinante.backends.constants import UNLISTED_AFTER_CHECKS
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows.session import listing_flow
-from rocinante.formats.backend_records import parse_backend_address
 from tests.integration.agents.affinity.harness import learn, load_recipe, route, run_agent, send, web_service
 from tests.integration.links.sites import TIMERS, linked_sites
 from tests.support.cluster import Cluster
@@ -65,7 +66,7 @@ def test_users_keep_the_backends_of_a_datacenter_that_stays_down_beyond_the_ttl(
         wait_until(browse, poll_s=0.2)
 
     browse_until(lambda: client.flows.get([listing_flow("web", parse_backend_address(unused.address))]) == (None,))
-    checks = len(local.paths) + 10 * (constants.UNLISTED_AFTER_CHECKS + 1)
+    checks = len(local.paths) + 10 * (UNLISTED_AFTER_CHECKS + 1)
     browse_until(lambda: len(local.paths) >= checks)
     used.stop()
     wait_until(lambda: set(route(survivor, sessions).values()) == {local.address}, poll_s=0.2)
@@ -85,7 +86,7 @@ def test_partial_dns_responses_move_no_session(client, tmp_path, monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     monkeypatch.setattr(constants, "LISTING_INTERVAL_S", 0.05)
-    monkeypatch.setattr(constants, "RESOLVE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("rocinante.backends.constants.RESOLVE_INTERVAL_S", 0.1)
     with run_agent(client, tmp_path, web_service([], backends=["app.test:1"], check=False)) as agent_port:
 
         def ask(operation, backend, **headers):
@@ -158,7 +159,7 @@ def test_manuals_settings_keep_sessions_through_a_restart_and_a_removal(site, cl
 
     for agent in agents:
         agent.reload({"web": services["web"] | {"backends": [other.address], "moveAfter": 0}})
-    wait_for_checks(other, 20 * (constants.UNLISTED_AFTER_CHECKS + 1))
+    wait_for_checks(other, 20 * (UNLISTED_AFTER_CHECKS + 1))
     assert [route(agent, sessions) for agent in agents] == [sessions] * 2
     assert set(route(agents[0], map(str, range(30))).values()) == {other.address}
     restarted.stop()

@@ -8,8 +8,8 @@ from itertools import islice
 
 import pytest
 
-from rocinante.agents.affinity import saved_state, service_runtime
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.services import saved_state, service_runtime
+from rocinante.agents.services.saved_state import ServiceState, StateDatabase
 from rocinante.client import Client
 from rocinante.client.affinity import mirror_saver
 from rocinante.client.affinity.agent_affinity import AgentAffinity

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from rocinante.agents.affinity.leases import sign_lease
+from rocinante.agents.services.leases import sign_lease
+from rocinante.backends.records import parse_backend_address
 from rocinante.client import Client
-from rocinante.formats.backend_records import parse_backend_address
 from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.affinity.generated import find_current, generate
 from tests.integration.agents.affinity.harness import Proxy, Response, Site, run_agent, send

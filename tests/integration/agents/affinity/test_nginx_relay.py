@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import pytest
 
-from rocinante.agents.affinity.config import load_services
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.fast_path import parse_route_request
 from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
+from rocinante.agents.services.config import load_services
 from rocinante.cli.main import run
 from tests.integration.agents.affinity.generated import generate, needs_proxies
 from tests.integration.agents.affinity.harness import send

@@ -13,11 +13,11 @@ import pytest
 import yaml
 
 from rocinante.agents.control_client import send_control_request
+from rocinante.backends.records import parse_backend_address
 from rocinante.client import Client
 from rocinante.errors import PermissionDenied
 from rocinante.flows import FlowRecord, service_address, session_flow
 from rocinante.flows.session import listing_flow
-from rocinante.formats.backend_records import parse_backend_address
 from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header
 from rocinante.server.auth.policy import hash_token
 from tests.integration.agents.affinity.drains import find_backend

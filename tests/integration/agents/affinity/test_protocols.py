@@ -9,7 +9,7 @@ import grpc
 import httpx
 import pytest
 
-from rocinante.agents.affinity.config import Protocol
+from rocinante.backends.settings import Protocol
 from tests.integration.agents.affinity.generated import needs_proxies, start_generated
 from tests.integration.agents.affinity.harness import PROXIES, send, web_service
 from tests.support.ca import CertificateAuthority

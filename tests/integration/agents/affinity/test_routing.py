@@ -116,8 +116,8 @@ def test_host_name_follows_dns_and_keeps_addresses_after_failure(client, tmp_pat
         return [((address, 0),) for address in addresses]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    monkeypatch.setattr(constants, "RESOLVE_INTERVAL_S", 0.1)
-    monkeypatch.setattr(constants, "DNS_ABSENCE_S", 0.5)
+    monkeypatch.setattr("rocinante.backends.constants.RESOLVE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("rocinante.backends.constants.DNS_ABSENCE_S", 0.5)
     services = web_service([], backends=["App.test:1"], check=False)
     with run_agent(client, tmp_path, services) as port:
         assert send(port, "/route/web").status == 503

@@ -8,9 +8,9 @@ import signal
 
 import pytest
 
-from rocinante.agents.affinity import saved_state
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.errors import AgentError
+from rocinante.agents.services import saved_state
+from rocinante.agents.services.saved_state import ServiceState, StateDatabase
 from rocinante.client.affinity.stored import parse_stored
 from rocinante.flows import FlowRecord, encode_batch, iter_pairs, session_flow, validate_batch
 from tests.integration.agents.affinity.harness import learn, route, web_service

@@ -9,8 +9,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rocinante.agents.affinity import checker, constants
-from rocinante.agents.affinity.health_check import CheckOutcome, CheckResult, check_backend
+from rocinante.agents.services import checker
+from rocinante.agents.services.health_check import check_backend
+from rocinante.backends import constants
+from rocinante.backends.backend_record import CheckOutcome, CheckResult
 from rocinante.cli.main import run
 from rocinante.client import Client, RestClient
 from rocinante.client.backends.follower import StatusFollower

@@ -9,10 +9,10 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
+from rocinante.agents.services.saved_state import ServiceState, StateDatabase
+from rocinante.backends.records import parse_backend_address
 from rocinante.flows import FlowRecord, session_flow
 from rocinante.flows.session import listing_flow
-from rocinante.formats.backend_records import parse_backend_address
 from tests.integration.agents.affinity.harness import learn, route, send, web_service
 from tests.support.polling import wait_until
 

@@ -11,15 +11,15 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.metrics import AffinityMetrics
 from rocinante.agents.balancer.agent import BalancingAgent
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.health import AgentHealth
+from rocinante.agents.services import constants
+from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client
 from rocinante.flows import Backend
 from rocinante.flows.session import SESSION_ZONE
-from rocinante.formats.backend_records import CONNTRACK_AGENT
 from tests.integration.links.sites import TIMERS
 from tests.support.cluster import Cluster
 from tests.support.polling import TIMEOUT_S, wait_until

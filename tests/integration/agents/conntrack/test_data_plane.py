@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rocinante.agents.affinity.config import Balance
-from rocinante.agents.balancer.data_plane import DataPlaneError, Plan
+from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.data_plane import NftablesDataPlane
@@ -20,6 +19,8 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.conntrack.nftables import NftablesTable
 from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Balance
 from rocinante.tools.netns.network import NamespaceHost
 from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab
 from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service

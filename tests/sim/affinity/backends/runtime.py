@@ -26,7 +26,7 @@ from greenlet import getcurrent
 
 import rocinante.agents.affinity.agent
 import rocinante.client.backends.api  # noqa: F401  # the modules must be loaded before they are patched
-from rocinante.agents.affinity import constants as agent_constants
+from rocinante.agents.services import constants as agent_constants
 from rocinante.client import Client, blocking_primitives
 from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.aio.bridge import ClientGreenlet
@@ -37,7 +37,12 @@ from tests.sim.affinity.transport import SimTransport
 from tests.sim.cluster.loop import VirtualLoop
 from tests.sim.scheduler import EPOCH_NS, EventHandle, Scheduler, current_host
 
-_PATCHED_PACKAGES: Final = ("rocinante.client.", "rocinante.agents.affinity.", "rocinante.agents.instance")
+_PATCHED_PACKAGES: Final = (
+    "rocinante.client.",
+    "rocinante.agents.affinity.",
+    "rocinante.agents.services.",
+    "rocinante.agents.instance",
+)
 _TICK_S: Final = 1.0
 """Replaces the interval at which an agent looks at its file, to save CPU time."""
 _TIMER_MARGIN_S: Final = 1e-6

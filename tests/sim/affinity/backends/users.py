@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from random import Random
 from typing import Final, NamedTuple
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.constants import PROXY_WAIT_S
 from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
+from rocinante.backends.settings import ServiceConfig
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.oracle import Oracle
 from tests.sim.affinity.backends.plan import KEY_NAME, SERVICE, SessionKind

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from rocinante.agents.affinity.backends import BackendPool, CheckKind, Instant
-from rocinante.agents.affinity.config import BackendConfig, BackendName, HealthCheckConfig, ServiceConfig
-from rocinante.agents.affinity.discovery import DiscoveredBackends
-from rocinante.agents.affinity.health_check import CheckOutcome, CheckResult
-from rocinante.agents.affinity.observer_report import build_entries
-from rocinante.agents.affinity.selection import choose_backend
+from rocinante.backends.backend_record import CheckOutcome, CheckResult
+from rocinante.backends.policy import choose_backend
+from rocinante.backends.pool import BackendPool, CheckKind, DiscoveredBackends, Instant
+from rocinante.backends.report import build_entries
+from rocinante.backends.settings import BackendConfig, BackendName, HealthCheckConfig, ServiceConfig
+from rocinante.backends.votes import BackendVerdict
 from rocinante.flows import Backend
-from rocinante.formats.backend_votes import BackendVerdict
 
 A, B, C, D = BACKENDS = tuple(Backend(f"10.0.0.{number}", 80) for number in (5, 6, 7, 8))
 NAME = BackendName("app.test", 80)

@@ -6,9 +6,9 @@ from collections import Counter
 from dataclasses import replace
 from unittest import mock
 
-from rocinante.agents.affinity.logouts import CookieScopes
 from rocinante.agents.affinity.routing import RequestRouter
-from rocinante.agents.affinity.selection import choose_backend
+from rocinante.agents.services.cookie_scopes import CookieScopes
+from rocinante.backends.policy import choose_backend
 from rocinante.errors import Unavailable
 from rocinante.flows import session_flow
 from rocinante.flows.session import listing_flow

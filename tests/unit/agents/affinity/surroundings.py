@@ -7,12 +7,13 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from unittest import mock
 
-from rocinante.agents.affinity import checker, constants, shared_status
-from rocinante.agents.affinity.backend_monitor import BackendMonitor
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, ServiceConfig
-from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult
-from rocinante.agents.affinity.saved_state import ServiceState
-from rocinante.client.backends.view import ServiceView
+from rocinante.agents.services import checker, constants, shared_status
+from rocinante.agents.services.backend_monitor import BackendMonitor
+from rocinante.agents.services.health_check import CheckPacer
+from rocinante.agents.services.saved_state import ServiceState
+from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.settings import BackendConfig, HealthCheckConfig, ServiceConfig
+from rocinante.backends.view import ServiceView
 from rocinante.formats.backends import BackendState
 from tests.unit.agents.affinity.pools import B
 

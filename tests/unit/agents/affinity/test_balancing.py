@@ -11,9 +11,9 @@ from statistics import mean
 
 import pytest
 
-from rocinante.agents.affinity.balancing import DRAWS, SessionBalancer
-from rocinante.agents.affinity.config import BackendConfig
-from rocinante.agents.affinity.selection import choose_backend, list_candidates
+from rocinante.backends.balancing import DRAWS, SessionBalancer
+from rocinante.backends.policy import choose_backend, list_candidates
+from rocinante.backends.settings import BackendConfig
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState

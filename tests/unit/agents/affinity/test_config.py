@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-from rocinante.agents.affinity.config import SYSTEM_CA_BUNDLE, TCP_CHECK, BackendTls, Protocol, Removal, load_services
 from rocinante.agents.errors import AgentError
+from rocinante.agents.services.config import load_services
+from rocinante.backends.settings import SYSTEM_CA_BUNDLE, TCP_CHECK, BackendTls, Protocol, Removal
 from rocinante.client import Client
 from rocinante.errors import ConfigError
 from tests.support.ports import refused_endpoint

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 
-from rocinante.agents.affinity.backends import BackendPool
-from rocinante.agents.affinity.callers import CallerHistory
-from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
-from rocinante.agents.affinity.connection_report import FOREIGN_PROXY, ConnectionReport
-from rocinante.agents.affinity.observer_report import build_entries
+from rocinante.backends.connection_report import FOREIGN_PROXY, CallerHistory, ConnectionReport
+from rocinante.backends.pool import BackendPool
+from rocinante.backends.report import build_entries
+from rocinante.backends.settings import BackendConfig, ServiceConfig
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+from rocinante.backends.settings import ServiceConfig
 from rocinante.cli.main import run
 
 

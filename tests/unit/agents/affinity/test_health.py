@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.affinity.backends import CheckKind
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig
-from rocinante.agents.affinity.observer_report import compute_check_group
+from rocinante.backends.pool import CheckKind
+from rocinante.backends.report import compute_check_group
+from rocinante.backends.settings import BackendConfig, HealthCheckConfig
+from rocinante.backends.votes import Vote
 from rocinante.errors import Unavailable
-from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
 from tests.unit.agents.affinity.pools import DOWN, SUSPECT, A, B, C, D, Host
 

@@ -8,10 +8,11 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity import checker, constants, health_check
-from rocinante.agents.affinity.checker import BackendChecker
-from rocinante.agents.affinity.config import HealthCheckConfig
-from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult, check_backend
+from rocinante.agents.services import checker, constants, health_check
+from rocinante.agents.services.checker import BackendChecker
+from rocinante.agents.services.health_check import CheckPacer, check_backend
+from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.settings import HealthCheckConfig
 from rocinante.flows import Backend
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S

@@ -10,8 +10,8 @@ import pytest
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.browsers import choose_attributes, may_withhold_cookie, widen_attributes
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.cookies import RouteCookie
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows.session import listing_flow
 from tests.support.event_loop import on_event_loop
 from tests.unit.agents.affinity.pools import TTL_S, A, B, C, D

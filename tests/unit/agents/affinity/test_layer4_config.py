@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.affinity.config import TCP_CHECK, Protocol, ServiceConfig, load_services
+from rocinante.agents.services.config import load_services
+from rocinante.backends.settings import TCP_CHECK, Protocol, ServiceConfig
 from rocinante.errors import ConfigError
 
 TCP = "protocol: tcp, listen: '192.0.2.1:500'"

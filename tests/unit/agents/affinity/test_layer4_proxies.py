@@ -10,15 +10,15 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.backend_watches import KEEP, MOVE, BackendWatches
-from rocinante.agents.affinity.config import BackendConfig, Protocol, ServiceConfig
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
 from rocinante.agents.affinity.proxy_config.options import QueueTarget, compute_fingerprint, find_queue_target
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.service_connections import ScanOrder
 from rocinante.agents.affinity.stale_files import ProxyFiles
+from rocinante.agents.services import constants
+from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.cli.main import run
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
@@ -160,7 +160,7 @@ def test_clients_move_only_after_a_disable_a_removal_or_an_agreed_failure():
 
 def test_watch_ends_with_a_move_its_timeout_or_the_service(monkeypatch):
     monkeypatch.setattr(constants, "TICK_S", 0)
-    monkeypatch.setattr(constants, "WATCHED_BACKENDS_MAX", 2)
+    monkeypatch.setattr("rocinante.agents.affinity.constants.WATCHED_BACKENDS_MAX", 2)
     ending = set()
 
     async def must_move(backend):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rocinante.agents import constants as agent_constants
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.leases import LeaseLedger, compute_tag, sign_lease
 from rocinante.agents.affinity.proxy_config.nginx_leases import derive_lease_key
+from rocinante.agents.services import constants
+from rocinante.agents.services.leases import LeaseLedger, compute_tag, sign_lease
 from tests.unit.agents.affinity.pools import A, B
 
 NOW_S = 1000.3

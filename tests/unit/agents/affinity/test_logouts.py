@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity.config import ServiceConfig
 from rocinante.agents.affinity.cookies import parse_set_cookies
-from rocinante.agents.affinity.logouts import CookieScopes
 from rocinante.agents.affinity.routing import RequestRouter
+from rocinante.agents.services.cookie_scopes import CookieScopes
+from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.verdicts import COOKIE_SCOPES_MAX
 from rocinante.flows import session_flow
-from rocinante.formats.backend_verdicts import COOKIE_SCOPES_MAX
 from rocinante.net.http1 import HttpRequest
 from tests.support.event_loop import on_event_loop
 from tests.unit.agents.affinity.pools import A, B

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rocinante.agents.affinity.config import BackendConfig, Removal
+from rocinante.backends.settings import BackendConfig, Removal
 from tests.unit.agents.affinity.pools import DOWN, NAME, SUSPECT, TTL_S, A, B, C, Host
 
 

@@ -11,13 +11,13 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity.saved_state import StateDatabase
-from rocinante.agents.affinity.selection import choose_backend
 from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.backends.policy import choose_backend
+from rocinante.backends.verdicts import CheckGroup, ServiceVerdict
+from rocinante.backends.votes import Vote
 from rocinante.errors import Unavailable
 from rocinante.flows.session import listing_flow, session_flow
-from rocinante.formats.backend_verdicts import CheckGroup, ServiceVerdict
-from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents.affinity.config import load_services
-from rocinante.agents.affinity.listings import ServiceListings
+from rocinante.agents.services.config import load_services
+from rocinante.agents.services.listings import ServiceListings
 from rocinante.errors import ConfigError
 from rocinante.flows import Backend
 from rocinante.flows.filter import parse_networks

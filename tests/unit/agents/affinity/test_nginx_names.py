@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.affinity.config import Protocol, ServiceConfig
 from rocinante.agents.affinity.proxy_config.nginx import render_http_part, render_server_part
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name
 from rocinante.agents.affinity.proxy_config.nginx_router import render_upstreams_part
 from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+from rocinante.backends.settings import Protocol, ServiceConfig
 from rocinante.errors import InvalidArgument
 
 BASE = ("127.0.0.1", 8082)

@@ -14,14 +14,15 @@ import grpc
 import pytest
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
-from rocinante.agents.affinity import health_check
-from rocinante.agents.affinity.backend_tls import TrustLoader
-from rocinante.agents.affinity.checker import BackendChecker
-from rocinante.agents.affinity.config import BackendTls, HealthCheckConfig, Protocol
-from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, CheckPacer, CheckResult, check_backend
-from rocinante.agents.affinity.observer_report import compute_check_group
+from rocinante.agents.services import health_check
+from rocinante.agents.services.backend_tls import TrustLoader
+from rocinante.agents.services.checker import BackendChecker
+from rocinante.agents.services.health_check import CheckPacer, check_backend
+from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.report import compute_check_group
+from rocinante.backends.settings import BackendTls, HealthCheckConfig, Protocol
+from rocinante.backends.votes import Vote
 from rocinante.flows import Backend
-from rocinante.formats.backend_votes import Vote
 from tests.support.ca import CertificateAuthority
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig, Removal
-from rocinante.agents.affinity.selection import find_out_of_service
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.policy import find_out_of_service
+from rocinante.backends.settings import BackendConfig, HealthCheckConfig, Removal
+from rocinante.backends.votes import BackendEntry, Vote
 from tests.unit.agents.affinity.pools import NAME, TTL_S, A, B, C, Host
 
 

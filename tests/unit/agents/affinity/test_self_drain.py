@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rocinante.agents.affinity.backends import CheckKind
-from rocinante.agents.affinity.config import BackendConfig, HealthCheckConfig
-from rocinante.agents.affinity.observer_report import compute_check_group
-from rocinante.agents.affinity.selection import find_out_of_service
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.policy import find_out_of_service
+from rocinante.backends.pool import CheckKind
+from rocinante.backends.report import compute_check_group
+from rocinante.backends.settings import BackendConfig, HealthCheckConfig
+from rocinante.backends.votes import BackendEntry, Vote
 from tests.unit.agents.affinity.pools import A, B, C, Host
 
 CHECK = HealthCheckConfig(path="/health", drain_statuses=frozenset([404]))

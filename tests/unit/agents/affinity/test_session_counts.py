@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.session_counts import SessionCountUpdater
+from rocinante.agents.services import constants
+from rocinante.agents.services.session_counts import SessionCountUpdater
 from rocinante.errors import Unavailable
 from rocinante.formats.backends import SessionCounts
 from tests.unit.agents.affinity.pools import A

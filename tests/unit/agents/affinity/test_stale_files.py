@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.config import BackendConfig, BackendTls, Protocol, ServiceConfig
-from rocinante.agents.affinity.leases import KEY_DIGITS
 from rocinante.agents.affinity.proxy_config import caddy, envoy, nginx_router
 from rocinante.agents.affinity.proxy_config.options import ProxyOptions, compute_fingerprint
 from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity, identify_proxy
-from rocinante.agents.affinity.saved_state import ServiceState, StateDatabase
 from rocinante.agents.affinity.stale_files import MissingServices, ProxyFiles
+from rocinante.agents.services.constants import SERVICES_MAX
+from rocinante.agents.services.leases import KEY_DIGITS
+from rocinante.agents.services.saved_state import ServiceState, StateDatabase
+from rocinante.backends.settings import BackendConfig, BackendTls, Protocol, ServiceConfig
 from rocinante.client.constants import AFFINITY_REPORT_PROBLEM_CHARS_MAX
 from rocinante.net.http1 import HttpRequestParser
 from tests.unit.agents.affinity.pools import A
@@ -208,7 +209,7 @@ def test_missing_service_is_reported_until_it_is_added_or_no_longer_requested():
     assert not missing.problem
     for number in range(1000):
         missing.record_request(f"web{number}", OLD_CADDY, 0)
-    assert len(missing.names) == constants.SERVICES_MAX
+    assert len(missing.names) == SERVICES_MAX
 
 
 def test_remedy_fits_into_a_report_with_the_longest_name():

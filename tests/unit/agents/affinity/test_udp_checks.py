@@ -9,13 +9,13 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.affinity.backend_record import Health
-from rocinante.agents.affinity.config import TCP_CHECK, HealthCheckConfig, Protocol
-from rocinante.agents.affinity.health_check import PASSED, CheckOutcome, check_backend
-from rocinante.agents.affinity.observer_report import compute_check_group
-from rocinante.agents.affinity.saved_state import StateDatabase
+from rocinante.agents.services.health_check import check_backend
+from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.backends.backend_record import PASSED, CheckOutcome, Health
+from rocinante.backends.report import compute_check_group
+from rocinante.backends.settings import TCP_CHECK, HealthCheckConfig, Protocol
+from rocinante.backends.votes import Vote
 from rocinante.flows import Backend
-from rocinante.formats.backend_votes import Vote
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
 from tests.unit.agents.affinity.pools import A, B, Host

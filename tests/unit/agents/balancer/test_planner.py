@@ -6,12 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.affinity import constants
-from rocinante.agents.affinity.backends import CheckKind, Instant
-from rocinante.agents.affinity.config import BackendConfig, Protocol, Removal
-from rocinante.agents.affinity.health_check import PASSED
-from rocinante.agents.balancer.data_plane import ServicePlan
-from rocinante.agents.balancer.planner import ServicePlanner, plan_abandoned_flows
+from rocinante.backends import constants
+from rocinante.backends.backend_record import PASSED
+from rocinante.backends.flow_planner import ServicePlan, ServicePlanner, plan_abandoned_flows
+from rocinante.backends.pool import CheckKind, Instant
+from rocinante.backends.settings import BackendConfig, Protocol, Removal
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 from tests.support.gateway_plans import plan_service

@@ -11,16 +11,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from rocinante.agents.affinity import constants as affinity_constants
-from rocinante.agents.affinity import shared_status
-from rocinante.agents.affinity.config import BackendConfig, ServiceConfig
-from rocinante.agents.affinity.saved_state import StateDatabase
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.balancer.synchronizer import BalancedService, DataPlaneSynchronizer
-from rocinante.client.backends.view import ServiceView
+from rocinante.agents.services import constants as service_constants
+from rocinante.agents.services import shared_status
+from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.backends.settings import BackendConfig, ServiceConfig
+from rocinante.backends.view import ServiceView
+from rocinante.backends.votes import Vote
 from rocinante.errors import Unavailable
-from rocinante.formats.backend_votes import Vote
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
@@ -38,7 +38,7 @@ class Gateway(Surroundings):
         self.database = database
         self.plane = FakePlane()
         self.now_s = time.monotonic()
-        monkeypatch.setattr(affinity_constants, "LISTING_INTERVAL_S", 3600)
+        monkeypatch.setattr(service_constants, "LISTING_INTERVAL_S", 3600)
         monkeypatch.setattr(shared_status, "time", SimpleNamespace(monotonic=lambda: self.now_s, time=time.time))
 
     @asynccontextmanager

@@ -6,9 +6,9 @@ import pytest
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
-from rocinante.client.backends.view import ServiceView
-from rocinante.formats.backend_verdicts import ServiceVerdict
-from rocinante.formats.backend_votes import BackendVerdict
+from rocinante.backends.verdicts import ServiceVerdict
+from rocinante.backends.view import ServiceView
+from rocinante.backends.votes import BackendVerdict
 from rocinante.formats.backends import BackendState
 
 A, B, UNLISTED = "10.0.0.5:80", "10.0.0.6:80", "10.0.0.7:80"

@@ -7,7 +7,7 @@ import asyncio
 from rocinante.agents.haproxy.checked_servers import HaproxyServer
 from rocinante.agents.haproxy.renewer import EntryRenewer, age_rates
 from rocinante.agents.haproxy.tables import TableReplicaRegistry
-from rocinante.formats.backend_records import parse_backend_address
+from rocinante.backends.records import parse_backend_address
 from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, decode_data, encode_data
 from rocinante.stick_tables.values import Rate
 

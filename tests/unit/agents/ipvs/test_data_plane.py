@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.affinity.config import BackendConfig, BackendName, Protocol, ServiceConfig
-from rocinante.agents.balancer.data_plane import DataPlaneError, Plan, ServicePlan
+from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.ipvs import constants, data_plane
 from rocinante.agents.ipvs.constants import ForwardingMethod
 from rocinante.agents.ipvs.data_plane import IpvsDataPlane
@@ -18,6 +17,8 @@ from rocinante.agents.ipvs.server_counts import ServerCounter
 from rocinante.agents.ipvs.server_plan import explain_unsupported
 from rocinante.agents.ipvs.services import BalancerLink
 from rocinante.agents.ipvs.track_files import TrackFiles
+from rocinante.backends.flow_planner import Plan, ServicePlan
+from rocinante.backends.settings import BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from tests.support.ipvs_keepalived import format_kernel_services

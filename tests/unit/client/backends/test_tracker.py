@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 
+from rocinante.backends.verdicts import ServiceVerdict
+from rocinante.backends.view import ServiceView
+from rocinante.backends.votes import BackendEntry
 from rocinante.client.backends import tracker
 from rocinante.client.backends.connection_counts import ConnectionCounts
-from rocinante.client.backends.view import ServiceView
 from rocinante.errors import InvalidArgument
-from rocinante.formats.backend_verdicts import ServiceVerdict
-from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.backends import BackendState
 
 A, B, UNLISTED = "10.0.0.5:80", "10.0.0.6:80", "10.0.0.7:80"

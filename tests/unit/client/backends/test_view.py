@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.client.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
+from rocinante.backends.records import BackendIntent, BalancerReport, encode_intent, encode_report, extract_votes
+from rocinante.backends.verdicts import ServiceVerdict, encode_verdict
+from rocinante.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
+from rocinante.backends.votes import BackendEntry, BackendVerdict, Vote
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import BackendIntent, BalancerReport, encode_intent, encode_report, extract_votes
-from rocinante.formats.backend_verdicts import ServiceVerdict, encode_verdict
-from rocinante.formats.backend_votes import BackendEntry, BackendVerdict, Vote
 from rocinante.formats.backends import BackendState
 
 ADDRESS = "10.0.0.5:80"

@@ -8,12 +8,12 @@ from unittest import mock
 
 import pytest
 
+from rocinante.backends.records import ABSENCE_MS_MAX, OBSERVER_LIFETIME_MS, RESTART_MS, decode_report
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client.backends import publisher
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backend_records import ABSENCE_MS_MAX, OBSERVER_LIFETIME_MS, RESTART_MS, decode_report
-from rocinante.formats.backend_votes import BackendEntry, Vote
 from tests.support.polling import TIMEOUT_S
 
 

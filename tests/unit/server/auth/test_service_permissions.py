@@ -8,6 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rocinante.backends.records import BalancerReport, encode_report
+from rocinante.backends.votes import BackendEntry
 from rocinante.errors import ConfigError, InvalidArgument, PermissionDenied
 from rocinante.flows import Backend, FlowFilter, FlowRecord, format_address, service_address, session_flow
 from rocinante.flows.batch import encode_single_batch
@@ -20,8 +22,6 @@ from rocinante.flows.session import (
     parse_service_key,
     status_flow,
 )
-from rocinante.formats.backend_records import BalancerReport, encode_report
-from rocinante.formats.backend_votes import BackendEntry
 from rocinante.formats.health import AGENT_KINDS
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.access_file import read_caller_entries

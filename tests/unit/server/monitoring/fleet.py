@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from rocinante.flows import FlowRecord
-from rocinante.flows.session import session_flow
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     digest_intents,
     parse_backend_address,
 )
+from rocinante.flows import FlowRecord
+from rocinante.flows.session import session_flow
 from rocinante.formats.backends import BackendState
 from tests.unit.server.monitoring.status_records import UP, A, B, StatusNode
 

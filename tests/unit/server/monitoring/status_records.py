@@ -7,9 +7,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from rocinante.flows import FlowRecord, encode_batch
-from rocinante.flows.session import StatusKind, listing_flow, status_flow
-from rocinante.formats.backend_records import (
+from rocinante.backends.records import (
     AFFINITY_AGENT,
     BackendIntent,
     BalancerReport,
@@ -17,10 +15,12 @@ from rocinante.formats.backend_records import (
     encode_report,
     parse_backend_address,
 )
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.verdict_planner import VerdictPlan, VerdictPlanner, read_verdict
+from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.flows import FlowRecord, encode_batch
+from rocinante.flows.session import StatusKind, listing_flow, status_flow
 from rocinante.formats.backends import BackendState, BackendStatus
 from rocinante.formats.datacenter_links import LinkView
-from rocinante.server.monitoring.backend_verdicts import VerdictPlan, VerdictPlanner, read_verdict
 from rocinante.server.monitoring.backends import BackendDirectory
 from rocinante.server.monitoring.balancers import BalancerRegistry
 from rocinante.state import command

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind, status_flow
-from rocinante.formats.backend_records import BackendIntent, encode_intent
 from rocinante.formats.backends import BackendState
 from rocinante.formats.health import BACKEND_STATE, ClusterEvent, HealthLevel
 from rocinante.pb.v1 import backend_pb2 as pb

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from rocinante.backends import index as backend_index
+from rocinante.backends.records import parse_backend_address
+from rocinante.backends.votes import BackendEntry, Vote, tally_ballots
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch, packed
 from rocinante.flows.session import SESSION_ZONE, StatusKind, listing_flow, session_flow, status_flow
-from rocinante.formats.backend_records import parse_backend_address
-from rocinante.formats.backend_votes import BackendEntry, Vote, tally_ballots
 from rocinante.formats.backends import BackendHealth, BackendState
-from rocinante.server.monitoring import backend_index
 from rocinante.server.monitoring.backend_feed import StatusFeed, find_record_keys, scan_record_keys
 from rocinante.state.command import CommandKind
 from rocinante.state.time_correction import TimeCorrection

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.backends import constants
+from rocinante.backends.records import digest_intents, parse_backend_address
+from rocinante.backends.votes import REPORT_SILENT_MS
 from rocinante.cli.backend import _list_notes
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import session_flow
-from rocinante.formats.backend_records import digest_intents, parse_backend_address
-from rocinante.formats.backend_votes import REPORT_SILENT_MS
 from rocinante.formats.backends import BackendHealth, BackendState
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.server.monitoring import constants
 from tests.support.balancers import make_report
 from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, B, C, StatusNode
 

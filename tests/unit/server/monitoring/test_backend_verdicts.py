@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from rocinante.backends import constants
+from rocinante.backends.verdict_planner import VerdictPlanner
+from rocinante.backends.verdicts import CheckGroup, ServiceVerdict, encode_verdict, verdict_flow
+from rocinante.backends.votes import RECONNECT_WAIT_MS, REPORT_SILENT_MS, BackendVerdict
 from rocinante.flows.timeouts import NO_DEADLINE
-from rocinante.formats.backend_verdicts import CheckGroup, ServiceVerdict, encode_verdict, verdict_flow
-from rocinante.formats.backend_votes import RECONNECT_WAIT_MS, REPORT_SILENT_MS, BackendVerdict
-from rocinante.server.monitoring import constants
-from rocinante.server.monitoring.backend_verdicts import VerdictPlanner
 from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, StatusNode
 
 RENEWAL_S = constants.VERDICT_RENEWAL_MS / 1000

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.flows.session import listing_flow, session_flow
-from rocinante.formats.backend_records import (
+from rocinante.backends import constants
+from rocinante.backends.records import (
     ABSENCE_MS_MAX,
     HAPROXY_AGENT,
     OBSERVER_LIFETIME_MS,
@@ -15,11 +15,12 @@ from rocinante.formats.backend_records import (
     RESTART_MS,
     parse_backend_address,
 )
-from rocinante.formats.backend_votes import BackendEntry, Vote
+from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backends import BackendHealth, BackendState, BackendUsage
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.backends import BackendDirectory
+from rocinante.server.monitoring.constants import BALANCER_ROUND_S
 from tests.support.balancers import make_report
 from tests.unit.server.monitoring.fleet import IDLE, Fleet
 from tests.unit.server.monitoring.status_records import DEAD, PASSING, START_MS, UP, WAIT_S, A, C, StatusNode
@@ -211,7 +212,7 @@ def test_only_balancers_that_do_not_report_are_forgotten(fleet):
 def test_node_that_missed_reports_confirms_nothing_for_one_round(fleet):
     fleet.balancers.record_gap()
     assert fleet.get_unconfirmed() == ("datacenter dc1: this node has not heard from all balancers yet",)
-    fleet.now_s += constants.BALANCER_ROUND_S
+    fleet.now_s += BALANCER_ROUND_S
     assert fleet.is_safe()
 
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER, parse_backend_address
 from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from rocinante.flows.key import zone_for_group
-from rocinante.formats.backend_records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER, parse_backend_address
 from rocinante.formats.backends import BackendState, BackendUsage
 from tests.unit.server.monitoring.fleet import IDLE, Fleet
 from tests.unit.server.monitoring.status_records import START_MS, A, B, StatusNode

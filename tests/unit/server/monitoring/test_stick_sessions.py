@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.formats.backend_records import HAPROXY_AGENT, digest_intents
-from rocinante.formats.backend_votes import BackendEntry
+from rocinante.backends.records import HAPROXY_AGENT, digest_intents
+from rocinante.backends.votes import BackendEntry
 from rocinante.formats.backends import BackendState
 from rocinante.state.command import CommandKind
 from rocinante.state.stick_tables.commands import encode_stick_put

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from rocinante.backends import constants as monitoring_constants
+from rocinante.backends.verdict_planner import read_verdict
+from rocinante.backends.verdicts import verdict_flow
+from rocinante.backends.votes import RECONNECT_WAIT_MS
 from rocinante.errors import Unavailable
 from rocinante.flows.timeouts import TimeoutTable
-from rocinante.formats.backend_verdicts import verdict_flow
-from rocinante.formats.backend_votes import RECONNECT_WAIT_MS
 from rocinante.raft.types import RaftRole
-from rocinante.server.monitoring import constants as monitoring_constants
-from rocinante.server.monitoring.backend_verdicts import read_verdict
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.verdicts import VerdictPublisher
 from rocinante.state.machine import StateMachine

@@ -1,0 +1,101 @@
+"""Decides when to check a service's backends, and records the results in its `BackendPool`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+
+from rocinante.agents.services.backend_tls import TrustLoader
+from rocinante.agents.services.health_check import CheckPacer, check_backend
+from rocinante.backends.backend_record import PASSED, BackendRecord, CheckResult
+from rocinante.backends.pool import BackendPool, CheckKind, Instant
+from rocinante.backends.settings import TCP_CHECK, HealthCheckConfig, Protocol
+from rocinante.flows import Backend
+
+
+class BackendChecker:
+    """Runs on the event loop. `on_results` is called after results have been recorded."""
+
+    def __init__(self, pool: BackendPool, pacer: CheckPacer, on_results: Callable[[], None]) -> None:
+        self._pool = pool
+        self._pacer = pacer
+        self._on_results = on_results
+        self.trust = TrustLoader(pool.config.name)
+        self._running: dict[tuple[Backend, CheckKind], asyncio.Task[CheckResult]] = {}
+        """The checks outside the rounds. Concurrent callers share one."""
+
+    @property
+    def _connection_check(self) -> HealthCheckConfig | None:
+        """The check that shows whether a backend takes new clients. A UDP port responds only to the service's own
+        check, so without one, nothing can be found out."""
+        config = self._pool.config
+        if config.protocol is not Protocol.UDP:
+            return TCP_CHECK
+        if config.check is None or config.check.protocol is Protocol.UDP:
+            return config.check
+        return replace(TCP_CHECK, port=config.check.port)
+
+    async def run_round(self, records: Collection[BackendRecord]) -> None:
+        """Runs the regular checks of these backends, and records them together."""
+        config = self._pool.config
+        trust = await self.trust.load(config.check or TCP_CHECK)
+        self._pool.record_ca(trust.ca_digest if trust else "")
+        if config.check is None:
+            # Only a connection attempt shows when a failure ends, and `moveAfter` counts from its beginning.
+            can_probe = config.move_after_s and self._connection_check
+            assumed = {record.backend: PASSED for record in records if not (can_probe and record.failure)}
+            self._pool.record_checks(assumed, CheckKind.SKIPPED, _read_clocks())
+            records = [record for record in records if record.backend not in assumed]
+        backends = [record.backend for record in records]
+        checks = []
+        async with asyncio.TaskGroup() as group:
+            for backend in backends:
+                await self._pacer.wait_for_turn()
+                checks.append(group.create_task(self._check(backend, config.check or TCP_CHECK)))
+        results = {backend: check.result() for backend, check in zip(backends, checks, strict=True)}
+        self._pool.record_checks(results, CheckKind.REGULAR, _read_clocks())
+        self._on_results()
+
+    def check_reported(self, backends: Iterable[Backend]) -> None:
+        """Starts the checks with which this host responds to another observer's report."""
+        if (check := self._pool.config.check or self._connection_check) is not None:
+            for backend in backends:
+                self._start_check(backend, CheckKind.REQUESTED, check)
+
+    async def check_new_guest(self, backend: Backend) -> None:
+        if (check := self._pool.config.check) is None:
+            self._pool.record_checks({backend: PASSED}, CheckKind.SKIPPED, _read_clocks())
+        else:
+            await asyncio.shield(self._start_check(backend, CheckKind.FIRST, check))
+
+    async def accepts_connections(self, backend: Backend) -> bool:
+        """Connects to a backend now, on the port that the proxy uses. For UDP, the service's check takes that role."""
+        if (check := self._connection_check) is None:
+            return True
+        return not (await asyncio.shield(self._start_check(backend, CheckKind.CONNECTION, check))).is_failure
+
+    def _start_check(self, backend: Backend, kind: CheckKind, check: HealthCheckConfig) -> asyncio.Task[CheckResult]:
+        async def run() -> CheckResult:
+            try:
+                result = await self._check(backend, check)
+            finally:
+                del self._running[backend, kind]
+            self._pool.record_checks({backend: result}, kind, _read_clocks())
+            self._on_results()
+            return result
+
+        if (backend, kind) not in self._running:
+            self._running[backend, kind] = asyncio.create_task(run())
+        return self._running[backend, kind]
+
+    async def _check(self, backend: Backend, check: HealthCheckConfig) -> CheckResult:
+        record = self._pool.records.get(backend) if not check.only_connects else None
+        host = str(record.config.address) if record and record.config else ""
+        trust = await self.trust.get(check) if check.protocol.uses_tls else None
+        return await check_backend(backend, check, host, trust.context if trust else None)
+
+
+def _read_clocks() -> Instant:
+    return Instant(time.monotonic(), int(1000 * time.time()))

@@ -1,0 +1,59 @@
+"""Holds the last valid version of a services file."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from rocinante.agents.config_watcher import ConfigWatcher
+from rocinante.agents.write_monitor import WriteMonitor
+from rocinante.backends.settings import ServiceConfig
+from rocinante.errors import ConfigError
+
+log = logging.getLogger(__name__)
+
+
+class ServiceFile:
+    """Loads the file with `load`, and again whenever it has changed. The constructor raises ConfigError."""
+
+    def __init__(
+        self, path: Path, load: Callable[[Path], dict[str, ServiceConfig]], watcher: ConfigWatcher | None = None
+    ) -> None:
+        self._path = path
+        self._load = load
+        self.watcher = watcher or ConfigWatcher(lambda: [path], WriteMonitor())
+        try:
+            self.configs = load(path)
+        except ConfigError:
+            self.watcher.close()
+            raise
+        self._error = ""
+        self.reloads = 0
+
+    @property
+    def problem(self) -> str:
+        cause = self.watcher.problem or self._error
+        return cause and f"still using the previous services: {cause}"
+
+    async def reload_if_due(self, apply: Callable[[], Awaitable[None]], report: Callable[[str], None]) -> None:
+        """Awaits `apply` after `configs` has been replaced. Call it periodically."""
+        if not self.watcher.should_load(time.monotonic()):
+            return
+        try:
+            configs = await asyncio.to_thread(self._load, self._path)
+        except ConfigError as error:
+            if self.watcher.is_load_valid(time.monotonic()):
+                self._error = error.problems[0]
+                for problem in error.problems:
+                    log.warning("failed to reload the services, keeping the previous ones: %s", problem)
+            return
+        if not self.watcher.is_load_valid(time.monotonic()):
+            return
+        self.configs = configs
+        await apply()
+        self._error = ""
+        self.reloads += 1
+        report(f"reloaded the services {', '.join(configs) or '(none)'}")

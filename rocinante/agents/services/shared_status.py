@@ -1,0 +1,218 @@
+"""Connects a service's `BackendPool` to the cluster: applies the operator's states and the verdict, publishes this
+host's report, and lets a request wait for the other observers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Protocol, TypeVar
+
+from rocinante.agents.services import constants
+from rocinante.agents.services.cookie_scopes import CookieScopes
+from rocinante.agents.services.leases import LeaseLedger
+from rocinante.backends.connection_report import ConnectionReport
+from rocinante.backends.constants import BACKENDS_MAX
+from rocinante.backends.pool import BackendPool, Decision
+from rocinante.backends.records import AFFINITY_AGENT, parse_backend_address
+from rocinante.backends.report import build_entries, compute_check_group
+from rocinante.backends.settings import TCP_CHECK
+from rocinante.backends.verdicts import CheckGroup
+from rocinante.backends.view import ServiceView
+from rocinante.client import Client
+from rocinante.client.backends.follower import StatusFollower
+from rocinante.client.backends.publisher import StatusPublisher
+from rocinante.flows import Backend, FlowError
+from rocinante.formats.backends import BackendState
+
+T = TypeVar("T")
+
+
+class KernelRules(Protocol):
+    """The rules of a kernel balancer, which follow the pool with a delay. A proxy needs none, because it asks."""
+
+    kind: str
+    return_addresses: tuple[str, ...]
+
+    def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
+        """Notes that the pool may have changed."""
+
+    @property
+    def is_in_effect(self) -> bool:
+        """Whether the kernel follows the pool's states, and has every backend that should get new flows."""
+
+    def select_targeted(self, backends: Iterable[Backend]) -> set[Backend]:
+        """Returns the backends to which the kernel may be sending new flows."""
+
+
+class SharedStatus:
+    """Runs on the event loop. `check` is called with the backends on which another observer has a new result, or
+    that have been enabled, and `on_states` after the operator's states have changed."""
+
+    def __init__(
+        self,
+        pool: BackendPool,
+        connections: ConnectionReport,
+        leases: LeaseLedger,
+        instance: int,
+        check: Callable[[Sequence[Backend]], None],
+        on_states: Callable[[], None],
+        rules: KernelRules | None = None,
+    ) -> None:
+        self._rules = rules
+        self._pool = pool
+        self._connections = connections
+        self._leases = leases
+        self._instance = instance
+        self._check = check
+        self._on_states = on_states
+        self._client: Client | None = None
+        self._workers: tuple[StatusFollower, StatusPublisher] | None = None
+        self._view = ServiceView()
+        self._confirmed_digest: int | None = None
+        self.cookie_scopes = CookieScopes(pool.config.cookie)
+        self._changed = asyncio.Event()
+
+    def connect(self, client: Client) -> None:
+        """Starts following the cluster, or switches to another client."""
+        if client is not self._client:
+            self.close(withdraws=False)
+            loop = asyncio.get_running_loop()
+
+            def notify_loop() -> None:
+                with suppress(RuntimeError):  # the loop has been closed
+                    loop.call_soon_threadsafe(self._apply_view)
+
+            name = self._pool.config.name
+            follower = StatusFollower(client._connection, name, self._instance, notify_loop)
+            kind = self._rules.kind if self._rules else AFFINITY_AGENT
+            publisher = StatusPublisher(client._connection, name, kind, self._instance, is_persistent=True)
+            self._client = client
+            self._workers = follower, publisher
+            self._pool.record_disconnection()
+            follower.start()
+
+    def close(self, *, withdraws: bool = True, is_serving: bool = False) -> None:
+        """Stops the threads. With `withdraws`, blocks briefly."""
+        workers = self._workers
+        self._workers = self._client = None
+        if workers is not None:
+            workers[0].close()
+            delays_requests = is_serving and self._rules is None
+            wait_s = constants.WITHDRAW_WAIT_S if delays_requests else constants.IDLE_WITHDRAW_WAIT_S
+            workers[1].close(wait_s, withdraws=withdraws, is_serving=is_serving)
+
+    @property
+    def denial(self) -> str:
+        """The permission for which the states cannot be read or confirmed, or ""."""
+        return next((worker.denial for worker in self._workers or () if worker.denial), "")
+
+    async def wait_loaded(self, timeout_s: float) -> None:
+        await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
+
+    async def _wait_until(self, condition: Callable[[], bool], deadline_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(deadline_s - time.monotonic()):
+                while not condition():
+                    await self._changed.wait()
+
+    def _apply_view(self) -> None:
+        if self._workers is None or not (view := self._workers[0].view).is_loaded:
+            return
+        previous = self._view
+        self._view = view
+        self.cookie_scopes.shared = view.verdict.cookie_scopes
+        if view.states != previous.states or not previous.is_loaded:
+            self._pool.apply_states(_parse_keys(view.states))
+            self._on_states()
+            if self._find_group_to_rely_on(compute_check_group(self._pool)) is None:
+                self._check(self._pool.list_unverified())
+        if view.is_current:
+            is_alone = view.verdict.sole_observer == self._instance
+            self._check(self._pool.apply_verdicts(_parse_keys(view.verdict.backends), is_alone=is_alone))
+            self._check(
+                self._pool.apply_self_drains(frozenset(filter(None, map(_parse_address, view.verdict.self_drained))))
+            )
+        else:
+            self._pool.record_disconnection()
+        self.publish()
+
+    def publish(self) -> None:
+        """Updates this host's report from the pool, and wakes the requests that wait. Only a change is written."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+        self.cookie_scopes.set_name(self._pool.config.cookie)
+        if self._rules is not None:
+            self._rules.follow(self._pool, time.monotonic(), has_loaded_states=self._view.is_loaded)
+        if self._workers is None or not self._view.is_loaded:
+            return
+        config = self._pool.config
+        group_id = compute_check_group(self._pool)
+        group = self._find_group_to_rely_on(group_id)
+        now_s = time.monotonic()
+        entries = build_entries(self._pool, now_s, is_occasional=group is not None)
+        leased = self._leases.select_leased(self._connections.list_backends(), time.time())
+        if self._rules is not None:
+            leased |= self._rules.select_targeted(self._connections.list_backends())
+        self._connections.add_counts(entries, now_s, leased)
+        digest = self._view.intents_digest
+        is_verifying = group is None and bool(self._pool.list_unverified())
+        if not leased.isdisjoint(self._pool.states) or is_verifying or (self._rules and not self._rules.is_in_effect):
+            digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
+        elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
+            return  # a large group confirms and counts in one write, after the state has reached all members
+        self._confirmed_digest = digest
+        has_drain = BackendState.DRAINING in self._view.states.values()
+        has_drain |= any(entry.is_draining for entry in entries.values())
+        self._workers[1].publish(
+            entries,
+            digest,
+            disruptions=self._view.disruptions,
+            check_timeout_s=(config.check or TCP_CHECK).timeout_s,
+            check_group=group_id,
+            skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
+            has_failover=config.has_failover,
+            cookie_scopes=self.cookie_scopes.own,
+            return_addresses=self._rules.return_addresses if self._rules else (),
+            counts_connections=True,
+            problem=self._connections.problem,
+        )
+
+    def is_turn_to_check(self, round_number: int) -> bool:
+        """Returns whether this host checks all its backends in a round."""
+        group = self._find_group_to_rely_on(compute_check_group(self._pool))
+        return group is None or (round_number + self._instance) % group.spacing == 0
+
+    def _find_group_to_rely_on(self, group_id: int) -> CheckGroup | None:
+        """Returns this host's group if others are its checkers. Without the cluster, it cannot rely on them."""
+        group = self._view.verdict.groups.get(group_id) if self._pool.is_connected else None
+        return None if group is None or self._instance in group.checkers else group
+
+    async def decide(self, backend: Backend) -> Decision:
+        """Returns the pool's decision, after waiting for the other observers while they may still respond."""
+
+        def decide_now() -> Decision:
+            return self._pool.decide(backend, time.monotonic(), reaches_observers=self._reaches_observers)
+
+        if decide_now() is Decision.UNDECIDED and (failure := self._pool.records[backend].failure):
+            wait_s = self._view.verdict.response_wait_ms / 1000 + constants.VERDICT_MARGIN_S
+            await self._wait_until(lambda: decide_now() is not Decision.UNDECIDED, failure.dead_since_s + wait_s)
+        return decide_now()
+
+    @property
+    def _reaches_observers(self) -> bool:
+        return self._workers is not None and self._pool.is_connected and not self._workers[1].problem
+
+
+def _parse_keys(by_address: Mapping[str, T]) -> dict[Backend, T]:
+    return {backend: value for text, value in by_address.items() if (backend := _parse_address(text))}
+
+
+@lru_cache(maxsize=4 * BACKENDS_MAX)
+def _parse_address(text: str) -> Backend | None:
+    try:
+        return parse_backend_address(text)
+    except FlowError:
+        return None

@@ -1,0 +1,102 @@
+"""Adds the proxy's connections to a service's report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Container, Iterable, Mapping
+from typing import Final
+
+from rocinante.backends import constants
+from rocinante.backends.connection_counter import ConnectionCounter
+from rocinante.backends.policy import find_out_of_service
+from rocinante.backends.pool import BackendPool
+from rocinante.backends.votes import BackendEntry
+from rocinante.flows import Backend
+
+FOREIGN_PROXY: Final = "its proxy is in another network namespace: run the agent in the proxy's"
+
+
+class CallerHistory:
+    """Remembers the routing requests from other namespaces.
+
+    Such a proxy's connections can stay open for days without a request, so silence does not end the condition. It ends
+    when local requests, and no others, have arrived for one TTL. A single one, such as an operator's, is not enough."""
+
+    def __init__(self, *, has_foreign_proxy: bool = False) -> None:
+        self.has_foreign_proxy = has_foreign_proxy
+        self._local_since_s = math.inf
+
+    def record_requests(self, now_s: float, ttl_s: float, *, has_local: bool, has_foreign: bool) -> None:
+        if has_foreign:
+            self.has_foreign_proxy = True
+            self._local_since_s = math.inf
+        elif has_local:
+            self._local_since_s = min(self._local_since_s, now_s)
+            self.has_foreign_proxy &= now_s - self._local_since_s < ttl_s
+
+
+class ConnectionReport:
+    """Counts the connections to each backend that gets no new sessions here. `previous` has the backends that the
+    previous process used."""
+
+    def __init__(self, pool: BackendPool, previous: Iterable[Backend], callers: CallerHistory) -> None:
+        self._pool = pool
+        self._counter = ConnectionCounter()
+        self._connected = set(previous)
+        """The backends that may have connections. They are counted even if the pool has forgotten them."""
+        self.callers = callers
+
+    @property
+    def problem(self) -> str:
+        return FOREIGN_PROXY if self.callers.has_foreign_proxy else self._counter.problem
+
+    @property
+    def counted(self) -> Collection[Backend]:
+        return self._counter.backends
+
+    def awaits_first_scan(self, now_s: float) -> bool:
+        return self._counter.awaits_first_scan(now_s)
+
+    @property
+    def lacks_a_count(self) -> bool:
+        """Whether the next scans will give a drained or disabled backend its first count."""
+        return not self._counter.problem and any(self._counter.get_count(item) is None for item in self._pool.states)
+
+    def list_backends(self) -> set[Backend]:
+        """Returns all backends to which the proxy may have a connection for this service."""
+        return {*self._pool.records, *self._pool.states, *self._connected}
+
+    def list_recently_used(self, now_s: float) -> set[Backend]:
+        records = self._pool.records.values()
+        return {item.backend for item in records if item.is_used or now_s - item.used_s < constants.RECENT_USE_S}
+
+    def add_counts(self, entries: dict[str, BackendEntry], now_s: float, leased: Container[Backend] = ()) -> None:
+        """Sets `connections` in the entries. A backend without an entry gets one unless it has no connection. The
+        count of a `leased` backend is unknown, because the proxy can connect to it without a request to the agent."""
+        unused = find_out_of_service(self._pool) | (self.list_backends() - self._pool.records.keys())
+        self._counter.watch((backend for backend in unused if backend not in leased), now_s)
+        for backend in sorted(unused, key=str):
+            count = None if self.problem else self._counter.get_count(backend)
+            if (entry := entries.get(str(backend))) is not None or count != 0:
+                entries[str(backend)] = (entry or BackendEntry(is_guest=True))._replace(connections=count)
+
+    def record_scan(self, found: Mapping[Backend, Collection[int]], started_s: float) -> bool:
+        """Records a scan, and returns whether the report has changed."""
+        before = self._describe()
+        self._counter.record_scan(found, started_s, self.list_recently_used(started_s))
+        self._connected = (self._connected - found.keys()) | {backend for backend in found if found[backend]}
+        return self._describe() != before
+
+    def record_counts(self, counts: Mapping[Backend, int], started_s: float) -> None:
+        """Records the counts of a kernel balancer, which has every backend with a connection."""
+        self._counter.record_counts(counts, started_s)
+        self._connected = set(counts)
+
+    def record_failure(self, problem: str) -> bool:
+        """Records a failed scan, and returns whether the report has changed."""
+        before = self._describe()
+        self._counter.record_failure(problem)
+        return self._describe() != before
+
+    def _describe(self) -> object:
+        return self.problem, {backend: self._counter.get_count(backend) for backend in self._counter.backends}

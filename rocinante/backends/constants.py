@@ -1,0 +1,59 @@
+"""Limits, defaults and intervals of the backend rules. Each name includes its unit."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SILENCE_BEFORE_CUT_S: Final = 30.0
+"""Time for which a backend must be silent before its TCP connections are cut. TCP survives a shorter outage."""
+
+DEFAULT_TTL_S: Final = 3600.0
+CHECK_INTERVAL_S: Final = 1.0
+CHECK_TIMEOUT_S: Final = 1.0
+DEAD_AFTER_CHECKS: Final = 2
+"""Default number of consecutive failed checks after which a backend loses its sessions."""
+RECOVERY_WAIT_S: Final = 60.0
+"""Time for which backends that have failed together keep their sessions, so that they can recover together."""
+FLAPPING_FAILURES: Final = 3
+FLAPPING_WINDOW_S: Final = 120.0
+"""A backend is flapping after `FLAPPING_FAILURES` separate failures within this time."""
+STABLE_AFTER_S: Final = 60.0
+"""Time without a failure after which a flapping backend gets new sessions again."""
+DNS_ABSENCE_S: Final = 60.0
+"""Time for which an address must be absent from DNS before it is removed, because a response may be partial."""
+UNUSED_TTLS_MAX: Final = 2
+"""A backend that is not in the file is forgotten after this many TTLs without a request, when no session is left."""
+RESOLVE_INTERVAL_S: Final = 5.0
+UNLISTED_AFTER_CHECKS: Final = 4
+"""Number of consecutive checks without a listing after which a backend loses its sessions. It covers the time that the
+other agents need to restore a listing that one of them has withdrawn."""
+SUBSTITUTE_AFTER_S: Final = 30.0
+"""Time after which an agent without a cluster stops sending requests to a backend that is dead for it."""
+BACKENDS_MAX: Final = 256
+"""Maximum number of a service's backends in the file, and of those that only other hosts list."""
+RECENT_USE_S: Final = 2.0
+"""Time after a backend's last request in which all its connections count, however new."""
+
+CONNECTION_SCAN_INTERVAL_S: Final = 0.5
+"""Minimum interval between the scans of the socket table while a backend's connections are counted."""
+CONNECTION_SCAN_CPU_SHARE: Final = 0.01
+"""Share of one core that the scans may take, so that few requests coincide with one. They become rarer if there are
+many sockets."""
+CONNECTION_SETTLE_S: Final = 0.5
+"""Time that a proxy gets to connect to a backend that was chosen just before it stopped getting new sessions."""
+CONNECTION_REPORT_INTERVAL_S: Final = 5.0
+"""Minimum interval between changes of a reported count, unless it changes from or to zero."""
+
+BACKEND_FAILURES_LISTED_MAX: Final = 10
+UNCONFIRMED_LISTED_MAX: Final = 20
+USAGE_LISTED_MAX: Final = 10
+DATACENTER_RECORD_RENEWAL_MS: Final = 3_600_000
+BACKEND_LINK_LAG_MS_MAX: Final = 5_000
+"""Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
+CHECK_TIMEOUT_MS_MAX: Final = 3_600_000
+"""A longer timeout in a report counts as this one, so that the wait for responses fits into a verdict."""
+VERDICT_LIFETIME_MS: Final = 60_000
+"""Lifetime of a verdict record. Without one, the balancers count the votes themselves."""
+VERDICT_RENEWAL_MS: Final = VERDICT_LIFETIME_MS // 3
+
+BACKEND_VOTES_RECHECK_S: Final = 10.0

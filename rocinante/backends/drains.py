@@ -1,0 +1,76 @@
+"""Decides whether a backend is safe to stop."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import islice
+from typing import NamedTuple
+
+from rocinante.backends import constants
+from rocinante.backends.evidence import BackendUse, ServiceEvidence
+from rocinante.formats.backends import (
+    BackendHealth,
+    BackendState,
+    BackendStatus,
+    BackendUsage,
+)
+
+
+class SessionCount(NamedTuple):
+    by_place: Counter[str]
+    unknown: list[str]
+    """Why there may be more."""
+
+    @property
+    def total(self) -> int | None:
+        return None if self.unknown else self.by_place.total()
+
+
+def find_remaining_use(backend: BackendStatus, evidence: ServiceEvidence, *, with_unlisted: bool) -> BackendUse | None:
+    """Returns None for a backend that is in service. That nobody lists it means something only if somebody reports."""
+    has_state = backend.state is not BackendState.ENABLED
+    is_known = evidence.is_listed(backend.address) or (with_unlisted and evidence.has_live_balancer)
+    if has_state or (is_known and evidence.is_drained_by_listers(backend.address)):
+        return evidence.find_use(backend.address, has_state=has_state)
+    return None
+
+
+def judge_drain(
+    backend: BackendStatus, sessions: SessionCount, use: BackendUse, *, is_confirmed: bool, expired_ms: int
+) -> BackendStatus:
+    """Adds what remains to the status of a backend that is out of service. `expired_ms` is from `ExpiryTracker`.
+
+    The sessions of a disabled backend move, so only its connections count. One that is agreed down serves nobody."""
+    keeps_sessions = backend.state is not BackendState.DISABLED
+    connections = sum(item.connections for item in use.connections)
+    is_count_known = use.is_complete and is_confirmed
+    waiting_for = list(abridge(use.unknown, constants.USAGE_LISTED_MAX))
+    if connections and not is_count_known:
+        waiting_for.append(
+            f"at least {connections:,} {'connection is' if connections == 1 else 'connections are'} open"
+        )
+    if keeps_sessions:
+        waiting_for += sessions.unknown
+        if use.awaiting:
+            waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
+        if use.reported_ms < expired_ms:
+            waiting_for.append("not all balancers have reported since the last session expired")
+    is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
+    is_dead = backend.health is BackendHealth.DOWN and not (backend.holds_sessions and keeps_sessions)
+    remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
+    remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
+    return replace(
+        backend,
+        connections=connections if is_count_known else None,
+        remaining=tuple(remaining[: constants.USAGE_LISTED_MAX]),
+        waiting_for=() if is_dead else tuple(waiting_for),
+        safe_to_stop=is_confirmed and (is_unused or is_dead),
+    )
+
+
+def abridge(causes: Iterable[str], count_max: int = constants.UNCONFIRMED_LISTED_MAX) -> tuple[str, ...]:
+    remaining = iter(causes)
+    listed = tuple(islice(remaining, count_max))
+    return (*listed, f"and {others} more") if (others := sum(1 for _ in remaining)) else listed

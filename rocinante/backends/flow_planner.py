@@ -1,0 +1,145 @@
+"""Derives a service's plan from its `BackendPool`.
+
+**A backend's flows end only if it is disabled, removed, or agreed dead**, which is when a session would move. A backend
+that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent.
+
+A dead backend's established TCP connections are spared while its host responds at all, because that host resets the
+ones that have ended. A server that stops gracefully refuses the checks, and still completes its downloads."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health
+from rocinante.backends.constants import SILENCE_BEFORE_CUT_S
+from rocinante.backends.policy import list_family_candidates
+from rocinante.backends.pool import BackendPool, Decision
+from rocinante.backends.settings import Frontend, Protocol, Removal, ServiceConfig
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+
+_ADDRESS_SIZES: Final = (4, 16)
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePlan:
+    """What the data plane must do for one service. `targets`, `kept` and `ending` are disjoint."""
+
+    config: ServiceConfig
+    targets: Mapping[Backend, int]
+    """The backends for new flows, with their weights. A frontend without one in its family rejects new flows."""
+    kept: frozenset[Backend] = frozenset()
+    """The known backends that get no new flows, but keep those that they have. So does any unknown one."""
+    ending: frozenset[Backend] = frozenset()
+    """The backends whose flows must end."""
+    former_frontends: tuple[Frontend, ...] = ()
+    """The frontends that a reload has removed. They get no new flows, but may still have some."""
+    spared: frozenset[Backend] = frozenset()
+    """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
+    cannot spare them, because it moves persistent clients only by removing their server."""
+
+    @property
+    def counted_frontends(self) -> tuple[Frontend, ...]:
+        """The frontends whose flows are counted and cut."""
+        return *self.config.frontends, *self.former_frontends
+
+    def select_targets(self, frontend: Frontend) -> dict[Backend, int]:
+        """Returns the targets in the address family of a frontend."""
+        size = len(frontend.address.address)
+        return {backend: weight for backend, weight in self.targets.items() if len(backend.address) == size}
+
+    def identify_backend(self, frontend: Frontend, destination: Backend) -> Backend:
+        """Returns the backend of a frontend's flow that goes to `destination`. On an extra port, that is the backend
+        on the same host. An unknown host is assumed to use the port of the first backend in the file."""
+        if not frontend.is_extra:
+            return destination
+        known = (*self.targets, *sorted(self.kept, key=str), *sorted(self.ending, key=str))
+        default = Backend(destination.address, self.config.backends[0].address.port)
+        return next((backend for backend in known if backend.address == destination.address), default)
+
+
+Plan = Mapping[str, ServicePlan]
+"""All TCP and UDP services of the file, by name."""
+
+
+class ServicePlanner:
+    """Remembers what the pool does not: which backends have flows, and which of those it has seen removed."""
+
+    def __init__(self, config: ServiceConfig) -> None:
+        self._config = config
+        self._former_frontends: tuple[Frontend, ...] = ()
+        self.connected: frozenset[Backend] = frozenset()
+        """The backends that had flows in the last count."""
+        self._previous_records: list[BackendRecord] = []
+        self._removed: set[Backend] = set()
+        self._silent_since_s: dict[Backend, float] = {}
+
+    def configure(self, config: ServiceConfig, all_frontends: Collection[Frontend]) -> None:
+        """Applies a reload. A frontend that has left the service is still counted, unless another one has it now."""
+        taken = {(frontend.protocol, frontend.address) for frontend in all_frontends}
+        previous = (*self._former_frontends, *self._config.frontends)
+        self._former_frontends = tuple(item for item in previous if (item.protocol, item.address) not in taken)
+        self._config = config
+
+    def record_count(self, connected: Collection[Backend], ended: Collection[Backend]) -> None:
+        """Records the backends that have flows. `ended` has those whose flows were cut before the count."""
+        self.connected = frozenset(connected)
+        self._removed -= set(ended) - self.connected
+
+    def plan(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> ServicePlan:
+        """Returns the current plan, and notes the backends that it uses. Saved states may be outdated, so without
+        `has_loaded_states` a disabled backend only gets no new flows."""
+        candidates = {size: list_family_candidates(pool, size) for size in _ADDRESS_SIZES}
+        chosen = sorted((record for records in candidates.values() for record in records), key=lambda item: item.packed)
+        targets = {record.backend: record.weight for record in chosen}
+        for backend in (*targets, *self.connected):
+            pool.record_use(backend)
+        self._find_removals(pool)
+        healthy_sizes = {len(record.backend.address) for record in chosen if record.health is Health.UP}
+        dead = frozenset(_list_agreed_dead(pool, healthy_sizes, now_s))
+        spared = dead - self._find_silent(pool, now_s) if self._config.protocol is Protocol.TCP else frozenset()
+        ending = {*self._removed, *dead}
+        if has_loaded_states:
+            ending.update(backend for backend, state in pool.states.items() if state is BackendState.DISABLED)
+        kept = {*pool.records, *pool.states} - targets.keys() - ending
+        return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends, spared)
+
+    def _find_silent(self, pool: BackendPool, now_s: float) -> set[Backend]:
+        """Returns the backends that have not even refused a check for `SILENCE_BEFORE_CUT_S`."""
+        self._silent_since_s = {
+            backend: self._silent_since_s.get(backend, now_s)
+            for backend, record in pool.records.items()
+            if record.failure and record.failure.outcome is CheckOutcome.UNREACHABLE
+        }
+        return {backend for backend, since_s in self._silent_since_s.items() if now_s - since_s >= SILENCE_BEFORE_CUT_S}
+
+    def _find_removals(self, pool: BackendPool) -> None:
+        """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""
+        if pool.config.removal is Removal.MOVE:
+            self._removed.update(record.backend for record in self._previous_records if record.is_removed)
+        self._removed -= pool.records.keys()
+        self._previous_records = list(pool.records.values())
+
+
+def plan_abandoned_flows(name: str, previous: ServicePlan, current: Plan) -> Iterator[ServicePlan]:
+    """Yields plans that end the UDP flows of the frontends that a reload has removed together with their service, or
+    given to another one. A steady sender would otherwise stay forever on an unchecked backend."""
+    if previous.config.removal is Removal.DRAIN:
+        return
+    owners = {(item.protocol, item.address): other for other in current for item in current[other].counted_frontends}
+    for frontend in previous.counted_frontends:
+        owner = owners.get((frontend.protocol, frontend.address))
+        if frontend.protocol is Protocol.UDP and owner != name:
+            kept = frozenset((*current[owner].targets, *current[owner].kept) if owner else ())
+            ending = frozenset((*previous.targets, *previous.kept, *previous.ending)) - kept
+            yield ServicePlan(replace(previous.config, listen=()), {}, kept, ending, (frontend,))
+
+
+def _list_agreed_dead(pool: BackendPool, healthy_sizes: Collection[int], now_s: float) -> Iterator[Backend]:
+    """Yields the dead backends whose clients have a better one to go to. Otherwise the fault may be this host's."""
+    for backend, record in pool.records.items():
+        can_move = record.state is not BackendState.DISABLED and len(backend.address) in healthy_sizes
+        if can_move and pool.decide(backend, now_s, reaches_observers=True) is Decision.MOVE:
+            yield backend

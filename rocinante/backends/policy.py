@@ -1,0 +1,134 @@
+"""Chooses the backend of a new or moved session from a `BackendPool`, which it only reads."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Iterable
+from enum import IntEnum, auto
+from hashlib import blake2s
+from typing import Final
+
+from rocinante.backends.backend_record import BackendRecord, Health, Membership
+from rocinante.backends.pool import BackendPool
+from rocinante.errors import Unavailable
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+
+_SCORE_BYTES: Final = 6
+"""Few enough that a float holds the hash exactly."""
+
+
+class Rank(IntEnum):
+    """How suitable a backend is for new sessions. Only those with the best rank in the pool get any."""
+
+    NONE = auto()
+    DISPUTED = auto()
+    """It is up here, but most observers report it down."""
+    DRAINING_IN_FILE = auto()
+    SELF_DRAINED_STANDBY = auto()
+    SELF_DRAINED = auto()
+    """If all backends request a drain, they probably share a fault, which must not reject every new user."""
+    FLAPPING = auto()
+    STANDBY = auto()
+    BEST = auto()
+
+
+def rank_backend(pool: BackendPool, record: BackendRecord) -> Rank:
+    if record.health is not Health.UP or record.state is not BackendState.ENABLED:
+        return Rank.NONE
+    is_disputed = record.verdict.is_down and pool.is_connected
+    if record.config is None:
+        if not record.is_standby or record.absences or is_disputed:
+            return Rank.NONE
+        if pool.is_self_drained(record):
+            return Rank.SELF_DRAINED_STANDBY
+        return Rank.FLAPPING if record.is_flapping else Rank.STANDBY
+    if record.membership is not Membership.LISTED:
+        return Rank.NONE
+    if is_disputed:
+        return Rank.DISPUTED
+    if record.config.is_draining:
+        return Rank.DRAINING_IN_FILE
+    if pool.is_self_drained(record):
+        return Rank.SELF_DRAINED
+    return Rank.FLAPPING if record.is_flapping else Rank.BEST
+
+
+def gets_new_sessions(pool: BackendPool, backend: Backend) -> bool:
+    return (record := pool.records.get(backend)) is not None and rank_backend(pool, record) is Rank.BEST
+
+
+def find_out_of_service(pool: BackendPool) -> set[Backend]:
+    """Returns the backends of the pool that are leaving or draining, and that really get no new sessions from this
+    host. One that drains itself, or drains in the file, is not among them while it is the last resort."""
+    chosen = {record.backend for record in _list_best(pool, ()) or _list_last_resorts(pool)}
+    return {backend for backend, record in pool.records.items() if backend not in chosen and _is_avoided(pool, record)}
+
+
+def _is_avoided(pool: BackendPool, record: BackendRecord) -> bool:
+    if record.state is not BackendState.ENABLED or pool.is_self_drained(record):
+        return True
+    if record.config is None:
+        return not record.is_standby
+    return record.membership is not Membership.LISTED or record.config.is_draining
+
+
+def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
+    """Returns the backend for the new session of a known key. Raises Unavailable if the service has none.
+
+    The winner among all listed backends usually has the highest rank, which saves ranking the others."""
+    if pool.listed and rank_backend(pool, winner := _rendezvous(seed, pool.listed)) is Rank.BEST:
+        return winner.backend
+    return _rendezvous(seed, list_candidates(pool)).backend
+
+
+def list_candidates(pool: BackendPool) -> list[BackendRecord]:
+    """Returns the backends that get new sessions. Raises Unavailable if there are none."""
+    if candidates := _list_best(pool, ()) or _list_last_resorts(pool):
+        return candidates
+    if not pool.list_records(Membership.LISTED):
+        raise Unavailable(f"no host name of {pool.config.name} has been resolved yet")
+    raise Unavailable(f"all backends of {pool.config.name} are drained or disabled")
+
+
+def list_family_candidates(pool: BackendPool, address_size: int) -> list[BackendRecord]:
+    """Returns the backends that get the new flows of one address family, which the kernel cannot change."""
+    others = {backend for backend in pool.records if len(backend.address) != address_size}
+    return _list_best(pool, others) or _list_last_resorts(pool, others)
+
+
+def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:
+    """Returns a backend that is up and not among `failed`, if there is one."""
+    return _rendezvous(seed, candidates).backend if (candidates := _list_best(pool, failed)) else None
+
+
+def _list_best(pool: BackendPool, failed: Container[Backend]) -> list[BackendRecord]:
+    ranked = [(rank_backend(pool, record), record) for backend, record in pool.records.items() if backend not in failed]
+    best = max((rank for rank, _ in ranked), default=Rank.NONE)
+    return [] if best is Rank.NONE else [record for rank, record in ranked if rank is best]
+
+
+def _list_last_resorts(pool: BackendPool, excluded: Container[Backend] = ()) -> list[BackendRecord]:
+    """If no backend is up, the fault may be this host's, so any listed one will do."""
+    listed = [record for record in pool.list_records(Membership.LISTED) if record.backend not in excluded]
+    enabled = [record for record in listed if record.state is BackendState.ENABLED]
+    return [record for record in enabled if not (record.config and record.config.is_draining)] or enabled
+
+
+def _rendezvous(seed: bytes, candidates: Iterable[BackendRecord]) -> BackendRecord:
+    """Chooses by weighted rendezvous hashing, so that agents with the same backends agree without the cluster. That
+    includes agents of other releases, so the result must never change."""
+    prefix = blake2s(seed, digest_size=_SCORE_BYTES)
+    digests: dict[int, bytes] = {}
+    winners: dict[int, BackendRecord] = {}
+    for record in candidates:  # among equal weights, the greatest digest has the greatest score
+        state = prefix.copy()
+        state.update(record.packed)
+        if (digest := state.digest()) > digests.get(weight := record.weight, b""):
+            digests[weight] = digest
+            winners[weight] = record
+
+    def score(weight: int) -> float:
+        return -weight / math.log((int.from_bytes(digests[weight]) + 0.5) / (1 << 8 * _SCORE_BYTES))
+
+    return winners[max(digests, key=score)]

@@ -1,0 +1,84 @@
+"""Describes a `BackendPool` to the cluster: this host's backends, and its votes."""
+
+from __future__ import annotations
+
+import zlib
+
+from rocinante.backends.backend_record import BackendRecord, Health, Membership
+from rocinante.backends.policy import find_out_of_service
+from rocinante.backends.pool import BackendPool
+from rocinante.backends.settings import Protocol, Removal
+from rocinante.backends.votes import BackendEntry, Vote
+
+
+def build_entries(pool: BackendPool, now_s: float, *, is_occasional: bool) -> dict[str, BackendEntry]:
+    """Returns the entries of the report. A guest is included only if there is something to say about it."""
+    out_of_service = find_out_of_service(pool)
+    entries = {
+        record.address: _build_entry(pool, record, now_s, is_occasional, backend in out_of_service)
+        for backend, record in pool.records.items()
+        if not record.is_guest
+        or record.failure
+        or backend in pool.verdicts
+        or (backend not in out_of_service and pool.is_in_use(record, now_s))  # a standby, which must delay a drain
+    }
+    for backend in pool.verdicts:
+        entries.setdefault(str(backend), BackendEntry(Vote.ABSTAINING, is_guest=True))
+    for backend in pool.list_awaited(now_s):
+        if backend in out_of_service or backend not in pool:
+            entry = entries.get(str(backend), BackendEntry(is_guest=True))
+            entries[str(backend)] = entry._replace(awaits_sessions=True)
+    return entries
+
+
+def _is_draining(pool: BackendPool, record: BackendRecord) -> bool:
+    """Returns whether a backend is meant to keep its sessions and get no new ones, apart from the operator's state."""
+    if record.config is None:
+        return False
+    if record.membership is Membership.MISSING and pool.config.removal is Removal.DRAIN:
+        return True
+    return record.membership is Membership.RETIRING or record.config.is_draining or pool.is_self_drained(record)
+
+
+def _build_entry(
+    pool: BackendPool, record: BackendRecord, now_s: float, is_occasional: bool, is_out_of_service: bool
+) -> BackendEntry:
+    failure = record.failure
+    if failure is not None:
+        vote = Vote.DEAD if record.health is Health.DEAD else Vote.FAILING
+    elif record.has_responded:
+        vote = Vote.PASSING
+    else:
+        vote = Vote.UP if _runs_full_check(pool) and record.health is Health.UP else Vote.UNCHECKED
+    return BackendEntry(
+        vote=vote,
+        is_guest=record.is_guest,
+        is_draining=is_out_of_service and _is_draining(pool, record),
+        since_ms=failure.since_ms if failure else 0,
+        cause=failure.cause if failure else "",
+        holds_sessions=failure is not None and failure.holds_sessions(now_s),
+        is_flapping=record.is_flapping,
+        is_occasional=is_occasional and (vote > Vote.UP or record.drains_itself),
+        is_late=failure is not None and failure.is_late(now_s),
+        drains_itself=record.drains_itself,
+    )
+
+
+def _runs_full_check(pool: BackendPool) -> bool:
+    """Without its CA, this host must neither vouch for a backend nor check on behalf of others."""
+    check = pool.config.check
+    return check is not None and (bool(pool.ca_digest) or not check.protocol.uses_tls)
+
+
+def compute_check_group(pool: BackendPool) -> int:
+    """Returns the number that observers share if they run the same checks, or 0 if this one runs none."""
+    if (check := pool.config.check) is None or not _runs_full_check(pool):
+        return 0
+    statuses = sorted(check.statuses), sorted(check.drain_statuses)
+    settings: tuple[object, ...] = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s
+    if check.protocol is not Protocol.HTTP:
+        settings += check.protocol.value, check.tls.server_name, pool.ca_digest
+    if check.send:
+        settings += check.send, check.expect
+    addresses = sorted(record.address for record in pool.list_own())
+    return zlib.crc32(repr((settings, addresses)).encode()) or 1

@@ -1,0 +1,133 @@
+"""Decides which status records a leader must write or delete.
+
+The current verdict is compared with the stored one, not with what this node last wrote. One rule therefore covers a new
+result, a new leader, a deleted record and one that a restore brought back."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from rocinante.backends import constants
+from rocinante.backends.index import ServiceIndex, StatusIndex
+from rocinante.backends.upkeep import list_replaced_reports, plan_datacenter_records
+from rocinante.backends.verdicts import (
+    COOKIE_SCOPES_MAX,
+    ServiceVerdict,
+    choose_checkers,
+    decode_verdict,
+    encode_verdict,
+    verdict_flow,
+)
+from rocinante.backends.votes import VoteCounter
+from rocinante.flows import FlowRecord
+from rocinante.flows.value import times_ms, unpack_variable_fields
+from rocinante.limits import CLOCK_JUMP_MS
+
+
+class VerdictPlan(NamedTuple):
+    puts: list[FlowRecord]
+    deletions: list[bytes]
+    due_s: float
+    """The time at which the plan can change without a new record."""
+
+
+@dataclass(slots=True)
+class _ServiceCount:
+    service: ServiceIndex
+    counter: VoteCounter = field(default_factory=VoteCounter)
+    settled_revision: int | None = None
+    """The revision of the index at which the stored verdict was last found correct."""
+    due_s: float = math.inf
+
+
+class VerdictPlanner:
+    """Counts the votes of all services for one datacenter, during one term of its leader."""
+
+    def __init__(self, datacenter: str, now_s: float) -> None:
+        self._datacenter = datacenter
+        self._counts: dict[str, _ServiceCount] = {}
+        self._resumed_s = now_s
+
+    def resume(self, now_s: float) -> None:
+        """Records the end of a time in which this node could not apply the observers' responses."""
+        self._resumed_s = now_s
+        for count in self._counts.values():
+            count.settled_revision = None
+
+    def plan(self, index: StatusIndex, now_s: float, now_ms: int) -> VerdictPlan:
+        """Returns the writes that make the stored verdicts correct. `now_s` is monotonic, and `now_ms` is the cluster
+        time."""
+        self._counts = {
+            name: count for name, count in self._counts.items() if count.service is index.services.get(name)
+        }
+        puts: list[FlowRecord] = []
+        deletions: list[bytes] = []
+        due_s = math.inf
+        for name, service in sorted(index.services.items()):
+            puts += plan_datacenter_records(service, self._datacenter, now_ms)
+            deletions += list_replaced_reports(service, self._datacenter)
+            if not service.observer_count:
+                self._counts.pop(name, None)
+                # A verdict is invalid without its first part, so the others can expire.
+                deletions += service.verdict_records.keys() & {verdict_flow(name, self._datacenter, 0).key()}
+                continue
+            count = self._counts.get(name) or self._counts.setdefault(name, _ServiceCount(service))
+            if count.settled_revision != service.revision or now_s >= count.due_s:
+                puts += self._plan_service(count, now_s, now_ms)
+            due_s = min(due_s, count.due_s, now_s + (service.silence_due_ms - now_ms) / 1000)
+        return VerdictPlan(puts, deletions, due_s)
+
+    def _plan_service(self, count: _ServiceCount, now_s: float, now_ms: int) -> list[FlowRecord]:
+        service = count.service
+        count.counter.resume(self._resumed_s)
+        verdict = _count_votes(service, self._datacenter, count.counter, now_s)
+        records = encode_verdict(service.stored_name, self._datacenter, verdict)
+        renewal_ms = min(_find_renewal_ms(record, service.verdict_records, now_ms) for record in records)
+        if renewal_ms > now_ms:
+            count.settled_revision = service.revision
+            count.due_s = min(count.counter.due_s, now_s + (renewal_ms - now_ms) / 1000)
+            return []
+        count.settled_revision = None
+        count.due_s = count.counter.due_s
+        return [replace(record, deadline_ms=now_ms + constants.VERDICT_LIFETIME_MS) for record in records]
+
+
+def _find_renewal_ms(record: FlowRecord, stored: Mapping[bytes, bytes], now_ms: int) -> int:
+    """Returns when a record must be written again, or 0 if the stored one is wrong or could outlive its leader."""
+    value = stored.get(record.original.key())
+    if value is None or unpack_variable_fields(value)[1] != record.application_data:
+        return 0
+    written_ms = times_ms(value)[0] - constants.VERDICT_LIFETIME_MS
+    return written_ms + constants.VERDICT_RENEWAL_MS if written_ms <= now_ms + CLOCK_JUMP_MS else 0
+
+
+def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, now_s: float) -> ServiceVerdict:
+    ballots = {address: tally.count_ballots() for address, tally in service.backends.items() if tally.failures}
+    local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
+    observers = (key for key, item in service.balancers.items() if item.report.check_timeout_ms and not item.is_absent)
+    scopes = {scope for item in service.balancers.values() if not item.is_absent for scope in item.report.cookie_scopes}
+    return ServiceVerdict(
+        backends=counter.count(ballots, service.observer_count, service.response_wait_ms, now_s),
+        groups=choose_checkers(local_groups),
+        response_wait_ms=service.response_wait_ms,
+        sole_observer=next(observers) if service.observer_count == 1 else 0,
+        self_drained=frozenset(
+            address
+            for address, tally in service.backends.items()
+            if any(statement.entry.announces_self_drain and statement.has_vote for statement in tally.statements)
+        ),
+        cookie_scopes=frozenset(sorted(scopes)[:COOKIE_SCOPES_MAX]),
+    )
+
+
+def read_verdict(service: ServiceIndex, datacenter: str) -> ServiceVerdict | None:
+    """Returns the verdict that the datacenter's balancers get, or None if they must count the votes themselves."""
+
+    def find_data(key: bytes) -> bytes | None:
+        value = service.verdict_records.get(key)
+        return value and unpack_variable_fields(value)[1]
+
+    return decode_verdict(service.stored_name, datacenter, find_data)
