@@ -141,6 +141,7 @@ simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.failover --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.affinity --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.affinity.backends --seeds $(SEEDS)
+	nice $(PY) -m tests.sim.affinity.balancers --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.cluster --seeds $(SEEDS) $(ARGS)
 
 regression-seeds: setup-dev ## Run the simulators with the seeds that once failed

@@ -63,6 +63,8 @@ class Reason(StrEnum):
     """The REST API has no such path. A missing key or flow does not have this reason."""
     BACKEND_IN_USE = "BACKEND_IN_USE"
     """The backend is not safe to stop yet. Retry shortly."""
+    BACKEND_HAS_OTHER_SERVICE = "BACKEND_HAS_OTHER_SERVICE"
+    """A drain names no service, and the caller may not drain all services of the backend."""
     ALREADY_VOTER = "ALREADY_VOTER"
     """The member to promote is a voter already, perhaps because an earlier attempt succeeded."""
     UNKNOWN_METHOD = "UNKNOWN_METHOD"

@@ -51,6 +51,8 @@ FLOW_UPDATE_RECORDS_MAX: Final = 4_096
 small."""
 FLOW_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
 FLOW_APPLICATION_DATA_BYTES_MAX: Final = 1 * KIB
+FORGET_AFTER_S_MAX: Final = 7 * 86_400
+"""The longest time for which a silent balancer blocks drains, and the default."""
 DRAIN_DEADLINE_S_MAX: Final = 30 * 86_400
 """The longest time after which a drain can become `disabled`."""
 FLOW_BACKEND_NAME_BYTES_MAX: Final = 255

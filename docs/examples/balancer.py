@@ -66,18 +66,19 @@ class Balancer:
 
     def replacement(self, failed):
         """Returns the next backend that may get new clients and has not failed, or None."""
+        targets = self.status.get_plan().targets
         candidates = itertools.islice(self.rotation, len(self.backends))
-        return next((item for item in candidates if item not in failed and self.status.gets_new_sessions(item)), None)
+        return next((item for item in candidates if item not in failed and str(item) in targets), None)
 
     def choose(self):
         if (backend := self.replacement(())) is None:
-            raise ConnectionAbortedError("all backends are drained, disabled or down")
+            raise ConnectionAbortedError("all backends are drained or disabled")
         return backend
 
     async def look_up(self, flow):
         """Returns the flow's backend. Moves the flow if that is disabled, or the agents agree that it is down."""
         backend = await self.affinity.get_or_assign(flow, self.choose)
-        if self.status.keeps_sessions(backend):
+        if str(backend) not in self.status.get_plan().ending:
             return backend
         return await self.affinity.reassign(flow, failed=backend, choose=self.choose)
 

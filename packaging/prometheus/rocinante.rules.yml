@@ -205,6 +205,22 @@ groups:
         annotations:
           summary: 'Backend {{ $labels.backend }} of {{ $labels.service }} is down, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
           runbook_url: docs/alerts.md#rocinantebackenddown
+      - alert: RocinanteDrainsBlocked
+        expr: >-
+          max by (cluster, datacenter, service) (rocinante_backend_drains_blocked * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Drains of {{ $labels.service }} will wait for a silent or stopped agent, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
+          runbook_url: docs/alerts.md#rocinantedrainsblocked
+      - alert: RocinanteLastBackendDeadline
+        expr: >-
+          max by (cluster, datacenter, service) (rocinante_backend_last_has_deadline * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'A deadline will disable the last working backend of {{ $labels.service }}, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
+          runbook_url: docs/alerts.md#rocinantelastbackenddeadline
       - alert: RocinanteBalancersDisagree
         expr: >-
           max by (cluster, datacenter, group) (rocinante_balancer_recent_conflicts * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0

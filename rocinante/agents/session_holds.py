@@ -272,6 +272,14 @@ class SessionHolds:
         """The backends that the next scan must include, even if they have left the service."""
         return [backend for backend, holds in self._backends.items() if holds.groups]
 
+    def list_held_since(self, backend: Backend, time_s: float) -> tuple[set[bytes], int]:
+        """Returns the held sessions whose cohorts began before a time, and the number of connections of that age."""
+        holds = self._backends[backend]
+        sessions = set[bytes]().union(
+            *(item.sessions for item in holds.cohorts if item.was_held and item.start_s < time_s)
+        )
+        return sessions, sum(len(cookies) for history, cookies in holds.groups.items() if history.first_s < time_s)
+
     def _add_cohorts(self, requests: RequestLog, interval: _Interval) -> None:
         start_s = interval.start_s
         cohorts: dict[Backend, _Cohort] = defaultdict(lambda: _Cohort(start_s, interval.end_s, {}, [], start_s))

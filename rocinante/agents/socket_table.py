@@ -8,11 +8,12 @@ import errno
 import os
 import socket
 import struct
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
-from typing import Final, Protocol
+from functools import lru_cache, reduce
+from operator import or_
+from typing import Final
 
 from rocinante.flows import Backend
 from rocinante.limits import KIB
@@ -22,26 +23,32 @@ Connections = Mapping[int, int]
 IDLE_UNKNOWN_MS: Final = 2**32 - 1
 """The idle time of a UDP socket, and of any other unless the caller asked for it."""
 
-_ConnectionsByPeer = Mapping[tuple[bytes, bytes], dict[int, int]]
+Owner = tuple[int, int]
+"""The user ID and the cgroup ID of a socket. The latter is 0 if it is unknown, as before Linux 5.8."""
+ConnectionsByOwner = defaultdict[Owner, dict[int, int]]
+_ConnectionsByPeer = Mapping[tuple[bytes, bytes], ConnectionsByOwner]
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _DUMP_REQUEST: Final = 0x301
+_SINGLE_REQUEST: Final = 1
 _ERROR: Final = 2
 _DONE: Final = 3
 _SO_COOKIE: Final = 57
 _REQUEST_BYTECODE: Final = 1
 _INFO_ATTRIBUTE: Final = 2
+_CGROUP_ATTRIBUTE: Final = 21
 _JUMP: Final = 1
 _DESTINATION_CONDITION: Final = 8
 _STATES: Final = sum(1 << state for state in (1, 2, 4, 5))
 """ESTABLISHED, SYN_SENT, FIN_WAIT1 and FIN_WAIT2. In the other states, the backend has closed its side."""
 _CLOSE_WAIT: Final = 1 << 8
+_LISTEN: Final = 1 << 10
 
 _HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _OPERATION: Final = struct.Struct("=BBH")
-_MESSAGE_FORMAT: Final = "=I18x2s16x16s4xQ16xI"
-"""The length, destination port, destination address, cookie and inode in a struct inet_diag_msg with its header."""
+_MESSAGE_FORMAT: Final = "=I18x2s16x16s4xQ12xII"
+"""The length, destination port and address, cookie, user and inode in a struct inet_diag_msg with its header."""
 _MESSAGE_BYTES: Final = struct.calcsize(_MESSAGE_FORMAT)
 _LAST_DATA_SENT_OFFSET: Final = 44
 _MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
@@ -55,22 +62,16 @@ _own_cookies_by_query: dict[object, set[int]] = {}
 """For each query in progress, the excluded sockets that have been open at any time since it began."""
 
 
-class SocketTable(Protocol):
+class KernelSocketTable:
+    """The sockets of this process's network namespace. Thread-safe."""
+
     def list_connections(
         self, backends: Collection[Backend], protocol: int = socket.IPPROTO_TCP, *, with_idle_times: bool = False
     ) -> Mapping[Backend, Connections]:
         """Returns the open connections to each of the backends. Blocks, and raises OSError."""
-
-
-class KernelSocketTable:
-    """The `SocketTable` of this process's network namespace. Thread-safe."""
-
-    def list_connections(
-        self, backends: Collection[Backend], protocol: int = socket.IPPROTO_TCP, *, with_idle_times: bool = False
-    ) -> Mapping[Backend, Connections]:
-        found: dict[Backend, dict[int, int]] = {backend: {} for backend in backends}
+        found: dict[Backend, ConnectionsByOwner] = {backend: defaultdict(dict) for backend in backends}
         if not found:
-            return found
+            return {}
         extensions = 1 << (_INFO_ATTRIBUTE - 1) if with_idle_times and protocol == socket.IPPROTO_TCP else 0
         bytecode = _build_filter(found)
         with _collect_own_cookies() as own:
@@ -78,10 +79,15 @@ class KernelSocketTable:
                 by_peer = {peer: found[backend] for backend in found if (peer := _pack_peer(backend, family))}
                 if by_peer:
                     _dump(struct.pack("=BBBxI48x", family, protocol, extensions, _STATES) + bytecode, by_peer)
-        for connections in found.values():
+        for connections in (item for by_owner in found.values() for item in by_owner.values()):
             for cookie in connections.keys() & own:
                 del connections[cookie]
-        return found
+        return self._select_connections(found, protocol)
+
+    def _select_connections(
+        self, found: Mapping[Backend, ConnectionsByOwner], _protocol: int
+    ) -> Mapping[Backend, Connections]:
+        return {backend: reduce(or_, by_owner.values() or [{}]) for backend, by_owner in found.items()}
 
     def count_peers(self) -> Counter[bytes]:
         """Returns the number of TCP connections with each remote address, in either direction. An IPv4 address has four
@@ -90,9 +96,9 @@ class KernelSocketTable:
         for family in (socket.AF_INET, socket.AF_INET6):
             by_peer = _AllPeers()
             _dump(struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, _STATES | _CLOSE_WAIT), by_peer)
-            for address, connections in by_peer.by_address.items():
+            for address, by_owner in by_peer.by_address.items():
                 short = address[:4] if family == socket.AF_INET else address.removeprefix(_MAPPED_PREFIX)
-                counts[short] += len(connections)
+                counts[short] += sum(map(len, by_owner.values()))
         return counts
 
 
@@ -100,10 +106,47 @@ class _AllPeers:
     """Collects every socket of a dump under its remote address."""
 
     def __init__(self) -> None:
-        self.by_address: dict[bytes, dict[int, int]] = {}
+        self.by_address: dict[bytes, ConnectionsByOwner] = defaultdict(lambda: defaultdict(dict))
 
-    def get(self, peer: tuple[bytes, bytes]) -> dict[int, int]:
-        return self.by_address.setdefault(peer[1], {})
+    def get(self, peer: tuple[bytes, bytes]) -> ConnectionsByOwner:
+        return self.by_address[peer[1]]
+
+    def iter_sockets(self) -> Iterator[tuple[Owner, Connections]]:
+        return (item for by_owner in self.by_address.values() for item in by_owner.items())
+
+
+def _list_sockets(protocol: int, states: int) -> Iterator[tuple[Owner, Connections]]:
+    found = _AllPeers()
+    for family in (socket.AF_INET, socket.AF_INET6):
+        _dump(struct.pack("=BBBxI48x", family, protocol, 0, states), found)
+    return found.iter_sockets()
+
+
+def list_cookies(protocol: int) -> set[int]:
+    """Returns the cookies of all open connections. Blocks, and raises OSError."""
+    return set[int]().union(*(connections for _, connections in _list_sockets(protocol, _STATES)))
+
+
+def list_listening_cgroups() -> set[int]:
+    """Returns the cgroups that have a listening TCP socket. Raises OSError."""
+    return {cgroup for (_, cgroup), _ in _list_sockets(socket.IPPROTO_TCP, _LISTEN)}
+
+
+def find_peer_owner(connection: socket.socket) -> Owner | None:
+    """Returns the owner of the other end of a local connection, or None if that has been closed. Raises OSError."""
+    family = connection.family
+    if family == socket.AF_UNIX:
+        return struct.unpack("=iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1], 0
+    found = _AllPeers()
+    try:
+        ends = connection.getpeername(), connection.getsockname()
+        addresses = (socket.inet_pton(family, end[0].partition("%")[0]) for end in ends)
+        request = struct.pack("=BB2xi", family, socket.IPPROTO_TCP, -1)
+        _dump(request + struct.pack(">HH16s16s4xq", ends[0][1], ends[1][1], *addresses, -1), found, _SINGLE_REQUEST)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTCONN):
+            raise
+    return next((owner for owner, _ in found.iter_sockets()), None)
 
 
 @contextmanager
@@ -170,12 +213,12 @@ def _build_filter(backends: Collection[Backend]) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _REQUEST_BYTECODE) + program
 
 
-def _dump(request: bytes, by_peer: _ConnectionsByPeer | _AllPeers) -> None:
+def _dump(request: bytes, by_peer: _ConnectionsByPeer | _AllPeers, flags: int = _DUMP_REQUEST) -> None:
     buffer = memoryview(bytearray(_DATAGRAM_BYTES_MAX))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT_S)
-        netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 1, 0) + request)
-        while not _parse_datagram(buffer[: netlink.recv_into(buffer)], by_peer):
+        netlink.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, flags, 1, 0) + request)
+        while not _parse_datagram(buffer[: netlink.recv_into(buffer)], by_peer) and flags == _DUMP_REQUEST:
             pass
 
 
@@ -191,34 +234,38 @@ def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer | _AllPeers) -
             return True
         if not _MESSAGE_BYTES <= run_length <= len(data):
             raise OSError(errno.EBADMSG, os.strerror(errno.EBADMSG))
-        idle_offset = _find_idle_time(data[:run_length])
-        layout = _compile_layout(run_length, idle_offset)
+        cgroup_offset, idle_offset = _find_attributes(data[:run_length])
+        layout = _compile_layout(run_length, cgroup_offset, idle_offset)
         parsed = 0
-        for length, port, address, cookie, inode, idle_ms in layout.iter_unpack(
+        for length, port, address, cookie, user, inode, cgroup, idle_ms in layout.iter_unpack(
             data[: len(data) - len(data) % run_length]
         ):
             if length != run_length:
                 break
             parsed += length
-            if inode and (connections := by_peer.get((port, address))) is not None:  # a closed socket has no inode
-                connections[cookie] = idle_ms if idle_offset else IDLE_UNKNOWN_MS
+            if inode and (by_owner := by_peer.get((port, address))) is not None:  # a closed socket has no inode
+                by_owner[user, cgroup or 0][cookie] = idle_ms if idle_offset else IDLE_UNKNOWN_MS
         data = data[parsed:]
     return False
 
 
-def _find_idle_time(message: memoryview) -> int:
-    """Returns the offset of tcpi_last_data_sent in a message, or 0 if it has none."""
+def _find_attributes(message: memoryview) -> tuple[int, int]:
+    """Returns the offsets of the cgroup ID and of tcpi_last_data_sent, which follows it. A missing one is 0."""
+    cgroup_offset = 0
     offset = _MESSAGE_BYTES
     while offset < len(message):
         length, kind = _ATTRIBUTE.unpack_from(message, offset)
-        if kind == _INFO_ATTRIBUTE:
-            return offset + _ATTRIBUTE.size + _LAST_DATA_SENT_OFFSET
+        if kind == _CGROUP_ATTRIBUTE:
+            cgroup_offset = offset + _ATTRIBUTE.size
+        elif kind == _INFO_ATTRIBUTE:
+            return cgroup_offset, offset + _ATTRIBUTE.size + _LAST_DATA_SENT_OFFSET
         offset += max(_ATTRIBUTE.size, (length + 3) & ~3)
-    return 0
+    return cgroup_offset, 0
 
 
 @lru_cache(maxsize=32)
-def _compile_layout(length: int, idle_offset: int) -> struct.Struct:
-    if not idle_offset:
-        return struct.Struct(f"{_MESSAGE_FORMAT}0s{length - _MESSAGE_BYTES}x")
-    return struct.Struct(f"{_MESSAGE_FORMAT}{idle_offset - _MESSAGE_BYTES}xI{length - idle_offset - 4}x")
+def _compile_layout(length: int, cgroup_offset: int, idle_offset: int) -> struct.Struct:
+    layout = _MESSAGE_FORMAT
+    for offset, code in (cgroup_offset, "Q"), (idle_offset, "I"):
+        layout += f"{offset - struct.calcsize(layout)}x{code}" if offset else "0s"
+    return struct.Struct(f"{layout}{length - struct.calcsize(layout)}x")

@@ -86,6 +86,8 @@ class Failure:
     """Whether it was found by the first check, and so may have begun much earlier."""
     checks: int = 0
     dead_since_s: float = math.inf
+    silent_since_s: float = math.inf
+    """The time since which its host has not even refused a check."""
     is_common: bool = False
     """Whether most backends failed at about the same time."""
     recovery_until_s: float = -math.inf
@@ -96,6 +98,12 @@ class Failure:
     def may_recover(self, now_s: float) -> bool:
         """Returns whether a common failure may still end. A refusal shows that the process has lost its state."""
         return now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
+
+    @property
+    def hold_end_s(self) -> float:
+        return (
+            self.held_until_s if self.outcome is CheckOutcome.REFUSED else max(self.held_until_s, self.recovery_until_s)
+        )
 
     def holds_sessions(self, now_s: float) -> bool:
         return self.may_recover(now_s) or now_s < self.held_until_s

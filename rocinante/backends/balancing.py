@@ -58,6 +58,8 @@ class SessionBalancer:
         self._counts: Mapping[Backend, int] | None = None
         self._expected: dict[Backend, float] = {}
         """The counts that backends will reach when this agent's recent choices have been stored."""
+        self.idle_sessions: Mapping[Backend, int] = {}
+        """The part of the counts that is no load, from the verdict."""
         self.choices = 0
 
     def update_counts(self, counts: Mapping[Backend, int] | None) -> None:
@@ -93,7 +95,9 @@ class SessionBalancer:
     def _estimate_load(self, draw: tuple[BackendRecord, int]) -> float:
         record, number = draw
         noise = 1 + _LOAD_NOISE * (number % _NOISE_STEPS) / _NOISE_STEPS
-        return noise * self._estimate_sessions(record.backend) / record.weight
+        assert self._counts is not None
+        idle = min(self.idle_sessions.get(record.backend, 0), self._counts.get(record.backend, 0))
+        return noise * (self._estimate_sessions(record.backend) - idle) / record.weight
 
     def _draw(self, numbers: Sequence[int]) -> list[tuple[BackendRecord, int]]:
         """Returns `DRAWS` backends with the best rank, each with the number that drew it.

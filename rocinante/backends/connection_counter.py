@@ -13,10 +13,11 @@ checks keep opening connections. The rules are:
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 
 from rocinante.backends import constants
+from rocinante.backends.votes import BackendEntry
 from rocinante.flows import Backend
 
 
@@ -36,6 +37,8 @@ class ConnectionCounter:
         self._counts: dict[Backend, _Count] = {}
         self.problem = ""
         """Why the last scan failed, or ""."""
+        self.describe_owners: Callable[[Backend], str] = lambda _: ""
+        """Returns a backend's `BackendEntry.owners`."""
 
     @property
     def backends(self) -> frozenset[Backend]:
@@ -49,6 +52,10 @@ class ConnectionCounter:
     def get_count(self, backend: Backend) -> int | None:
         """Returns the number to report, or None if it is unknown."""
         return count.reported if (count := self._counts.get(backend)) else None
+
+    def add_count(self, entry: BackendEntry, backend: Backend) -> BackendEntry:
+        count = self.get_count(backend)
+        return entry._replace(connections=count, owners=self.describe_owners(backend) if count else "")
 
     def awaits_first_scan(self, now_s: float) -> bool:
         """Returns whether a scan would now give a backend its first count."""

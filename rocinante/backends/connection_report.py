@@ -10,10 +10,13 @@ from rocinante.backends import constants
 from rocinante.backends.connection_counter import ConnectionCounter
 from rocinante.backends.policy import find_out_of_service
 from rocinante.backends.pool import BackendPool
+from rocinante.backends.settings import RemoteProxy
 from rocinante.backends.votes import BackendEntry
 from rocinante.flows import Backend
 
-FOREIGN_PROXY: Final = "its proxy is in another network namespace: run the agent in the proxy's"
+FOREIGN_PROXY: Final = (
+    "its proxy is in another network namespace: run the agent in the proxy's, or set `remoteProxy: warn`"
+)
 
 
 class CallerHistory:
@@ -41,26 +44,33 @@ class ConnectionReport:
 
     def __init__(self, pool: BackendPool, previous: Iterable[Backend], callers: CallerHistory) -> None:
         self._pool = pool
-        self._counter = ConnectionCounter()
+        self.counter = ConnectionCounter()
         self._connected = set(previous)
         """The backends that may have connections. They are counted even if the pool has forgotten them."""
         self.callers = callers
+        self.idle_sessions: Mapping[Backend, int] = {}
+        """As in `BackendEntry`."""
 
     @property
     def problem(self) -> str:
-        return FOREIGN_PROXY if self.callers.has_foreign_proxy else self._counter.problem
+        return FOREIGN_PROXY if self.callers.has_foreign_proxy and self.is_required else self.counter.problem
+
+    @property
+    def is_required(self) -> bool:
+        """Whether a drain needs a complete count. Otherwise it only warns."""
+        return not self.callers.has_foreign_proxy or self._pool.config.remote_proxy is RemoteProxy.WAIT
 
     @property
     def counted(self) -> Collection[Backend]:
-        return self._counter.backends
+        return self.counter.backends
 
     def awaits_first_scan(self, now_s: float) -> bool:
-        return self._counter.awaits_first_scan(now_s)
+        return self.counter.awaits_first_scan(now_s)
 
     @property
     def lacks_a_count(self) -> bool:
         """Whether the next scans will give a drained or disabled backend its first count."""
-        return not self._counter.problem and any(self._counter.get_count(item) is None for item in self._pool.states)
+        return not self.counter.problem and any(self.counter.get_count(item) is None for item in self._pool.states)
 
     def list_backends(self) -> set[Backend]:
         """Returns all backends to which the proxy may have a connection for this service."""
@@ -74,29 +84,33 @@ class ConnectionReport:
         """Sets `connections` in the entries. A backend without an entry gets one unless it has no connection. The
         count of a `leased` backend is unknown, because the proxy can connect to it without a request to the agent."""
         unused = find_out_of_service(self._pool) | (self.list_backends() - self._pool.records.keys())
-        self._counter.watch((backend for backend in unused if backend not in leased), now_s)
+        self.counter.watch((backend for backend in unused if backend not in leased), now_s)
         for backend in sorted(unused, key=str):
-            count = None if self.problem else self._counter.get_count(backend)
-            if (entry := entries.get(str(backend))) is not None or count != 0:
-                entries[str(backend)] = (entry or BackendEntry(is_guest=True))._replace(connections=count)
+            entry = entries.get(str(backend), BackendEntry(is_guest=True))
+            entry = entry if self.problem else self.counter.add_count(entry, backend)
+            if str(backend) in entries or entry.connections != 0:
+                entries[str(backend)] = entry
+        for backend, count in self.idle_sessions.items():
+            if str(backend) in entries:
+                entries[str(backend)] = entries[str(backend)]._replace(idle_sessions=count)
 
     def record_scan(self, found: Mapping[Backend, Collection[int]], started_s: float) -> bool:
         """Records a scan, and returns whether the report has changed."""
         before = self._describe()
-        self._counter.record_scan(found, started_s, self.list_recently_used(started_s))
+        self.counter.record_scan(found, started_s, self.list_recently_used(started_s))
         self._connected = (self._connected - found.keys()) | {backend for backend in found if found[backend]}
         return self._describe() != before
 
     def record_counts(self, counts: Mapping[Backend, int], started_s: float) -> None:
         """Records the counts of a kernel balancer, which has every backend with a connection."""
-        self._counter.record_counts(counts, started_s)
+        self.counter.record_counts(counts, started_s)
         self._connected = set(counts)
 
     def record_failure(self, problem: str) -> bool:
         """Records a failed scan, and returns whether the report has changed."""
         before = self._describe()
-        self._counter.record_failure(problem)
+        self.counter.record_failure(problem)
         return self._describe() != before
 
     def _describe(self) -> object:
-        return self.problem, {backend: self._counter.get_count(backend) for backend in self._counter.backends}
+        return self.problem, {backend: self.counter.get_count(backend) for backend in self.counter.backends}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 SILENCE_BEFORE_CUT_S: Final = 30.0
-"""Time for which a backend must be silent before its TCP connections are cut. TCP survives a shorter outage."""
+"""Time for which a backend must be silent before its TCP connections count as lost. TCP survives a shorter outage."""
 
 DEFAULT_TTL_S: Final = 3600.0
 CHECK_INTERVAL_S: Final = 1.0
@@ -57,3 +57,14 @@ VERDICT_LIFETIME_MS: Final = 60_000
 VERDICT_RENEWAL_MS: Final = VERDICT_LIFETIME_MS // 3
 
 BACKEND_VOTES_RECHECK_S: Final = 10.0
+
+HOLD_END_REPORT_S: Final = 3.0
+"""Time that an observer gets to report the end of a hold. One that does not is silent."""
+IDLE_SESSIONS_INTERVAL_S: Final = 5.0
+"""Minimum interval between changes of a verdict's idle sessions, because each one goes to all balancers."""
+FORGET_DELAY_S: Final = 15.0
+"""Time after an election or a stall in which the leader takes no silence as evidence, so that agents can reconnect."""
+DEADLINE_CONFIRMATION_MS: Final = 15_000
+"""Time that the live balancers get to confirm a deadline. It covers their leases and the lag of a link."""
+UPKEEP_INTERVAL_S: Final = 2.0
+"""Interval at which the leader looks for reports to forget while any balancer is silent or stopped."""

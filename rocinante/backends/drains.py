@@ -10,11 +10,13 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.evidence import BackendUse, ServiceEvidence
+from rocinante.backends.votes import Loss
 from rocinante.formats.backends import (
     BackendHealth,
     BackendState,
     BackendStatus,
     BackendUsage,
+    ServiceStatus,
 )
 
 
@@ -42,8 +44,11 @@ def judge_drain(
 ) -> BackendStatus:
     """Adds what remains to the status of a backend that is out of service. `expired_ms` is from `ExpiryTracker`.
 
-    The sessions of a disabled backend move, so only its connections count. One that is agreed down serves nobody."""
-    keeps_sessions = backend.state is not BackendState.DISABLED
+    The sessions of a disabled backend move, so only its connections count. One that is agreed down is
+    waited for like any other, except for what its failure proves to be lost."""
+    is_held = backend.holds_sessions and backend.state is not BackendState.DISABLED
+    loss = use.loss if backend.health is BackendHealth.DOWN and not is_held else Loss.NONE
+    keeps_sessions = backend.state is not BackendState.DISABLED and loss is Loss.NONE
     connections = sum(item.connections for item in use.connections)
     is_count_known = use.is_complete and is_confirmed
     waiting_for = list(abridge(use.unknown, constants.USAGE_LISTED_MAX))
@@ -58,7 +63,7 @@ def judge_drain(
         if use.reported_ms < expired_ms:
             waiting_for.append("not all balancers have reported since the last session expired")
     is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
-    is_dead = backend.health is BackendHealth.DOWN and not (backend.holds_sessions and keeps_sessions)
+    is_dead = loss is Loss.CONNECTIONS
     remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
     remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
     return replace(
@@ -68,6 +73,23 @@ def judge_drain(
         waiting_for=() if is_dead else tuple(waiting_for),
         safe_to_stop=is_confirmed and (is_unused or is_dead),
     )
+
+
+def add_deadline_result(backend: BackendStatus, service: ServiceStatus, now_ms: int) -> BackendStatus:
+    """Ends the wait after a deadline. It needs the confirmations of the live balancers, but only for a short time."""
+    if not backend.has_passed_deadline:
+        return backend
+    is_late = now_ms >= backend.deadline_ms + constants.DEADLINE_CONFIRMATION_MS
+    return replace(backend, deadline_ends_wait=is_late or set(service.unconfirmed) <= set(service.absent))
+
+
+def judge_unknown_port(backend: BackendStatus, others: Iterable[BackendStatus]) -> BackendStatus:
+    """Judges an address that the service is not known to have had. Its port may be mistyped, so it is safe to stop
+    only if `others`, the service's backends on the same host, are."""
+    if busy := next((other for other in others if not other.safe_to_stop), None):
+        cause = f"the service does not have this port, and {busy.address} may have users: check the port"
+        return replace(backend, safe_to_stop=False, waiting_for=(*backend.waiting_for, cause))
+    return backend
 
 
 def abridge(causes: Iterable[str], count_max: int = constants.UNCONFIRMED_LISTED_MAX) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from rocinante.backends import constants
-from rocinante.backends.index import Balancer, ServiceIndex, Statement, make_statement
+from rocinante.backends.index import BackendTally, Balancer, ServiceIndex, Statement, make_statement
 from rocinante.backends.records import (
     CONNTRACK_AGENT,
     HAPROXY_AGENT,
@@ -19,7 +19,8 @@ from rocinante.backends.records import (
     PYTHON_BALANCER,
     digest_intents,
 )
-from rocinante.backends.votes import Vote
+from rocinante.backends.status import explain_stranding
+from rocinante.backends.votes import REPORT_SILENT_MS, Loss, Vote
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.backends import BackendUsage
 from rocinante.formats.balancers import describe_balancer
@@ -55,6 +56,8 @@ class BackendUse(NamedTuple):
     """Every live balancer has reported since this time."""
     forwarded: BackendUsage | None = None
     """The gateway or director with the most connections. The others have copies of the same ones."""
+    loss: Loss = Loss.NONE
+    """What most of its failing observers take as lost."""
 
 
 class ServiceEvidence:
@@ -85,7 +88,8 @@ class ServiceEvidence:
         updated_ms = {f"{balancer.report.instance:x}": balancer.updated_ms for balancer in balancers}
         for agent in agents:
             has_successor = updated_ms.get(agent.status_instance, 0) > self._node.now_ms - agent.heard_ms
-            if not ((agent.host, _identify(agent)[0]) in followers or has_successor):
+            is_forgotten = agent.state is AgentState.SILENT and agent.status_instance and agent.ready
+            if not ((agent.host, _identify(agent)[0]) in followers or has_successor or is_forgotten):
                 yield agent
 
     # --- the service
@@ -115,11 +119,8 @@ class ServiceEvidence:
         if not (node.has_all_agents or self._is_excluded(node.datacenter)):
             yield f"datacenter {node.datacenter}: this node has not heard from all balancers yet"
         for balancer in self._balancers:
-            age = _format_age(node.now_ms - balancer.updated_ms)
-            if balancer.report.stopped_ms:
-                yield f"{balancer}: stopped for {age}, but its proxy may still have users"
-            elif not balancer.is_live:
-                yield f"{balancer}: silent for {age}"
+            if balancer.report.stopped_ms or not balancer.is_live:
+                yield _describe_absence(balancer, node.now_ms)
             elif balancer.report.intents_digest != self._digest:
                 yield f"{balancer}: has not confirmed the last change"
         for agent in self._strangers:
@@ -217,18 +218,50 @@ class ServiceEvidence:
                 unknown.append(f"{balancer} cannot count connections: {report.problem}")
             elif not report.counts_connections:
                 is_complete = False
-                if entry and not has_state:
+                if entry and entry.connections is None and not has_state:
                     unknown.append(f"{balancer} confirms only a drain by command")
             elif entry and entry.connections is None:
                 unknown.append(f"{balancer} has not counted its connections yet")
-            elif entry and entry.connections:
+            if entry and entry.connections and not report.problem:
                 source = _identify_connection_source(balancer)
                 if source not in connections or connections[source].connections < entry.connections:
-                    connections[source] = BackendUsage(str(balancer), connections=entry.connections)
+                    connections[source] = BackendUsage(
+                        str(balancer), connections=entry.connections, owners=entry.owners
+                    )
         reported_ms = min((item.updated_ms for item in self._balancers if item.is_live), default=math.inf)
         forwarded = connections.pop(_REPLICATED_TABLE, None)
         is_complete = is_complete and not unknown
-        return BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded)
+        loss = self._find_loss(address)
+        return BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded, loss)
+
+    def _find_loss(self, address: str) -> Loss:
+        """After a minute, any failure has cost the sessions, provided that they have a backend to move to."""
+        tally = self._service.backends.get(address) or BackendTally()
+        half = len(tally.failures) / 2
+        if tally.count_observers(lambda entry: entry.loss == Loss.CONNECTIONS) > half:
+            return Loss.CONNECTIONS
+        began_ms = self._node.now_ms - 1000 * constants.RECOVERY_WAIT_S
+        is_lasting = sum(failure.since_ms <= began_ms for failure in tally.failures.values()) > half
+        is_moving = is_lasting and not explain_stranding(
+            self._service, self._node.datacenter, [address], self._node.now_ms
+        )
+        is_refused = tally.count_observers(lambda entry: entry.loss > Loss.NONE) > half
+        return Loss.SESSIONS if is_refused or is_moving else Loss.NONE
+
+
+def list_absent(service: ServiceIndex, now_ms: int) -> Iterator[str]:
+    """Yields the agents that have been silent or stopped for longer than a restart takes."""
+    for instance in sorted(service.inactive):
+        balancer = service.balancers[instance]
+        if now_ms - balancer.updated_ms >= REPORT_SILENT_MS and balancer.report.kind != PYTHON_BALANCER:
+            yield _describe_absence(balancer, now_ms)
+
+
+def _describe_absence(balancer: Balancer, now_ms: int) -> str:
+    age = _format_age(now_ms - balancer.updated_ms)
+    if balancer.report.stopped_ms:
+        return f"{balancer}: stopped for {age}, but its proxy may still have users"
+    return f"{balancer}: silent for {age}"
 
 
 def _identify_connection_source(balancer: Balancer) -> object:

@@ -12,11 +12,11 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health
-from rocinante.backends.constants import SILENCE_BEFORE_CUT_S
-from rocinante.backends.policy import list_family_candidates
-from rocinante.backends.pool import BackendPool, Decision
+from rocinante.backends.backend_record import BackendRecord
+from rocinante.backends.policy import find_loss, list_agreed_dead, list_family_candidates
+from rocinante.backends.pool import BackendPool
 from rocinante.backends.settings import Frontend, Protocol, Removal, ServiceConfig
+from rocinante.backends.votes import Loss
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 
@@ -74,7 +74,6 @@ class ServicePlanner:
         """The backends that had flows in the last count."""
         self._previous_records: list[BackendRecord] = []
         self._removed: set[Backend] = set()
-        self._silent_since_s: dict[Backend, float] = {}
 
     def configure(self, config: ServiceConfig, all_frontends: Collection[Frontend]) -> None:
         """Applies a reload. A frontend that has left the service is still counted, unless another one has it now."""
@@ -97,23 +96,14 @@ class ServicePlanner:
         for backend in (*targets, *self.connected):
             pool.record_use(backend)
         self._find_removals(pool)
-        healthy_sizes = {len(record.backend.address) for record in chosen if record.health is Health.UP}
-        dead = frozenset(_list_agreed_dead(pool, healthy_sizes, now_s))
-        spared = dead - self._find_silent(pool, now_s) if self._config.protocol is Protocol.TCP else frozenset()
-        ending = {*self._removed, *dead}
+        dead = [record for size in _ADDRESS_SIZES for record in list_agreed_dead(pool, now_s, size)]
+        responsive = (record.backend for record in dead if find_loss(pool, record, now_s) < Loss.CONNECTIONS)
+        spared = frozenset(responsive if self._config.protocol is Protocol.TCP else ())
+        ending = self._removed.union(record.backend for record in dead)
         if has_loaded_states:
             ending.update(backend for backend, state in pool.states.items() if state is BackendState.DISABLED)
         kept = {*pool.records, *pool.states} - targets.keys() - ending
         return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends, spared)
-
-    def _find_silent(self, pool: BackendPool, now_s: float) -> set[Backend]:
-        """Returns the backends that have not even refused a check for `SILENCE_BEFORE_CUT_S`."""
-        self._silent_since_s = {
-            backend: self._silent_since_s.get(backend, now_s)
-            for backend, record in pool.records.items()
-            if record.failure and record.failure.outcome is CheckOutcome.UNREACHABLE
-        }
-        return {backend for backend, since_s in self._silent_since_s.items() if now_s - since_s >= SILENCE_BEFORE_CUT_S}
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""
@@ -135,11 +125,3 @@ def plan_abandoned_flows(name: str, previous: ServicePlan, current: Plan) -> Ite
             kept = frozenset((*current[owner].targets, *current[owner].kept) if owner else ())
             ending = frozenset((*previous.targets, *previous.kept, *previous.ending)) - kept
             yield ServicePlan(replace(previous.config, listen=()), {}, kept, ending, (frontend,))
-
-
-def _list_agreed_dead(pool: BackendPool, healthy_sizes: Collection[int], now_s: float) -> Iterator[Backend]:
-    """Yields the dead backends whose clients have a better one to go to. Otherwise the fault may be this host's."""
-    for backend, record in pool.records.items():
-        can_move = record.state is not BackendState.DISABLED and len(backend.address) in healthy_sizes
-        if can_move and pool.decide(backend, now_s, reaches_observers=True) is Decision.MOVE:
-            yield backend

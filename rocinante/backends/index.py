@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import NamedTuple, TypeVar
 
@@ -84,8 +84,8 @@ class Statement(NamedTuple):
 
 
 def make_statement(balancer: Balancer, entry: BackendEntry) -> Statement:
-    if entry.since_ms or entry.cause or entry.connections is not None:
-        entry = entry._replace(since_ms=0, cause="", connections=None)
+    if entry.since_ms or entry.cause or entry.connections is not None or entry.idle_sessions:
+        entry = entry._replace(since_ms=0, cause="", connections=None, idle_sessions=0, owners="")
     report = balancer.report
     return Statement(entry, balancer.datacenter, balancer.is_live, report.check_timeout_ms > 0, report.check_group > 0)
 
@@ -97,12 +97,14 @@ class BackendTally:
         self.statements: dict[Statement, int] = {}
         self.failures: dict[int, BackendFailure] = {}
         """The failures that live observers report, by instance."""
+        self.idle_sessions = 0
         self._oldest_failures: tuple[BackendFailure, ...] | None = ()
 
     def update(self, balancer: Balancer, entry: BackendEntry, step: int) -> None:
         """Adds a balancer's entry if `step` is 1, and removes it if it is -1."""
         statement = make_statement(balancer, entry)
         _add_count(self.statements, statement, step)
+        self.idle_sessions += step * entry.idle_sessions
         if entry.vote >= Vote.FAILING and statement.has_vote:
             self._oldest_failures = None
             if step > 0:
@@ -117,6 +119,19 @@ class BackendTally:
             oldest = heapq.nsmallest(constants.BACKEND_FAILURES_LISTED_MAX, order)
             self._oldest_failures = tuple(self.failures[instance] for _, instance in oldest)
         return self._oldest_failures
+
+    def count_observers(self, condition: Callable[[BackendEntry], bool] = lambda _: True) -> int:
+        """Returns the number of live observers that have checked the backend, and whose entry meets a condition."""
+        return sum(
+            number
+            for item, number in self.statements.items()
+            if item.has_vote and item.entry.vote not in (Vote.UNCHECKED, Vote.ABSTAINING) and condition(item.entry)
+        )
+
+    @property
+    def is_flapping(self) -> bool:
+        flapping = self.count_observers(lambda entry: entry.is_flapping)
+        return flapping > 0 and 2 * flapping > self.count_observers()
 
     def count_ballots(self) -> Counter[Ballot]:
         ballots = Counter[Ballot]()
@@ -149,8 +164,10 @@ class ServiceIndex:
         self.revision = 0
         """Grows with each change that can affect the verdict."""
         self.intents: dict[bytes, BackendIntent] = {}
-        self.stopped: set[int] = set()
-        """The agents that have stopped while their proxy may have users."""
+        self.inactive: set[int] = set()
+        """The balancers that are silent, or have stopped while their proxy may have users."""
+        self.hosts: dict[str, set[int]] = {}
+        """The balancers by the name of their host."""
         self.datacenters: dict[str, int] = {}
         """The number of balancers and listings of each datacenter."""
         self._datacenter_records: dict[bytes, tuple[str, int]] = {}
@@ -278,8 +295,9 @@ class ServiceIndex:
             if balancer is None:
                 continue
             _add_count(self.datacenters, balancer.datacenter, step)
-            if balancer.report.stopped_ms:
-                (self.stopped.add if step > 0 else self.stopped.remove)(balancer.report.instance)
+            _update_members(self.hosts, balancer.report.host, balancer.report.instance, step)
+            if balancer.report.stopped_ms or not balancer.is_live:
+                (self.inactive.add if step > 0 else self.inactive.remove)(balancer.report.instance)
             if not balancer.is_absent:
                 self._update_entries(balancer, balancer.report.entries.items(), step)
                 if balancer.report.check_timeout_ms:
@@ -298,10 +316,7 @@ class ServiceIndex:
         _add_count(self._check_timeouts_ms, observer.report.check_timeout_ms, step)
         if observer.is_live:
             group = observer.datacenter, observer.report.check_group
-            members = self.check_groups.setdefault(group, set())
-            (members.add if step > 0 else members.remove)(observer.report.instance)
-            if not members:
-                del self.check_groups[group]
+            _update_members(self.check_groups, group, observer.report.instance, step)
 
 
 class StatusIndex:
@@ -354,6 +369,13 @@ def _add_count(counts: dict[_K, int], key: _K, step: int) -> None:
         counts[key] = number
     else:
         del counts[key]
+
+
+def _update_members(groups: dict[_K, set[int]], key: _K, instance: int, step: int) -> None:
+    members = groups.setdefault(key, set())
+    (members.add if step > 0 else members.remove)(instance)
+    if not members:
+        del groups[key]
 
 
 def _set_or_remove(values: dict[_K, _V], key: _K, value: _V | None) -> None:

@@ -1,18 +1,25 @@
-"""Chooses the backend of a new or moved session from a `BackendPool`, which it only reads."""
+"""Decides for every kind of balancer which backends get new sessions, and which lose theirs. Only reads the pool.
+
+The affinity agent asks for each request, and a kernel balancer through `flow_planner.py`. HAProxy's agent and a Python
+balancer run no checks, and call `plan_from_view`."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 from enum import IntEnum, auto
 from hashlib import blake2s
 from typing import Final
 
-from rocinante.backends.backend_record import BackendRecord, Health, Membership
-from rocinante.backends.pool import BackendPool
+from rocinante.backends import constants
+from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health, Membership
+from rocinante.backends.pool import BackendPool, Decision
+from rocinante.backends.settings import TCP_CHECK, Protocol
+from rocinante.backends.view import ServiceView
+from rocinante.backends.votes import Loss
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
-from rocinante.formats.backends import BackendState
+from rocinante.formats.backends import BackendPlan, BackendState
 
 _SCORE_BYTES: Final = 6
 """Few enough that a float holds the hash exactly."""
@@ -61,7 +68,7 @@ def gets_new_sessions(pool: BackendPool, backend: Backend) -> bool:
 def find_out_of_service(pool: BackendPool) -> set[Backend]:
     """Returns the backends of the pool that are leaving or draining, and that really get no new sessions from this
     host. One that drains itself, or drains in the file, is not among them while it is the last resort."""
-    chosen = {record.backend for record in _list_best(pool, ()) or _list_last_resorts(pool)}
+    chosen = {record.backend for record in _list_targets(pool)}
     return {backend for backend, record in pool.records.items() if backend not in chosen and _is_avoided(pool, record)}
 
 
@@ -84,7 +91,7 @@ def choose_backend(pool: BackendPool, seed: bytes) -> Backend:
 
 def list_candidates(pool: BackendPool) -> list[BackendRecord]:
     """Returns the backends that get new sessions. Raises Unavailable if there are none."""
-    if candidates := _list_best(pool, ()) or _list_last_resorts(pool):
+    if candidates := _list_targets(pool):
         return candidates
     if not pool.list_records(Membership.LISTED):
         raise Unavailable(f"no host name of {pool.config.name} has been resolved yet")
@@ -93,13 +100,56 @@ def list_candidates(pool: BackendPool) -> list[BackendRecord]:
 
 def list_family_candidates(pool: BackendPool, address_size: int) -> list[BackendRecord]:
     """Returns the backends that get the new flows of one address family, which the kernel cannot change."""
-    others = {backend for backend in pool.records if len(backend.address) != address_size}
-    return _list_best(pool, others) or _list_last_resorts(pool, others)
+    return _list_targets(pool, {backend for backend in pool.records if len(backend.address) != address_size})
+
+
+def list_agreed_dead(pool: BackendPool, now_s: float, address_size: int = 0) -> list[BackendRecord]:
+    """Returns the failed backends whose sessions move, optionally within one address family."""
+    others = {backend for backend in pool.records if address_size not in (0, len(backend.address))}
+    dead = [
+        record
+        for backend, record in pool.records.items()
+        if backend not in others and record.state is not BackendState.DISABLED
+        if pool.decide(backend, now_s, reaches_observers=True) is Decision.MOVE
+    ]
+    return dead if dead and has_replacement(pool, others) else []
+
+
+def has_replacement(pool: BackendPool, excluded: Container[Backend]) -> bool:
+    """Returns whether sessions have a better backend to go to. Without one, a failure moves none, because the fault
+    may be in the check or in this host."""
+    return bool(_list_best(pool, excluded))
+
+
+def find_loss(pool: BackendPool, record: BackendRecord, now_s: float) -> Loss:
+    """Returns what this host's checks prove to have ended on a backend."""
+    if (failure := record.failure) is None:
+        return Loss.NONE
+    if now_s - failure.silent_since_s >= constants.SILENCE_BEFORE_CUT_S:
+        return Loss.CONNECTIONS
+    checks_own_port = (pool.config.check or TCP_CHECK).port in (0, record.backend.port)
+    if failure.outcome is CheckOutcome.REFUSED and checks_own_port:
+        return Loss.CONNECTIONS if pool.config.protocol is Protocol.UDP else Loss.SESSIONS
+    return Loss.NONE
+
+
+def plan_from_view(view: ServiceView, backends: Collection[str]) -> BackendPlan:
+    """Returns the plan of a balancer that has these backends, and runs no checks."""
+    pool = BackendPool.from_view(view, backends)
+    targets = tuple(record.address for record in _list_targets(pool))
+    disabled = {address for address, state in view.states.items() if state is BackendState.DISABLED}
+    ending = disabled.union(record.address for record in list_agreed_dead(pool, 0.0))
+    self_drained = dict.fromkeys(sorted(view.verdict.self_drained.difference(targets)), BackendState.DRAINING)
+    return BackendPlan(targets, frozenset(ending), self_drained | dict(view.states))
 
 
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:
     """Returns a backend that is up and not among `failed`, if there is one."""
     return _rendezvous(seed, candidates).backend if (candidates := _list_best(pool, failed)) else None
+
+
+def _list_targets(pool: BackendPool, excluded: Container[Backend] = ()) -> list[BackendRecord]:
+    return _list_best(pool, excluded) or _list_last_resorts(pool, excluded)
 
 
 def _list_best(pool: BackendPool, failed: Container[Backend]) -> list[BackendRecord]:

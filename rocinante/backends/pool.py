@@ -34,8 +34,10 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.backend_record import BackendRecord, CheckOutcome, CheckResult, Failure, Health, Membership
+from rocinante.backends.records import parse_address_keys
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, HealthCheckConfig, Removal, ServiceConfig
-from rocinante.backends.view import NO_FAILURE
+from rocinante.backends.verdicts import ServiceVerdict
+from rocinante.backends.view import NO_FAILURE, ServiceView
 from rocinante.backends.votes import BackendVerdict
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
@@ -109,6 +111,26 @@ class BackendPool:
         """The backends whose listings must still be deleted, each with its former entry."""
         self._standbys: Container[Backend] = ()
         self._awaited_until_s: dict[Backend, float] = {}
+
+    @classmethod
+    def from_view(cls, view: ServiceView, listed: Iterable[str]) -> BackendPool:
+        """Returns the pool of a balancer that runs no checks, and so takes each backend's health from the verdict."""
+        pool = cls(ServiceConfig("", ()))
+        verdict = view.verdict if view.is_current else ServiceVerdict()
+        memberships = dict.fromkeys(listed, Membership.LISTED)
+        for address in (*view.states, *verdict.backends):
+            memberships.setdefault(address, Membership.GUEST)
+        for backend, membership in parse_address_keys(memberships).items():
+            record = pool._add_record(backend, membership, 0.0)
+            record.config = None if record.is_guest else BackendConfig(backend)
+            record.verdict = view.get_current_verdict(record.address)
+            record.is_flapping = record.address in verdict.flapping
+            record.drains_itself = record.address in verdict.self_drained
+            record.health = Health.DEAD if record.verdict.is_down else Health.UP
+            if record.verdict.is_down:
+                record.failure = Failure(CheckOutcome.UNKNOWN, "", 0.0, 0, -math.inf, False, dead_since_s=0.0)
+        pool.apply_states(parse_address_keys(view.states))
+        return pool
 
     @property
     def _check(self) -> HealthCheckConfig:
@@ -393,6 +415,7 @@ class BackendPool:
             self._begin_recovery(now.monotonic_s)
         else:
             self._detect_common_failure(now.monotonic_s)
+            self._hold_while_rising(now.monotonic_s)
 
     def _record_self_drain(self, record: BackendRecord, *, drains_itself: bool) -> None:
         if drains_itself != record.drains_itself:
@@ -425,6 +448,8 @@ class BackendPool:
         if record.membership is not Membership.LISTED and result.outcome is not CheckOutcome.UNHEALTHY:
             record.may_be_replaced = True
         failure.outcome = result.outcome
+        is_silent = result.outcome is CheckOutcome.UNREACHABLE
+        failure.silent_since_s = min(failure.silent_since_s, now_s) if is_silent else math.inf
         failure.checks += kind is CheckKind.REGULAR
         is_dead = kind in (CheckKind.FIRST, CheckKind.CONNECTION) or failure.checks >= self._check.fall
         if is_dead and record.health is Health.FAILING:
@@ -479,6 +504,15 @@ class BackendPool:
                 failure.checks = 0
                 failure.dead_since_s = math.inf
                 failure.recovery_until_s = now_s + constants.RECOVERY_WAIT_S
+
+    def _hold_while_rising(self, now_s: float) -> None:
+        """Covers the time until `_begin_recovery`. A balancer without checks takes a rising backend for a healthy one,
+        and would move all sessions to it."""
+        healths = {record.health for record in self._records.values()}
+        if Health.RISING in healths and Health.UP not in healths:
+            for failure in _list_failures(self._records.values()):
+                if failure.is_common:
+                    failure.recovery_until_s = now_s + constants.RECOVERY_WAIT_S
 
     def check_invariants(self) -> None:
         """Raises AssertionError if a record is inconsistent. Tests and simulations call it."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -35,8 +35,10 @@ from rocinante.flows.key import PROTOCOL_TCP, unmap_address
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.formats.backends import BackendState
-from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
+from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX, FORGET_AFTER_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
+
+_T = TypeVar("_T")
 
 AFFINITY_AGENT: Final = "affinity agent"
 CONNTRACK_AGENT: Final = "conntrack agent"
@@ -49,7 +51,7 @@ RESTART_MS: Final = 20_000
 """The time for which an agent remains an observer after a clean exit."""
 OBSERVER_LIFETIME_MS: Final = 900_000
 """The same after a crash."""
-ABSENCE_MS_MAX: Final = 7 * 86_400_000
+ABSENCE_MS_MAX: Final = 1000 * FORGET_AFTER_S_MAX
 """The time for which drains wait for an agent or datacenter that may have users, but does not report."""
 CUT_COUNT_MAX: Final = 2**32 - 1
 """The largest count that a deadline stores, for which a drain's record leaves room."""
@@ -75,6 +77,20 @@ class BackendIntent(NamedTuple):
     cut_sessions: int | None = None
     """What was left at the deadline. None before it, or if that is unknown."""
     cut_connections: int | None = None
+
+
+class BalancerIdentity(NamedTuple):
+    """The fields by which a report names its process. A Python balancer has only a random `instance`."""
+
+    instance: int
+    """The same for all processes of an agent, for as long as its proxy's connections can exist."""
+    started_ms: int = 0
+    host_marks: tuple[int, ...] = ()
+    """Hashes of which at least one is the same after a reboot, and none on a clone."""
+    listeners: int = 0
+    """Tells apart the agents of one host."""
+    former_instance: int = 0
+    """The `instance` that it had up to 0.8.0."""
 
 
 class BalancerReport(NamedTuple):
@@ -105,12 +121,22 @@ class BalancerReport(NamedTuple):
     """A hash of each Path and Domain with which it has seen the learned cookie set."""
     return_addresses: tuple[str, ...] = ()
     """The source addresses that a gateway gives its balanced flows."""
+    next_report_ms: int = 0
+    """The age at which the report is outdated, because one of its holds has ended. 0 if none ends soon."""
+    forget_after_ms: int = 0
+    """The silence after which the leader deletes the report. With 0, it expires after `ABSENCE_MS_MAX`."""
+    host_marks: tuple[int, ...] = ()
+    listeners: int = 0
+    former_instance: int = 0
+    """These three are from `BalancerIdentity`."""
+    service_count: int = 0
+    """The number of services of its process, or 0 if that is not known."""
 
     @property
     def silent_after_ms(self) -> int:
         """The age at which the report no longer counts."""
         silent_ms = REPORT_SILENT_MS + min(self.skipped_repetitions, SKIPPED_REPETITIONS_MAX) * REPORT_INTERVAL_MS
-        return min(silent_ms, self.absent_after_ms)
+        return min(silent_ms, self.absent_after_ms, self.next_report_ms or silent_ms)
 
     @property
     def absent_after_ms(self) -> int:
@@ -131,6 +157,19 @@ def parse_backend_address(text: str, field: str = "backend") -> Backend:
     if not port or not any(address):
         raise error
     return Backend(unmap_address(address), port)
+
+
+def parse_address_keys(by_address: Mapping[str, _T]) -> dict[Backend, _T]:
+    """Parses the keys of a mapping, and omits the malformed ones, which a record can contain."""
+    return {backend: value for text, value in by_address.items() if (backend := _try_parse_address(text))}
+
+
+@lru_cache(maxsize=_DECODED_ENTRIES_MAX)
+def _try_parse_address(text: str) -> Backend | None:
+    try:
+        return parse_backend_address(text)
+    except FlowError:
+        return None
 
 
 def encode_intent(intent: BackendIntent) -> FlowRecord:
@@ -180,6 +219,12 @@ def _decode_change(data: bytes) -> BackendIntent | None:
 def digest_intents(intents: Iterable[BackendIntent]) -> int:
     """Returns the checksum by which a balancer confirms the states that it applies."""
     return zlib.crc32(" ".join(sorted(f"{intent.address}={intent.state}" for intent in intents)).encode())
+
+
+def encode_confirmation(intents_digest: int, *, is_confirmed: bool) -> int:
+    """Returns a report's `intents_digest`. An unconfirmed one matches no states, whereas the previous digest would
+    confirm a return to the previous states."""
+    return intents_digest if is_confirmed else intents_digest ^ 1
 
 
 def extract_votes(report: BalancerReport) -> BalancerReport:
@@ -236,8 +281,7 @@ def decode_report(data: bytes) -> BalancerReport | None:
     if not message.instance:
         return None
     header = {name: getattr(message, name) for name in _HEADER_FIELDS}
-    header["cookie_scopes"] = tuple(message.cookie_scopes)
-    header["return_addresses"] = tuple(message.return_addresses)
+    header |= {name: tuple(header[name]) for name in ("cookie_scopes", "return_addresses", "host_marks")}
     for name in _HEADER_FIELDS:
         message.ClearField(name)
     return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)

@@ -1,14 +1,22 @@
-"""Describes a `BackendPool` to the cluster: this host's backends, and its votes."""
+"""Builds the entries of a balancer's report, from its `BackendPool` or else from its plan."""
 
 from __future__ import annotations
 
+import math
 import zlib
+from collections.abc import Collection, Mapping
 
+from rocinante.backends import constants
 from rocinante.backends.backend_record import BackendRecord, Health, Membership
-from rocinante.backends.policy import find_out_of_service
+from rocinante.backends.connection_counter import ConnectionCounter
+from rocinante.backends.policy import find_loss, find_out_of_service
 from rocinante.backends.pool import BackendPool
+from rocinante.backends.records import parse_address_keys
 from rocinante.backends.settings import Protocol, Removal
+from rocinante.backends.view import ServiceView
 from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.flows import Backend
+from rocinante.formats.backends import BackendPlan, BackendState
 
 
 def build_entries(pool: BackendPool, now_s: float, *, is_occasional: bool) -> dict[str, BackendEntry]:
@@ -61,6 +69,7 @@ def _build_entry(
         is_occasional=is_occasional and (vote > Vote.UP or record.drains_itself),
         is_late=failure is not None and failure.is_late(now_s),
         drains_itself=record.drains_itself,
+        loss=find_loss(pool, record, now_s),
     )
 
 
@@ -82,3 +91,41 @@ def compute_check_group(pool: BackendPool) -> int:
         settings += check.send, check.expect
     addresses = sorted(record.address for record in pool.list_own())
     return zlib.crc32(repr((settings, addresses)).encode()) or 1
+
+
+def find_report_due_s(pool: BackendPool, now_s: float) -> float:
+    """Returns the time by which the report will have changed because a hold ends. The votes of an observer that
+    crashes before then must not extend that hold."""
+    ends_s = (record.failure.hold_end_s for record in pool.records.values() if record.failure)
+    return min((end_s for end_s in ends_s if now_s < end_s), default=math.inf) + constants.HOLD_END_REPORT_S
+
+
+class PlanReport:
+    """The entries of a balancer that runs no checks. It records its connections in `counter`."""
+
+    def __init__(self) -> None:
+        self.counter = ConnectionCounter()
+        self._applied: Mapping[Backend, BackendState] = {}
+
+    def build_entries(
+        self,
+        view: ServiceView,
+        plan: BackendPlan,
+        listed: Collection[str],
+        applied: Mapping[str, BackendState],
+        now_s: float,
+    ) -> dict[str, BackendEntry]:
+        """`applied` is the part of the plan's `out_of_service` that has taken effect. A backend that is not listed has
+        an entry too, because a session can name it."""
+        previous, self._applied = self._applied, parse_address_keys(applied)
+        unchanged = [backend for backend, state in self._applied.items() if previous.get(backend) is state]
+        self.counter.watch(unchanged, now_s)  # a change of state restarts the count
+        self.counter.watch(self._applied, now_s)
+        entries = {address: BackendEntry(is_guest=address not in listed) for address in (*listed, *plan.out_of_service)}
+        for backend in self._applied:
+            is_self_drained = (address := str(backend)) in listed and address in view.verdict.self_drained
+            entry = BackendEntry(
+                is_guest=address not in listed, is_draining=is_self_drained, drains_itself=is_self_drained
+            )
+            entries[address] = self.counter.add_count(entry, backend)
+        return entries

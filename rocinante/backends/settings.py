@@ -119,6 +119,13 @@ class Balance(StrEnum):
     CONNECTION = "connection"
 
 
+class RemoteProxy(StrEnum):
+    """What a drain does about a proxy in another network namespace, whose connections the agent cannot count."""
+
+    WAIT = "wait"
+    WARN = "warn"
+
+
 class Removal(StrEnum):
     """What happens to the sessions of a backend that leaves the file or DNS."""
 
@@ -158,6 +165,9 @@ class ServiceConfig:
     has_proxy_protocol: bool = False
     """Whether a proxy tells the backend the client's address with the PROXY protocol."""
     balance: Balance = Balance.CLIENT
+    forget_after_s: float = 0.0
+    """Time for which this host blocks drains once its agent is silent or stopped. 0 is the maximum."""
+    remote_proxy: RemoteProxy = RemoteProxy.WAIT
 
     def allows_guest(self, backend: Backend) -> bool:
         return not self.networks or any(network.contains(backend.address) for network in self.networks)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from rocinante.backends.index import BackendTally, ServiceIndex
 from rocinante.backends.records import BackendIntent
 from rocinante.backends.verdict_planner import read_verdict
 from rocinante.backends.verdicts import ServiceVerdict
-from rocinante.backends.votes import BackendVerdict, Vote, VoteCounter
+from rocinante.backends.votes import BackendVerdict, VoteCounter
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus
 
 
@@ -47,12 +48,7 @@ def _describe_backend(
     intent: BackendIntent, tally: BackendTally, listing_origin: str, result: BackendVerdict
 ) -> BackendStatus:
     listers = [statement for statement in tally.statements if not statement.entry.is_guest]
-    checks = [
-        (statement.entry, number)
-        for statement, number in tally.statements.items()
-        if statement.has_vote and statement.entry.vote not in (Vote.UNCHECKED, Vote.ABSTAINING)
-    ]
-    checking = sum(number for _, number in checks)
+    checking = tally.count_observers()
     health = BackendHealth.UP if checking else BackendHealth.UNCHECKED
     if tally.failures:
         health = BackendHealth.DOWN if result.is_down else BackendHealth.SUSPECT
@@ -68,7 +64,7 @@ def _describe_backend(
         observers=checking,
         failing=len(tally.failures),
         failures=tally.oldest_failures,
-        is_flapping=2 * sum(number for entry, number in checks if entry.is_flapping) > checking,
+        is_flapping=tally.is_flapping,
         holds_sessions=result.holds_sessions,
         drains_itself=any(statement.is_live and statement.entry.drains_itself for statement in tally.statements),
         owner=intent.owner,
@@ -94,6 +90,14 @@ def explain_stranding(service: ServiceIndex, datacenter: str, addresses: Iterabl
         if not any(name in usable and not entry.is_guest for name, entry in entries.items()):
             return f"{service.name} at the {balancer}"
     return ""
+
+
+def add_deadline_warning(backend: BackendStatus, service: ServiceIndex, datacenter: str, now_ms: int) -> BackendStatus:
+    """Warns of a deadline that will disable the last working backend, whose users then have none to move to."""
+    is_due = backend.state is BackendState.DRAINING and backend.deadline_ms and backend.health is not BackendHealth.DOWN
+    if is_due and (stranded := explain_stranding(service, datacenter, [backend.address], now_ms)):
+        return replace(backend, deadline_warning=f"its deadline will leave {stranded} without a working backend")
+    return backend
 
 
 def _has_live_lister(tally: BackendTally) -> bool:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.index import ServiceIndex, StatusIndex
-from rocinante.backends.upkeep import list_replaced_reports, plan_datacenter_records
+from rocinante.backends.upkeep import list_obsolete_reports, plan_datacenter_records
 from rocinante.backends.verdicts import (
     COOKIE_SCOPES_MAX,
     ServiceVerdict,
@@ -41,6 +41,16 @@ class _ServiceCount:
     settled_revision: int | None = None
     """The revision of the index at which the stored verdict was last found correct."""
     due_s: float = math.inf
+    idle_sessions: Mapping[str, int] = field(default_factory=dict)
+    idle_due_s: float = -math.inf
+
+    def update_idle_sessions(self, now_s: float) -> float:
+        """Returns when to call it again, if a change has to wait."""
+        current = {address: item.idle_sessions for address, item in self.service.backends.items() if item.idle_sessions}
+        if current != self.idle_sessions and now_s >= self.idle_due_s:
+            self.idle_sessions = current
+            self.idle_due_s = now_s + constants.IDLE_SESSIONS_INTERVAL_S
+        return math.inf if current == self.idle_sessions else self.idle_due_s
 
 
 class VerdictPlanner:
@@ -68,7 +78,13 @@ class VerdictPlanner:
         due_s = math.inf
         for name, service in sorted(index.services.items()):
             puts += plan_datacenter_records(service, self._datacenter, now_ms)
-            deletions += list_replaced_reports(service, self._datacenter)
+            if service.inactive:
+                trusts_silence = now_s >= self._resumed_s + constants.FORGET_DELAY_S
+                deletions += list_obsolete_reports(
+                    index, service, self._datacenter, now_ms, trusts_silence=trusts_silence
+                )
+                due_s = min(due_s, now_s + constants.UPKEEP_INTERVAL_S)
+            due_s = min(due_s, now_s + (service.silence_due_ms - now_ms) / 1000)
             if not service.observer_count:
                 self._counts.pop(name, None)
                 # A verdict is invalid without its first part, so the others can expire.
@@ -77,18 +93,20 @@ class VerdictPlanner:
             count = self._counts.get(name) or self._counts.setdefault(name, _ServiceCount(service))
             if count.settled_revision != service.revision or now_s >= count.due_s:
                 puts += self._plan_service(count, now_s, now_ms)
-            due_s = min(due_s, count.due_s, now_s + (service.silence_due_ms - now_ms) / 1000)
+            due_s = min(due_s, count.due_s)
         return VerdictPlan(puts, deletions, due_s)
 
     def _plan_service(self, count: _ServiceCount, now_s: float, now_ms: int) -> list[FlowRecord]:
         service = count.service
         count.counter.resume(self._resumed_s)
         verdict = _count_votes(service, self._datacenter, count.counter, now_s)
+        idle_due_s = count.update_idle_sessions(now_s)
+        verdict = verdict._replace(idle_sessions=count.idle_sessions)
         records = encode_verdict(service.stored_name, self._datacenter, verdict)
         renewal_ms = min(_find_renewal_ms(record, service.verdict_records, now_ms) for record in records)
         if renewal_ms > now_ms:
             count.settled_revision = service.revision
-            count.due_s = min(count.counter.due_s, now_s + (renewal_ms - now_ms) / 1000)
+            count.due_s = min(count.counter.due_s, idle_due_s, now_s + (renewal_ms - now_ms) / 1000)
             return []
         count.settled_revision = None
         count.due_s = count.counter.due_s
@@ -119,6 +137,7 @@ def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, n
             for address, tally in service.backends.items()
             if any(statement.entry.announces_self_drain and statement.has_vote for statement in tally.statements)
         ),
+        flapping=frozenset(address for address, tally in service.backends.items() if tally.is_flapping),
         cookie_scopes=frozenset(sorted(scopes)[:COOKIE_SCOPES_MAX]),
     )
 

@@ -49,6 +49,10 @@ class ServiceVerdict(NamedTuple):
     """The backends whose health endpoint asks for a drain, according to any live observer that checks regularly."""
     cookie_scopes: frozenset[int] = frozenset()
     """Those of all reports, so that an agent recognizes the logout of a user who logged in at another host."""
+    flapping: frozenset[str] = frozenset()
+    """The backends that most observers have seen fail repeatedly, for the balancers that run no checks."""
+    idle_sessions: Mapping[str, int] = MappingProxyType({})
+    """The sum of `BackendEntry.idle_sessions` for each backend that has any."""
 
 
 def choose_checkers(members: Mapping[int, Collection[int]]) -> dict[int, CheckGroup]:
@@ -87,6 +91,11 @@ def _split_verdict(verdict: ServiceVerdict) -> Iterator[pb.ServiceVerdict]:
         for key, (checkers, spacing) in sorted(verdict.groups.items())
     ]
     items += [pb.ServiceVerdict(self_drained=[address]) for address in sorted(verdict.self_drained)]
+    items += [pb.ServiceVerdict(flapping=[address]) for address in sorted(verdict.flapping)]
+    items += [
+        pb.ServiceVerdict(idle_sessions=[pb.ServiceVerdict.IdleSessions(address=address, sessions=count)])
+        for address, count in sorted(verdict.idle_sessions.items())
+    ]
     items.append(pb.ServiceVerdict(cookie_scopes=sorted(verdict.cookie_scopes)))
     part = pb.ServiceVerdict()
     for item in items:
@@ -122,4 +131,6 @@ def decode_verdict(service: str, datacenter: str, find_data: Callable[[bytes], b
         sole_observer=message.sole_observer,
         self_drained=frozenset(message.self_drained),
         cookie_scopes=frozenset(message.cookie_scopes),
+        flapping=frozenset(message.flapping),
+        idle_sessions={item.address: item.sessions for item in message.idle_sessions},
     )

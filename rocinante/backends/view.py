@@ -56,22 +56,6 @@ class ServiceView(NamedTuple):
         """Returns the verdict on a backend. Without the cluster, none counts as down, because it may have recovered."""
         return self.verdict.backends.get(address, NO_FAILURE) if self.is_current else NO_FAILURE
 
-    def find_self_drained(self, backends: Iterable[str]) -> frozenset[str]:
-        """Returns those of a balancer's backends that must get no new sessions because they drain themselves. Returns
-        none if it has no other usable backend, so that a shared fault does not reject every new user."""
-        if not (self.is_current and (drained := self.verdict.self_drained)):
-            return frozenset()
-        own = frozenset(backends)
-        others = (address for address in own - drained if address not in self.states)
-        return own & drained if any(not self.get_current_verdict(item).is_down for item in others) else frozenset()
-
-    def find_out_of_service(self, backends: Iterable[str]) -> dict[str, BackendState]:
-        """Returns the stored states, and `DRAINING` for each backend that drains itself and gets no new sessions from
-        a balancer with these backends."""
-        own = frozenset(backends)
-        drained = self.find_self_drained(own) | (self.verdict.self_drained - own)
-        return dict.fromkeys(drained, BackendState.DRAINING) | dict(self.states)
-
 
 class StatusRecord(NamedTuple):
     kind: int

@@ -40,6 +40,16 @@ class Vote(IntEnum):
     """The backend has failed enough checks in a row, or refused a proxy's connection."""
 
 
+class Loss(IntEnum):
+    """What a failure proves to have ended. A failed check alone proves nothing, because the backend may be busy."""
+
+    NONE = 0
+    SESSIONS = 1
+    """It refuses connections. A server that stops gracefully still completes those that it has."""
+    CONNECTIONS = 2
+    """Its host has been silent for `SILENCE_BEFORE_CUT_S`, or its UDP port is closed."""
+
+
 class BackendEntry(NamedTuple):
     """One backend in a balancer's report."""
 
@@ -64,6 +74,11 @@ class BackendEntry(NamedTuple):
     """The balancer's open connections to it. None if they are not counted yet, or it may still get new sessions."""
     drains_itself: bool = False
     """Whether its health endpoint asks for a drain. `is_draining` is then set too, unless it is the last resort."""
+    loss: int = Loss.NONE
+    idle_sessions: int = 0
+    """Its sessions that only other users' connections keep alive. They are no load."""
+    owners: str = ""
+    """The users of those `connections` that may not be the proxy's."""
 
     @property
     def announces_self_drain(self) -> bool:

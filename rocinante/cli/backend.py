@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
-from rocinante.cli.backend_wait import DrainResult, Wait, describe_outcome, format_time
+from rocinante.cli.backend_wait import DrainResult, Obstacle, Wait, describe_outcome, format_time
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_lines
@@ -113,6 +113,7 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
             notes = [describe_failures(backend)] if backend.failures else []
             notes += ["its sessions stay for now, because it may recover"] if backend.holds_sessions else []
             notes += ["it is flapping, and gets no new sessions until it is stable"] if backend.is_flapping else []
+            notes += [backend.deadline_warning] if backend.deadline_warning else []
             if backend.has_passed_deadline:
                 notes.append(f"its deadline cut {describe_usage(backend.cut_sessions, backend.cut_connections)}")
             notes += ["safe to stop"] if backend.safe_to_stop else backend.waiting_for
@@ -158,7 +159,7 @@ def drain_backend(
     """Send no new sessions to backends. They keep those that they have. All of them change, or none.
 
     With --wait, the exit status is 0 when all balancers have confirmed the drain, and no session or connection remains.
-    After --deadline, it is 0 when they have confirmed that the backend is disabled, and the result says what was cut.
+    It is also 0 at most 15 s after --deadline. The result then says what was cut, and a warning names silent hosts.
     It is 4 if the wait ends first, or somebody else enables the backend or takes it from its --owner. While the backend
     is the last usable one, --wait retries the drain. Progress is printed on standard error.
 
@@ -179,7 +180,7 @@ def drain_backend(
             except FailedPrecondition as error:
                 if error.reason != Reason.LAST_USABLE_BACKEND or wait.has_ended:
                     raise
-                wait.pause(f"another backend: {error.message}")
+                wait.pause(Obstacle(f"another backend: {error.message}"))
         outcome = wait.until_drained(result.backends, request.owner, has_old_nodes=has_old_nodes)
     _print_drained(ctx, request, result, outcome)
 
@@ -239,7 +240,7 @@ def forget_balancers(
 ) -> None:
     """Stop waiting for the balancers of a host or datacenter that has been retired.
 
-    Drains wait for a silent or stopped agent for up to a week, because its proxy may still have users. An agent that
+    Drains wait for a silent or stopped agent for `forgetAfter`, because its proxy may still have users. An agent that
     returns is waited for again. To skip a host in one drain only, use `drain --exclude`.
 
     JSON output: `{forgotten}`."""
@@ -367,47 +368,61 @@ def _add_counts(counts: Sequence[int | None]) -> int | None:
 # --- `rocinante status`
 
 
-def find_notable_backends(client: Client, status: Status) -> list[tuple[str, BackendStatus]]:
-    """Returns the backends that are down, drained or disabled, each with its service. Returns none if the nodes are too
-    old to tell, or the caller may not read flows."""
+def fetch_services(client: Client, status: Status) -> Sequence[ServiceStatus]:
+    """Returns no services if the nodes are too old to tell, or the caller may not read flows."""
     if status.backends_denied:  # the nodes would count the request as denied, on every run of a monitoring check
         return []
     with suppress(RocinanteError):
-        return [
-            (service.name, backend)
-            for service in client.backends.list(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
-            for backend in service.backends
-            if backend.health is BackendHealth.DOWN or backend.state is not BackendState.ENABLED
-        ]
+        return client.backends.list(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
     return []
 
 
-def notable_backends_to_json(backends: Sequence[tuple[str, BackendStatus]]) -> dict[str, list[dict[str, str]]]:
+def _list_notable(services: Sequence[ServiceStatus]) -> Iterator[tuple[str, BackendStatus]]:
+    """Yields the backends that are down, drained or disabled, each with its service."""
+    for service in services:
+        for backend in service.backends:
+            if backend.health is BackendHealth.DOWN or backend.state is not BackendState.ENABLED:
+                yield service.name, backend
+
+
+def notable_backends_to_json(services: Sequence[ServiceStatus]) -> dict[str, list[dict[str, str]]]:
     down = []
     out_of_service = []
-    for service, backend in backends:
+    for service, backend in _list_notable(services):
         item = {"service": service, "address": backend.address}
         if backend.state is BackendState.ENABLED:
             down.append(item)
         else:
             out_of_service.append(item | {"state": str(backend.state)})
-    return {"backends_down": down, "backends_out_of_service": out_of_service}
+    absent = [{"service": item.name, "balancer": cause} for item in services for cause in item.absent]
+    return {"backends_down": down, "backends_out_of_service": out_of_service, "balancers_absent": absent}
 
 
-def print_notable_backends(backends: Sequence[tuple[str, BackendStatus]], *, only_dead: bool = False) -> None:
+def print_notable_backends(services: Sequence[ServiceStatus], *, only_dead: bool = False) -> None:
     dead: list[str] = []
     out_of_service: list[str] = []
-    for service, backend in backends:
+    for service, backend in _list_notable(services):
         subject = f"Backend {backend.address} of {service} is"
         if backend.state is BackendState.ENABLED:
             dead.append(f"{subject} down: {describe_failures(backend)}")
-        elif not only_dead:
+        elif backend.deadline_warning or not only_dead:
             details = (backend.owner and f" (owner {backend.owner})") + (backend.reason and f": {backend.reason}")
             details += _describe_deadline(backend.state, backend.deadline_ms)
+            details += backend.deadline_warning and f"; {backend.deadline_warning}"
             details += "" if backend.datacenters else "; no balancer lists it any more"
             out_of_service.append(f"{subject} {backend.state}{details}")
-    for lines, condition in (dead, "down"), (out_of_service, "drained or disabled"):
+    absent = [
+        f"Drains of {item.name} will wait for the {item.absent[0]}{', and more' * (len(item.absent) > 1)}: "
+        "start the agent, or run `rocinante backend forget HOST`"
+        for item in services
+        if item.absent
+    ]
+    for lines, condition in (
+        (dead, "backends are down"),
+        (out_of_service, "backends are drained or disabled"),
+        (absent, "services have absent balancers"),
+    ):
         for line in lines[:_STATUS_LINES_MAX]:
             print_lines(line)
         if len(lines) > _STATUS_LINES_MAX:
-            print_lines(f"{len(lines) - _STATUS_LINES_MAX} more backends are {condition}: run `rocinante backend list`")
+            print_lines(f"{len(lines) - _STATUS_LINES_MAX} more {condition}: run `rocinante backend list`")

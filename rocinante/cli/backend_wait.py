@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -23,8 +25,9 @@ if TYPE_CHECKING:
     from rocinante.client import Client
 
 POLL_INTERVAL_S: Final = 1.0
-_ESTIMATE_INTERVAL_S: Final = 60.0
-"""Each request of a user postpones the earliest end, so that alone is printed again only this often."""
+_REPEAT_INTERVAL_S: Final = 60.0
+_VOLATILE: Final = re.compile(r"(?:for|by) \d+ (?:s|min|h)\b|before [-\d :]+$|^(?:at least )?[\d,]+ \w+")
+"""The ages, times and counts in a cause. A line that differs only in them is repeated after `_REPEAT_INTERVAL_S`."""
 _OLD_NODE_WARNING: Final = "nodes of 0.7.0 do not count open connections: upgrade them, or check the backend itself"
 
 
@@ -38,15 +41,26 @@ class Observation(NamedTuple):
         return f"{self.backend.address} of {self.service.name}"
 
     @property
+    def is_cut(self) -> bool:
+        """Whether its deadline has ended the wait. Nodes up to 0.8.0 need every confirmation for that."""
+        return self.backend.deadline_ends_wait or (self.backend.has_passed_deadline and not self.service.unconfirmed)
+
+    @property
     def is_given_up(self) -> bool:
-        """Whether it is safe to stop because it is down, whatever remains."""
+        """Whether it is safe to stop because it is down, although something remains."""
         backend = self.backend
-        return backend.safe_to_stop and backend.health is BackendHealth.DOWN and not backend.holds_sessions
+        is_unused = backend.sessions == backend.connections == 0
+        return (
+            backend.safe_to_stop and backend.health is BackendHealth.DOWN and not (backend.holds_sessions or is_unused)
+        )
 
 
-class _Obstacle(NamedTuple):
-    text: str
-    estimate: str = ""
+class Obstacle(NamedTuple):
+    summary: str
+    causes: Sequence[str] = ()
+
+    def __str__(self) -> str:
+        return "; ".join([self.summary, *self.causes])
 
 
 class DrainResult(NamedTuple):
@@ -68,21 +82,28 @@ class Wait:
         self._duration_s = duration_s
         self._end_s = time.monotonic() + duration_s
         self._exclude = exclude
-        self._progress: list[str] = []
-        self._progress_s = 0.0
+        self._printed: dict[tuple[int, str], tuple[str, float]] = {}
+        """The last text and time of each line of the progress."""
         self._warnings: dict[str, None] = {}
 
     @property
     def has_ended(self) -> bool:
         return time.monotonic() >= self._end_s
 
-    def pause(self, *causes: str, estimates: str = "") -> None:
-        """Prints what the command waits for if that has changed, and sleeps until the next poll."""
-        is_estimate_due = estimates and time.monotonic() >= self._progress_s + _ESTIMATE_INTERVAL_S
-        if causes and (list(causes) != self._progress or is_estimate_due):
-            self._progress = list(causes)
-            self._progress_s = time.monotonic()
-            _print_progress(f"waiting for {'; '.join(causes)}{estimates}")
+    def pause(self, *obstacles: Obstacle) -> None:
+        """Prints the causes that have changed, each below its summary, and sleeps until the next poll."""
+        now_s = time.monotonic()
+        previous, self._printed = self._printed, {}
+        for number, (summary, causes) in enumerate(obstacles):
+            changed = []
+            for line in (summary, *causes):
+                key = number, line if line is summary else _VOLATILE.sub("", line)
+                text, printed_s = self._printed[key] = previous.get(key, ("", -math.inf))
+                if text != line and now_s >= printed_s + _REPEAT_INTERVAL_S:
+                    self._printed[key] = line, now_s
+                    changed.append(line)
+            for line in dict.fromkeys([summary, *changed] if changed else ()):
+                _print_progress(f"waiting for {line}" if line is summary else f"- {line}")
         time.sleep(POLL_INTERVAL_S)
 
     def _warn(self, warnings: Iterable[str]) -> None:
@@ -92,17 +113,18 @@ class Wait:
                 _print_progress(f"warning: {warning}")
 
     def until_drained(self, changes: Sequence[BackendChange], owner: str, *, has_old_nodes: bool) -> DrainResult:
-        """Returns when each backend is safe to stop, or its deadline has disabled it at all balancers."""
+        """Returns when each backend is safe to stop, or its deadline has ended the wait."""
         has_deadline = any(change.deadline_ms for change in changes)
         self._warn([_OLD_NODE_WARNING] if has_old_nodes else [])
 
-        def find_obstacles(observations: Sequence[Observation]) -> Iterator[_Obstacle]:
+        def find_obstacles(observations: Sequence[Observation]) -> Iterator[Obstacle]:
             _, unmatched = self._match_exclusions(observations)
             self._warn(f"--exclude {name} matches no host or datacenter of the service" for name in unmatched)
             for item in observations:
                 _check_still_drained(item, owner)
                 self._warn(f"{item.service.name}: {warning}" for warning in item.service.warnings)
-                if has_deadline and item.backend.has_passed_deadline and not item.service.unconfirmed:
+                self._warn([f"{item}: {item.backend.deadline_warning}"] if item.backend.deadline_warning else [])
+                if has_deadline and item.is_cut:
                     continue
                 if not item.backend.safe_to_stop:
                     yield _describe_drain(item)
@@ -111,6 +133,8 @@ class Wait:
 
         # A balancer may have been storing a session during the first clear result.
         observations = self._poll(changes, find_obstacles, "is not safe to stop", clear_results=2, sessions=True)
+        for service, _ in observations:
+            self._warn(f"{service.name}: the deadline ended the wait for {cause}" for cause in service.unconfirmed)
         return DrainResult(observations, list(self._warnings), *self._match_exclusions(observations))
 
     def _match_exclusions(self, observations: Sequence[Observation]) -> tuple[list[str], list[str]]:
@@ -128,7 +152,7 @@ class Wait:
     def _poll(
         self,
         changes: Sequence[BackendChange],
-        find_obstacles: Callable[[Sequence[Observation]], Iterable[_Obstacle]],
+        find_obstacles: Callable[[Sequence[Observation]], Iterable[Obstacle]],
         failure: str,
         *,
         clear_results: int,
@@ -141,18 +165,16 @@ class Wait:
                 observations = self._observe(changes, sessions=sessions)
                 obstacles = list(find_obstacles(observations))
             except (Unavailable, OutcomeUnknown) as error:
-                obstacles = [_Obstacle(f"{addresses}: cannot read the status: {error.message}")]
+                obstacles = [Obstacle(f"{addresses}: cannot read the status: {error.message}")]
             clear_count = 0 if obstacles else clear_count + 1
             if clear_count >= clear_results:
                 return observations
-            causes = [obstacle.text for obstacle in obstacles]
-            estimates = "".join(dict.fromkeys(obstacle.estimate for obstacle in obstacles))
             if obstacles and self.has_ended:
+                causes = "; ".join(map(str, obstacles))
                 raise ConditionNotMet(
-                    f"{addresses} {failure} after {self._duration_s:g} s: {'; '.join(causes)}{estimates}",
-                    reason=Reason.WAIT_TIMED_OUT,
+                    f"{addresses} {failure} after {self._duration_s:g} s: {causes}", reason=Reason.WAIT_TIMED_OUT
                 )
-            self.pause(*causes, estimates=estimates)
+            self.pause(*obstacles)
 
     def _observe(self, changes: Sequence[BackendChange], *, sessions: bool) -> list[Observation]:
         service = _get_only(change.service for change in changes)
@@ -203,25 +225,27 @@ def _describe_foreign_state(backend: BackendStatus) -> str:
     return f"{name} has set it to {backend.state}{backend.reason and f' ({backend.reason})'}"
 
 
-def _describe_drain(item: Observation) -> _Obstacle:
+def _describe_drain(item: Observation) -> Obstacle:
     backend = item.backend
-    causes = []
+    totals, causes = [], []
     sessions = backend.sessions if backend.state is BackendState.DRAINING else 0
-    for count, noun in (sessions, "session"), (backend.connections, "connection"):
-        if count:
-            counts = ((usage.place, getattr(usage, f"{noun}s")) for usage in backend.remaining)
-            places = "; ".join(f"{place}: {number:,}" for place, number in counts if number)
-            verb = f"{noun} remains" if count == 1 else f"{noun}s remain"
-            causes.append(f"{count:,} {verb}{places and f' ({places})'}")
+    for total, noun in (sessions, "session"), (backend.connections, "connection"):
+        if total:
+            totals.append(f"{total:,} {noun} remains" if total == 1 else f"{total:,} {noun}s remain")
+        for usage in backend.remaining:
+            if total != 0 and (count := getattr(usage, f"{noun}s")):
+                owners = usage.owners and f" (opened by {usage.owners}, which may not be the proxy)"
+                causes.append(f"{count:,} {noun}{'s' * (count != 1)}: {usage.place}{owners}")
     causes += [*backend.waiting_for, *(f"cannot vouch for {cause}" for cause in item.service.unconfirmed)]
     if backend.deadline_ms:
         verb = "was disabled at its deadline," if backend.has_passed_deadline else "its deadline is"
         causes.append(f"{verb} {format_time(backend.deadline_ms)}")
-    estimate = f"; {item} cannot end before {format_time(backend.earliest_end_ms)}" if backend.earliest_end_ms else ""
-    return _Obstacle(f"{item}: {'; '.join(causes) or 'its balancers have not confirmed the drain'}", estimate)
+    if backend.earliest_end_ms:
+        causes.append(f"cannot end before {format_time(backend.earliest_end_ms)}")
+    return Obstacle(f"{item}: {', '.join(totals) or 'it may still have users'}", causes)
 
 
-def _find_obstacles_to_sessions(observations: Sequence[Observation]) -> Iterator[_Obstacle]:
+def _find_obstacles_to_sessions(observations: Sequence[Observation]) -> Iterator[Obstacle]:
     for item in observations:
         backend = item.backend
         if backend.state is not BackendState.ENABLED:
@@ -235,7 +259,9 @@ def _find_obstacles_to_sessions(observations: Sequence[Observation]) -> Iterator
             if backend.drains_itself or backend.draining_in_file:
                 causes.append("its health endpoint asks for a drain" if backend.drains_itself else "its file drains it")
             causes += item.service.unconfirmed
-            yield _Obstacle(f"{item}: {'; '.join(causes) or 'not every balancer has found it healthy yet'}")
+            yield Obstacle(
+                f"{item}: {causes[0] if causes else 'not every balancer has found it healthy yet'}", causes[1:]
+            )
 
 
 def describe_outcome(item: Observation) -> str:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.backend import find_notable_backends, notable_backends_to_json, print_notable_backends
+from rocinante.cli.backend import fetch_services, notable_backends_to_json, print_notable_backends
 from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import option
@@ -45,7 +45,7 @@ from rocinante.version import LATEST_VERSION_FEATURES
 
 if TYPE_CHECKING:
     from rocinante.client import Client, PeerStatus, Status
-    from rocinante.formats.backends import BackendStatus
+    from rocinante.formats.backends import ServiceStatus
     from rocinante.formats.health import Alert, ClusterEvent, Incident
 
 
@@ -101,15 +101,15 @@ def show_status(
                 is_structured=cli_settings.is_json_or_yaml,
             )
             return
-        first_status, nodes, backends = _fetch_overview(client, cli_settings)
+        first_status, nodes, services = _fetch_overview(client, cli_settings)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
-        print_notable_backends(backends, only_dead=True)
+        print_notable_backends(services, only_dead=True)
     else:
-        _print_status(first_status, nodes, backends, as_json=cli_settings.is_json_or_yaml)
+        _print_status(first_status, nodes, services, as_json=cli_settings.is_json_or_yaml)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(
             f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
@@ -122,9 +122,9 @@ def show_status(
 
 def _fetch_overview(
     client: Client, cli_settings: CliSettings
-) -> tuple[Status, dict[str, Status | None], list[tuple[str, BackendStatus]]]:
+) -> tuple[Status, dict[str, Status | None], Sequence[ServiceStatus]]:
     first_status, nodes = _fetch_cluster_status(client, cli_settings)
-    return first_status, nodes, find_notable_backends(client, first_status)
+    return first_status, nodes, fetch_services(client, first_status)
 
 
 def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
@@ -135,16 +135,16 @@ def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[St
 def _print_status(
     first_status: Status,
     nodes: dict[str, Status | None],
-    backends: Sequence[tuple[str, BackendStatus]],
+    services: Sequence[ServiceStatus],
     *,
     as_json: bool,
     is_streaming: bool = False,
 ) -> None:
     if as_json:
-        document = _cluster_status_to_json(first_status, nodes) | notable_backends_to_json(backends)
+        document = _cluster_status_to_json(first_status, nodes) | notable_backends_to_json(services)
         print_json(document, line=is_streaming)
     else:
-        _print_status_table(first_status, nodes, backends)
+        _print_status_table(first_status, nodes, services)
 
 
 def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
@@ -196,7 +196,7 @@ def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None
 
 
 def _print_status_table(
-    first_status: Status, nodes: dict[str, Status | None], backends: Sequence[tuple[str, BackendStatus]]
+    first_status: Status, nodes: dict[str, Status | None], services: Sequence[ServiceStatus]
 ) -> None:
     response_count = sum(node_status is not None for node_status in nodes.values())
     leader = next(
@@ -208,7 +208,7 @@ def _print_status_table(
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
-    print_notable_backends(backends)
+    print_notable_backends(services)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
         holders = sorted({name for node in nodes.values() if node is not None for name in node.upgrade_holders})
         print_lines(

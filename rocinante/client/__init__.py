@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         BackendChanges,
         BackendFailure,
         BackendHealth,
+        BackendPlan,
         BackendState,
         BackendStatus,
         BackendUsage,
@@ -53,7 +54,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendChange", "BackendChanges", "BackendFailure",
-    "BackendHealth", "BackendState", "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client",
+    "BackendHealth", "BackendPlan",
+    "BackendState", "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client",
     "ConflictReason", "CutFlowsResult", "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind",
     "FlowAffinity", "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror",
     "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick",
@@ -67,7 +69,7 @@ __all__ = [
 _LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
     "formats.backends": (
-        "BackendChange BackendChanges BackendFailure BackendHealth BackendState BackendStatus BackendUsage "
+        "BackendChange BackendChanges BackendFailure BackendHealth BackendPlan BackendState BackendStatus BackendUsage "
         "ServiceStatus"
     ),
     "client.backends.tracker": "BackendTracker",

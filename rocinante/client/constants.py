@@ -176,7 +176,5 @@ BACKEND_STATUS_PAUSE_FACTOR: Final = 4
 BACKEND_REPORT_PAUSE_S: Final = 0.05
 """Minimum time between two reports, so that the results of one round of checks share a write."""
 BACKEND_RETRY_S: Final = 0.5
-BACKEND_COUNT_SETTLE_S: Final = 1.0
-BACKEND_COUNT_REPORT_S: Final = 5.0
 BACKEND_REPORT_S: Final = 60.0
 """Lifetime of a report that no later process replaces."""

@@ -49,6 +49,7 @@ class BackendUsage:
     place: Annotated[str, "A datacenter for sessions, and a balancer for connections"]
     sessions: int = 0
     connections: int = 0
+    owners: Annotated[str, "The users whose connections are counted, although they may not be the proxy's"] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +94,10 @@ class BackendStatus:
         int | None, "The sessions that were left when the deadline disabled it; null if unknown, or before"
     ] = None
     cut_connections: Annotated[int | None, "The same for its connections"] = None
+    deadline_ends_wait: Annotated[
+        bool, "Whether its deadline has passed, and the live balancers have had time to confirm that"
+    ] = False
+    deadline_warning: Annotated[str, "Who would have no usable backend after its deadline; empty if nobody"] = ""
 
     @property
     def has_passed_deadline(self) -> bool:
@@ -120,6 +125,16 @@ class ServiceStatus:
         tuple[str, ...], "The names in `exclude` that match a host of the service, or a datacenter"
     ] = ()
     return_addresses: Annotated[tuple[str, ...], "The source addresses that its gateways give their flows"] = ()
+    absent: Annotated[tuple[str, ...], "The silent and stopped balancers, for which every drain will wait"] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class BackendPlan:
+    """What a balancer must do with the backends of a service, each given as IP:PORT."""
+
+    targets: Annotated[tuple[str, ...], "Those that get new sessions; empty only if all are drained or disabled"]
+    ending: Annotated[frozenset[str], "Those whose sessions must move. All others keep theirs"]
+    out_of_service: Annotated[Mapping[str, BackendState], "Those that are disabled, drained, or draining themselves"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from tests.mutation.mutants_agent_files import AGENT_FILES
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
+from tests.mutation.mutants_backend_rules import BACKEND_RULES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_bypass import BYPASS
 from tests.mutation.mutants_connections import CONNECTIONS
@@ -90,6 +91,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *IPVS,
         *AFFINITY,
         *BACKEND_AGENTS,
+        *BACKEND_RULES,
         *KERNEL_BALANCER,
         *BACKEND_SIMULATION,
         *LEASES,

@@ -50,11 +50,6 @@ _HEALTH: Final = _define(
         "new_sessions_avoid_a_backend_that_most_observers_report_down",
     ),
     (
-        "a local error counts as a failure",
-        *(_CHECK, " and self.outcome is not CheckOutcome.UNKNOWN", ""),
-        "check_that_this_host_cannot_run_is_no_failure",
-    ),
-    (
         "reports shorten `fall`",
         *(_POOL, "failure.checks += kind is CheckKind.REGULAR", "failure.checks += 1"),
         "requested_checks_do_not_count_toward_fall",
@@ -237,7 +232,7 @@ _MONITOR_RULES: Final = _define(
     ),
     (
         "an enable is confirmed with a check from before the restart",
-        *(_STATUS, " or is_verifying or", " or"),
+        *(_STATUS, " and not is_verifying", ""),
         "enable_is_confirmed_only_with_a_new_check",
     ),
     (

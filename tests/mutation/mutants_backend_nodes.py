@@ -25,8 +25,8 @@ BACKEND_NODES: Final = (
         "a silent balancer does not block a drain",
         "monitoring/test_backend_status.py::test_silent_balancer_blocks_a_drain",
         _EVIDENCE,
-        "elif not balancer.is_live:",
-        "elif False:",
+        "or not balancer.is_live:",
+        ":",
     ),
     _rule(
         "a lagging link does not block a drain",
@@ -62,13 +62,6 @@ BACKEND_NODES: Final = (
         _STATUS,
         "if verdict is not None:",
         "if False:",
-    ),
-    _rule(
-        "one observer makes a backend flapping",
-        "monitoring/test_backend_status.py::test_backend_is_flapping_if_most_observers_say_so",
-        _STATUS,
-        "entry.is_flapping) > checking",
-        "entry.is_flapping) > 0",
     ),
     _rule(
         "the nodes count the vote of a silent observer",
@@ -214,8 +207,8 @@ BACKEND_NODES: Final = (
         "a crashed process blocks a drain after its restart",
         "monitoring/test_backend_status.py::test_restarted_agent_confirms_for_its_crashed_process",
         _EVIDENCE,
-        " or has_successor):",
-        "):",
+        " or has_successor",
+        "",
     ),
     _rule(
         "a previous process confirms for a starting agent",

@@ -7,7 +7,7 @@ from typing import Final
 from tests.mutation.mutant import Mutant, agent_mutant
 
 _POOL: Final = "backends/pool.py"
-_JUDGE: Final = "server/monitoring/backend_sessions.py"
+_JUDGE: Final = "backends/drains.py"
 _EVIDENCE: Final = "backends/evidence.py"
 _DEADLINES: Final = "backends/deadlines.py"
 _SCANNER: Final = "agents/affinity/connection_scanner.py"

@@ -79,8 +79,8 @@ _REPORTS: Final = _define(
     (
         "an uncounted address has no entry",
         _REPORT,
-        "or count != 0:",
-        "or count:",
+        "or entry.connections != 0:",
+        "or entry.connections:",
         "drained_address_outside_pool_has_entry_until_it_has_no_connection",
     ),
     (
@@ -90,14 +90,7 @@ _REPORTS: Final = _define(
         "set()",
         "guest_of_previous_process_is_counted_until_it_has_no_connection",
     ),
-    ("a foreign proxy has zero", _REPORT, "None if self.problem else ", "", "count_is_unknown_with_foreign_proxy"),
-    (
-        "one local request hides a foreign proxy",
-        _CALLERS,
-        "now_s - self._local_since_s < ttl_s",
-        "False",
-        "foreign_proxy_is_forgotten_after_one_ttl_of_only_local_requests",
-    ),
+    ("a foreign proxy has zero", _REPORT, "entry if self.problem else ", "", "count_is_unknown_with_foreign_proxy"),
 )
 
 _HELD_SESSIONS: Final = _define(

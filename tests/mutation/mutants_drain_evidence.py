@@ -9,7 +9,7 @@ from tests.mutation.mutant import Mutant, mutant
 _DIRECTORY: Final = "server/monitoring/backends.py"
 _EVIDENCE: Final = "backends/evidence.py"
 _INDEX: Final = "backends/index.py"
-_SESSIONS: Final = "server/monitoring/backend_sessions.py"
+_DRAINS: Final = "backends/drains.py"
 _UPKEEP: Final = "backends/upkeep.py"
 
 
@@ -22,14 +22,14 @@ DRAIN_EVIDENCE: Final = (
     _rule(
         "an expiry counts although a balancer may be cut off",
         "test_expiry_counts_only_once_every_balancer_has_reported_after_it",
-        _SESSIONS,
+        _DRAINS,
         "use.reported_ms < expired_ms",
         "False",
     ),
     _rule(
         "a drain ignores connections",
         "test_open_connection_blocks_a_drain",
-        _SESSIONS,
+        _DRAINS,
         "not (waiting_for or connections or ",
         "not (waiting_for or ",
     ),
@@ -50,22 +50,22 @@ DRAIN_EVIDENCE: Final = (
     _rule(
         "an agent that cannot count has no connection",
         "test_old_agent_causes_a_warning_and_an_unknown_count",
-        _SESSIONS,
+        _DRAINS,
         "use.is_complete and is_confirmed",
         "is_confirmed",
     ),
     _rule(
         "a dead backend is waited for",
         "test_dead_backend_is_waited_for_only_while_it_holds_its_sessions",
-        _SESSIONS,
+        _DRAINS,
         "(is_unused or is_dead)",
         "is_unused",
     ),
     _rule(
         "a backend that may recover is not waited for",
         "test_dead_backend_is_waited_for_only_while_it_holds_its_sessions",
-        _SESSIONS,
-        " and not (backend.holds_sessions and keeps_sessions)",
+        _DRAINS,
+        " and not is_held",
         "",
     ),
     _rule(
@@ -86,7 +86,7 @@ DRAIN_EVIDENCE: Final = (
         "a stopped agent is replaced by an earlier one",
         "test_stopped_agent_is_replaced_only_by_a_later_one_on_its_host",
         _UPKEEP,
-        " and new.report.started_ms >= old.report.stopped_ms",
+        "and new.report.started_ms >= ended_ms",
         "",
     ),
     _rule(
@@ -134,7 +134,7 @@ DRAIN_EVIDENCE: Final = (
     _rule(
         "a backend is safe to stop although nobody reports",
         "test_service_without_reports_has_no_backend_that_is_safe_to_stop",
-        _DIRECTORY,
+        _DRAINS,
         "(with_unlisted and evidence.has_live_balancer)",
         "with_unlisted",
     ),

@@ -184,26 +184,4 @@ HAPROXY_DRAINS: Final = (
             "agent_that_cannot_write_its_report_blocks_a_drain",
         ),
     ),
-    *_define(
-        "client/backends/connection_counts.py",
-        "client/backends/test_tracker.py",
-        (
-            "a tracker reports zero as soon as a drain arrives",
-            ">= constants.BACKEND_COUNT_SETTLE_S",
-            ">= 0",
-            "count_is_unknown_just_after_each_change_of_state",
-        ),
-        (
-            "a tracker's count survives a change of state",
-            " or last.state is not state",
-            "",
-            "count_is_unknown_just_after_each_change_of_state",
-        ),
-        (
-            "a tracker reports its first connection late",
-            "bool(connections) != bool(last.connections)",
-            "False",
-            "only_changes_from_and_to_zero_are_reported_at_once",
-        ),
-    ),
 )

@@ -41,20 +41,6 @@ KERNEL_BALANCER: Final = (
         ),
         ("a saved state ends flows", "saved_state_ends_no_flow", _PLANNER, "if has_loaded_states:", "if True:"),
         (
-            "one observer ends flows",
-            "flows_of_a_dead_backend_end_when_the_observers_agree",
-            _PLANNER,
-            "is Decision.MOVE",
-            "is not Decision.KEEP",
-        ),
-        (
-            "flows end without a better backend",
-            "flows_stay_while_no_backend_of_their_family_is_up",
-            _PLANNER,
-            "len(backend.address) in healthy_sizes",
-            "healthy_sizes",
-        ),
-        (
             "a removal is forgotten too early",
             "removed_backend_ends_until_its_flows_are_gone",
             _PLANNER,
@@ -96,8 +82,8 @@ KERNEL_BALANCER: Final = (
             "an enabling is confirmed before it is applied",
             "enabling_is_confirmed_only_after_it_is_applied",
             _STATUS,
-            "not self._rules.is_in_effect",
-            "False",
+            "self._rules.is_in_effect",
+            "True",
         ),
         (
             "the count begins before the rules change",

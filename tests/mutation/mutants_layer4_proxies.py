@@ -13,7 +13,7 @@ _RULES: Final = (
     (
         "clients move without a replacement",
         "service",
-        ' and choose_replacement(self.pool, b"", (backend,)) is not None',
+        " and has_replacement(self.pool, (backend,))",
         "",
         _MOVES,
     ),
@@ -27,8 +27,8 @@ _RULES: Final = (
     (
         "an outage moves clients",
         "service",
-        "is not None\n        return False",
-        "is not None\n        return True",
+        "(backend,))\n        return False",
+        "(backend,))\n        return True",
         _MOVES,
     ),
     ("extra ports do not count", "service_connections", "in self.config.extra_ports", "in ()", _SCAN),

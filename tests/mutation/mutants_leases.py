@@ -54,7 +54,13 @@ _COUNTS: Final = _define(
 )
 _DRAINS: Final = _define(
     "tests/sim/affinity/backends/test_leases.py",
-    ("a state is confirmed during a lease", _STATUS, "digest ^= 1", "pass", "disable_waits_for_lease"),
+    (
+        "a state is confirmed during a lease",
+        _STATUS,
+        "leased.isdisjoint(self._pool.states)",
+        "True",
+        "disable_waits_for_lease",
+    ),
     (
         "the previous process is forgotten",
         "agents/services/backend_monitor.py",
@@ -65,8 +71,8 @@ _DRAINS: Final = _define(
     (
         "every lease delays every backend",
         _STATUS,
-        "if not leased.isdisjoint(self._pool.states) or",
-        "if leased or",
+        "leased.isdisjoint(self._pool.states)",
+        "not leased",
         "disable_does_not_wait_for_lease_of_other_backend",
     ),
     (

@@ -29,20 +29,6 @@ ROUTED_GATEWAYS: Final = (
         script=_UDP_TEST,
     ),
     _mutant(
-        "a backend that refuses a check counts as silent",
-        "balancer/planner",
-        "if record.failure and record.failure.outcome is CheckOutcome.UNREACHABLE",
-        "if record.failure",
-        "balancer/test_planner.py::test_connections_are_spared_while_the_backend_responds",
-    ),
-    _mutant(
-        "a short outage cuts TCP connections",
-        "balancer/planner",
-        "since_s >= SILENCE_BEFORE_CUT_S",
-        "since_s >= 0",
-        "balancer/test_planner.py::test_connections_end_after_30_seconds_of_uninterrupted_silence",
-    ),
-    _mutant(
         "backends that are down for all balancers move the address",
         "balancer/reachability",
         "if any(record.verdict != NO_FAILURE for record in own):",

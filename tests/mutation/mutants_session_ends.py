@@ -98,12 +98,6 @@ SESSION_ENDS: Final = (
     *_define(
         "agents/affinity/test_self_drain::backend_keeps_its_sessions_and_gets_no_new_ones_until_it_passes_normally",
         ("a self-drain is ignored", _SELECTION, "return Rank.SELF_DRAINED\n", "return Rank.BEST\n"),
-        (
-            "a self-drain is a failure",
-            "agents/services/health_check.py",
-            "in (CheckOutcome.PASSED, CheckOutcome.DRAINING)",
-            "is CheckOutcome.PASSED",
-        ),
     ),
     *_define(
         "agents/affinity/test_self_drain::backends_that_all_drain_themselves_get_new_sessions_and_are_not_reported_as_draining",
@@ -161,7 +155,6 @@ SESSION_ENDS: Final = (
     ),
     *_define(
         "client/backends/test_view::balancer_avoids_self_drained_backends_only_while_it_has_another",
-        ("a drained backend counts as an alternative", _VIEW, " if address not in self.states", ""),
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_ends_the_session_and_is_not_learned",
@@ -174,19 +167,15 @@ SESSION_ENDS: Final = (
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_in_another_scope_keeps_the_session",
-        ("any deletion is a logout", _LOGOUTS, "known <= changes.deleted_scopes", "bool(changes.deleted_scopes)"),
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_must_cover_the_scopes_of_all_hosts",
-        ("other hosts' scopes are ignored", _LOGOUTS, "self.shared.union(", "frozenset().union("),
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_keeps_the_session_while_no_scope_is_known",
-        ("an unknown scope matches", _LOGOUTS, "0 < len(known)", "len(known)"),
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_keeps_the_session_if_the_scopes_are_too_many_to_remember",
-        ("a truncated list of scopes is trusted", _LOGOUTS, " < COOKIE_SCOPES_MAX and", " and"),
     ),
     *_define(
         "agents/affinity/test_logouts::deletion_needs_one_valid_cookie_in_the_request",

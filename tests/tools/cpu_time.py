@@ -26,7 +26,7 @@ BUDGETS_S: Final = {
     "tests/integration/links": 130,
     "tests/integration/node": 300,
     "tests/mutation": 150,
-    "tests/sim": 180,
+    "tests/sim": 240,
     "tests/unit": 180,
     "tests": 160,
 }

@@ -51,7 +51,9 @@ function listServiceRows(service) {
 function listNotes(services) {
   const namesByText = new Map();
   const add = (text, name) => namesByText.set(text, [...(namesByText.get(text) ?? []), name]);
-  for (const { name, unconfirmed } of services) for (const cause of unconfirmed) add(`cannot vouch for ${cause}`, name);
+  for (const { name, unconfirmed, absent = [] } of services) {
+    for (const cause of unconfirmed) add(`cannot vouch for ${cause}${absent.includes(cause) ? "; drains wait until it returns or is forgotten" : ""}`, name);
+  }
   for (const { name, warnings = [] } of services) for (const warning of warnings) add(`warning: ${warning}`, name);
   return [...namesByText].map(([text, names]) => {
     const more = names.length - NAMED_SERVICES_MAX;

@@ -58,7 +58,7 @@ function describeState(backend, time) {
   const selfDrain = backend.drains_itself && "its health endpoint asks for a drain";
   if (backend.state === "enabled") return [selfDrain || "the agents' files drain it, or it has left them or DNS"];
   const change = [`since ${time(backend.changed_ms)}`, backend.changed_by && `by ${backend.changed_by}`, backend.owner && `owner ${backend.owner}`];
-  return [backend.reason, change.filter(Boolean).join(", "), selfDrain, backend.deadline_ms && describeDeadline(backend, time)];
+  return [backend.reason, change.filter(Boolean).join(", "), selfDrain, backend.deadline_ms && describeDeadline(backend, time), backend.deadline_warning];
 }
 
 function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions, cut_connections: connections, now }, time) {
@@ -70,7 +70,7 @@ function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions
 function describeProgress(backend, time) {
   if (backend.safe_to_stop) return ["safe to stop"];
   const { remaining = [], unconfirmed, earliest_end_ms: end } = backend;
-  const usages = remaining.map(({ place, sessions, connections }) => `${place}: ${[sessions && countOf(sessions, "session"), connections && countOf(connections, "connection")].filter(Boolean).join(", ")}`);
+  const usages = remaining.map(({ place, sessions, connections, owners }) => `${place}: ${[sessions && countOf(sessions, "session"), connections && countOf(connections, "connection"), owners && `opened by ${owners}`].filter(Boolean).join(", ")}`);
   const cause = unconfirmed.length && `unconfirmed: ${unconfirmed[0]}${unconfirmed.length > 1 ? ", and more" : ""}`;
   return [cause, ...usages, backend.state !== "disabled" && end && `ends at ${time(end)} at the earliest`, ...backend.waiting_for];
 }

@@ -72,19 +72,23 @@ class Wait:
         time.sleep(POLL_INTERVAL_S)
 
     def until_drained(self, changes: Sequence[Mapping[str, Any]], owner: str) -> None:
-        """Returns when each backend is safe to stop, or its deadline has disabled it at all balancers."""
+        """Returns when each backend is safe to stop, or its deadline has ended the wait."""
         has_deadline = any(change["deadline_ms"] for change in changes)
 
         def find_obstacles() -> Iterator[str]:
             self.warnings.update(dict.fromkeys(self._list_warnings()))
             for item in self.observations:
                 _check_still_drained(item, owner)
-                is_cut = has_deadline and item.has_passed_deadline and not item.service["unconfirmed"]
+                is_confirmed = item.backend.get("deadline_ends_wait") or not item.service["unconfirmed"]
+                is_cut = has_deadline and item.has_passed_deadline and is_confirmed
                 if not (is_cut or item.backend["safe_to_stop"]):
                     yield _describe_drain(item)
 
         # A balancer may have been storing a session during the first clear result.
         self._poll(changes, find_obstacles, "is not safe to stop", clear_results=2, sessions=True)
+        for service, _ in self.observations:
+            for cause in service["unconfirmed"]:
+                self.warnings[f"{service['name']}: the deadline ended the wait for {cause}"] = None
 
     def until_serving(self, changes: Sequence[Mapping[str, Any]]) -> None:
         """Returns when each backend gets new sessions."""
@@ -126,6 +130,8 @@ class Wait:
                 yield f"exclude: {name} matches no host or datacenter of the service"
         for service, backend in self.observations:
             yield from (f"{service['name']}: {warning}" for warning in service.get("warnings", ()))
+            if backend.get("deadline_warning"):
+                yield f"{backend['address']} of {service['name']}: {backend['deadline_warning']}"
             if backend.get("safe_to_stop") and "connections" not in backend:
                 yield _OLD_NODE_WARNING
 
@@ -177,6 +183,8 @@ def _describe_drain(item: Observation) -> str:
             places = "; ".join(f"{usage['place']}: {usage[noun + 's']:,}" for usage in usages)
             verb = f"{noun} remains" if count == 1 else f"{noun}s remain"
             causes.append(f"{count:,} {verb}" + (places and f" ({places})"))
+    owners = sorted({usage["owners"] for usage in backend.get("remaining", ()) if usage.get("owners")})
+    causes += [f"connections were opened by {name}, which may not be the proxy" for name in owners]
     causes += [*backend["waiting_for"], *(f"cannot vouch for {cause}" for cause in item.service["unconfirmed"])]
     if backend.get("deadline_ms"):
         verb = "was disabled at its deadline," if item.has_passed_deadline else "its deadline is"

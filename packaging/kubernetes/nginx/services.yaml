@@ -7,5 +7,7 @@ services:
     check: {path: /}
     # A pod leaves DNS when it starts to terminate. It keeps its sessions, and gets no new ones.
     removal: drain
+    # An nginx pod that was killed never returns, so the application's pods wait for it only this long.
+    forgetAfter: 5m
     # The headless service, which has one address for each ready pod.
     backends: [web.rocinante.svc:8000]

@@ -10,7 +10,8 @@ service              the operations on one service's sessions
 backend_watches      tells a proxy when the UDP clients of a backend must move
 connection_scanner   reads the kernel's socket table for all services
 service_connections  applies each scan to one service, with the next module and agents/session_holds.py
-callers              notices a proxy in another network namespace
+idle_sessions        finds the held sessions that are no load
+callers              identifies the proxy
 stale_files          notices generated files that no longer match a service
 proxy_identity       finds out which files have sent a request
 proxy_config         generates the configurations of nginx, Caddy and Envoy

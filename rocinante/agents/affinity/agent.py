@@ -36,6 +36,7 @@ from rocinante.agents.services.config import load_services
 from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.services.service_runtime import RuntimeOptions, ServiceRuntime
 from rocinante.agents.services.session_store import AFFINITY_COUNTERS
+from rocinante.agents.socket_table import Owner
 from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
@@ -79,13 +80,10 @@ class AffinityAgent(Agent[Client]):
         self._runtime = ServiceRuntime(client, runtime_options, report)
         self._routers: dict[str, RequestRouter] = {}
         self._handler = AffinityHttpHandler(self._routers, self.collect_metrics)
-        self._http = HttpServer(self._handler.handle_request, fast_path=self._handler.handle_known_session)
-        self._foreign_http = HttpServer(
-            partial(self._handler.handle_request, is_local=False),
-            fast_path=partial(self._handler.handle_known_session, is_local=False),
-        )
-        """Serves the callers in other network namespaces."""
-        self._scanner = ConnectionScanner()
+        self._servers: dict[tuple[bool, Owner | None], HttpServer] = {}
+        """One for each caller."""
+        self._scanner = ConnectionScanner(self._runtime.database, self._runtime.identity.instance)
+        self._handler.callers = self._scanner.table.callers
         self._listeners = ExitStack()
         self._retired_counts = Counter[str]()
         self._started_s = time.monotonic()
@@ -120,13 +118,23 @@ class AffinityAgent(Agent[Client]):
             await self._listen()
 
     async def _listen(self) -> None:
-        dispatch = partial(CallerDispatcher, self._http.create_session, self._foreign_http.create_session)
+        dispatch = partial(CallerDispatcher, self._create_session)
         for listener in open_listeners(self._options.listen, self._listeners):
             # Also for a Unix socket, because `create_unix_server` would delete the file when it closes.
             server = await asyncio.get_running_loop().create_server(
                 dispatch, sock=listener, backlog=constants.LISTEN_BACKLOG_CONNECTIONS
             )
             self._listeners.callback(server.close)
+
+    def _create_session(self, is_local: bool, owner: Owner | None) -> asyncio.Protocol:
+        if (is_local, owner) not in self._servers:
+            handler = self._handler
+            self._servers = {key: item for key, item in self._servers.items() if item.sessions or item.long_polls}
+            self._servers[is_local, owner] = HttpServer(
+                lambda request: handler.handle_request(request, is_local, owner),
+                fast_path=lambda data: handler.handle_known_session(data, is_local, owner),
+            )
+        return self._servers[is_local, owner].create_session()
 
     async def run_iteration(self) -> bool:
         await asyncio.sleep(service_constants.TICK_S)
@@ -144,10 +152,10 @@ class AffinityAgent(Agent[Client]):
         await self._scanner.stop()
         await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
-        await asyncio.gather(*(http.drain(constants.STOP_DRAIN_S) for http in (self._http, self._foreign_http)))
+        await asyncio.gather(*(http.drain(constants.STOP_DRAIN_S) for http in self._servers.values()))
         await asyncio.gather(*self._handler.pending)
-        self._http.close()
-        self._foreign_http.close()
+        for http in self._servers.values():
+            http.close()
         await asyncio.gather(*self._handler.pending, *map(self._close_service, self._services))
         self._runtime.close()
 
@@ -187,6 +195,7 @@ class AffinityAgent(Agent[Client]):
 
         base, state = self._runtime.create_service(config, get_problem)
         service = SessionService(config, base.store, base.monitor)
+        service.monitor.connections.counter.describe_owners = self._scanner.table.describe_owners
         self._scanner.services[config.name] = ServiceConnections(service, state)
         return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
 

@@ -1,5 +1,5 @@
-"""Finds out whether a service's proxy shares the agent's network namespace. If not, the agent cannot see its
-connections, and must not report zero."""
+"""Identifies the agent's callers. If a proxy is in another network namespace, the agent cannot see its connections,
+and must not report zero. Otherwise its owner tells them from those of other programs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from rocinante.agents.proxy_sockets import identify_caller
+from rocinante.agents.socket_table import Owner
 from rocinante.limits import KIB
 
 _SO_NETNS_COOKIE: Final = 71
@@ -21,17 +23,16 @@ _INTERFACE_LIST_BYTES: Final = 16 * KIB
 
 
 class CallerDispatcher(asyncio.Protocol):
-    """Hands a new connection to one of two protocols, so that a request need not ask where its caller is."""
+    """Hands a new connection to the protocol for its caller, so that a request need not ask who that is. `create` gets
+    whether the caller is local, and its owner."""
 
-    def __init__(self, local: Callable[[], asyncio.Protocol], foreign: Callable[[], asyncio.Protocol]) -> None:
-        self._local = local
-        self._foreign = foreign
+    def __init__(self, create: Callable[[bool, Owner | None], asyncio.Protocol]) -> None:
+        self._create = create
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         connection = transport.get_extra_info("socket")
-        protocol = (
-            self._local() if is_local_caller(connection, transport.get_extra_info("peername")) else self._foreign()
-        )
+        is_local = is_local_caller(connection, transport.get_extra_info("peername"))
+        protocol = self._create(is_local, identify_caller(connection) if is_local else None)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
 

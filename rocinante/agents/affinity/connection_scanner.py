@@ -10,9 +10,11 @@ from contextlib import suppress
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.service_connections import ScanOrder, ServiceConnections
+from rocinante.agents.proxy_sockets import ProxySocketTable
 from rocinante.agents.services.constants import LEASE_S_MAX
+from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.agents.session_holds import Renewals, Scan
-from rocinante.agents.socket_table import Connections, KernelSocketTable, SocketTable, describe_query_error
+from rocinante.agents.socket_table import Connections, describe_query_error
 from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import CONNECTION_SETTLE_S
 from rocinante.flows import Backend
@@ -23,14 +25,17 @@ _Outcome = tuple[Scan, str, Renewals | None]
 class ConnectionScanner:
     """The agent adds its services to `services`, and ends each with `remove`."""
 
-    def __init__(self) -> None:
+    def __init__(self, database: StateDatabase, instance: int) -> None:
+        self._database = database
+        self._instance = instance
         self.services: dict[str, ServiceConnections] = {}
-        self._table: SocketTable = KernelSocketTable()
+        self.table = ProxySocketTable()
         self._affordable_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._stopped = asyncio.Event()
 
     def start(self) -> None:
+        self.table.restore(self._database.load_callers(), self._instance)
         self._task = asyncio.create_task(self._run())
 
     def raise_if_failed(self) -> None:
@@ -59,6 +64,7 @@ class ConnectionScanner:
         for service in self.services.values():
             if service in outcomes:
                 service.finish_scan(*outcomes[service])
+        self._database.save_callers(self.table.export(self._instance))
         self._affordable_s = started_s + compute_scan_pause(cpu_s + time.thread_time() - before_s)
 
     def _run_queries(
@@ -87,7 +93,7 @@ class ConnectionScanner:
         selected = (order for order in orders if protocol in order.protocols)
         backends = {peer for order in selected for backend in order.backends for peer in order.list_peers(backend)}
         try:
-            return self._table.list_connections(backends, protocol, with_idle_times=with_idle_times), ""
+            return self.table.list_connections(backends, protocol, with_idle_times=with_idle_times), ""
         except OSError as error:
             return {}, describe_query_error(error)
 

@@ -36,6 +36,7 @@ from rocinante.agents.affinity.routing import RequestRouter, RoutingDecision
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.stale_files import MissingServices
 from rocinante.agents.metrics import AgentMetrics
+from rocinante.agents.proxy_sockets import UNKNOWN_OWNER
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.agents.services.leases import (
     KEY_DIGITS,
@@ -44,6 +45,7 @@ from rocinante.agents.services.leases import (
     sign_lease,
     supports_lease_cookie,
 )
+from rocinante.agents.socket_table import Owner
 from rocinante.backends.constants import BACKENDS_MAX
 from rocinante.backends.records import parse_backend_address
 from rocinante.backends.settings import KEY_HEADER
@@ -77,11 +79,13 @@ class AffinityHttpHandler:
         self._collect_metrics = collect_metrics
         self.pending: set[asyncio.Future[HttpReply]] = set()
         """The responses that are waiting, at most one per connection."""
+        self.callers: set[Owner | None] = set()
+        """The agent replaces it with `ProxySocketTable.callers`."""
         self.requests = 0
         self.errors = 0
         self.missing_services = MissingServices()
 
-    def handle_known_session(self, data: bytes, is_local: bool = True) -> bytes | None:
+    def handle_known_session(self, data: bytes, is_local: bool = True, owner: Owner | None = None) -> bytes | None:
         """Serves a proxy's request for a known session without the general parser. Returns None for anything else."""
         if (request := parse_route_request(data)) is None or (router := self._routers.get(request.service)) is None:
             return None
@@ -93,12 +97,15 @@ class AffinityHttpHandler:
             return None
         self.requests += 1
         router.service.request_origins.add(is_local)
+        self.callers.add(owner)
         key = request.get(_LEASE_KEY_HEADER)
         if key and (lease := _issue_lease(router, request.proxy, header, backend, key)):
             return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
         return _serialize_route_reply(backend)
 
-    def handle_request(self, request: HttpRequest, is_local: bool = True) -> HttpReply | asyncio.Future[HttpReply]:
+    def handle_request(
+        self, request: HttpRequest, is_local: bool = True, owner: Owner | None = None
+    ) -> HttpReply | asyncio.Future[HttpReply]:
         """Serves any request. `is_local` says whether its caller is in this network namespace."""
         operation, _, rest = request.path[1:].partition("/")
         if operation not in _PROXY_OPERATIONS and operation not in _METHODS:
@@ -116,6 +123,7 @@ class AffinityHttpHandler:
             router.proxy_files.record_observation()
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
+            self.callers.add(owner if operation in (*_PROXY_OPERATIONS, "watch") else UNKNOWN_OWNER)
         if operation == "route" and (backend := router.find_known_in(router.find_header(request))) is not None:
             reply = _build_route_reply(backend)
             proxy = sender.proxy if sender is not None and sender.fingerprint else None

@@ -12,7 +12,7 @@ from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.service_runtime import Service
 from rocinante.agents.services.session_store import SessionStore
 from rocinante.agents.session_holds import RequestLog
-from rocinante.backends.policy import choose_backend, choose_replacement, gets_new_sessions
+from rocinante.backends.policy import choose_backend, choose_replacement, gets_new_sessions, has_replacement
 from rocinante.backends.pool import Decision
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument, Unavailable
@@ -141,7 +141,7 @@ class SessionService(Service):
             if self.pool.states.get(backend) is BackendState.DISABLED or not await self.monitor.is_member(backend):
                 return True
             decision = await self.monitor.status.decide(backend)
-            return decision not in _STAYS and choose_replacement(self.pool, b"", (backend,)) is not None
+            return decision not in _STAYS and has_replacement(self.pool, (backend,))
         return False
 
     async def _ensure_usable(self, flow: FlowTuple, backend: Backend) -> Backend:
@@ -167,6 +167,6 @@ class SessionService(Service):
             return Decision.MOVE
         if self.pool.admit_request(backend):
             return Decision.KEEP
-        if choose_replacement(self.pool, b"", (backend,)) is None:  # so a request need not wait for the observers
+        if not has_replacement(self.pool, (backend,)):  # so a request need not wait for the observers
             return Decision.KEEP
         return await self.monitor.status.decide(backend)

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from rocinante.agents.affinity.idle_sessions import IdleSessionFinder, IdleSessions
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.constants import (
     HELD_SESSIONS_MAX,
@@ -72,6 +73,8 @@ class ServiceConnections:
         unseen_until_s = now_s + self._leases.inherited_end_s - time.time() + CONNECTION_SETTLE_S
         self._holds = SessionHolds(service.config.name, now_s, unseen_until_s)
         self._holds_scanned_s = -math.inf
+        self._idle_finder = IdleSessionFinder()
+        self._idle: Mapping[Backend, IdleSessions] | None = None
         self._is_restored = False
         self._older_sessions: dict[Backend, Collection[bytes]] = {}
         self._renewals: deque[Renewals] = deque()
@@ -124,6 +127,7 @@ class ServiceConnections:
                 return self.plan_full_scan(now_s)
             self._holds_scanned_s = now_s
             self._renewed_affinity = service.store.affinity
+            self._report.idle_sessions = {}
             self._holds.skip_scan(now_s)
         if self._report.counted and (is_affordable or self._report.awaits_first_scan(now_s)):
             return ScanOrder(self._report.counted, service.config)
@@ -157,7 +161,10 @@ class ServiceConnections:
             requests = self._restore(requests)
         for backend, sessions in order.older_sessions.items():
             self._holds.add_older_sessions(backend, sessions)
-        return self._holds.record_scan(scan, requests, self._service.config.ttl_s, renews_all=order.renews_all)
+        ttl_s = self._service.config.ttl_s
+        renewals = self._holds.record_scan(scan, requests, ttl_s, renews_all=order.renews_all)
+        self._idle = self._idle_finder.update(self._holds, requests.sessions, scan.started_s, ttl_s)
+        return renewals
 
     def finish_scan(self, scan: Scan, problem: str, renewals: Renewals | None) -> None:
         report = self._report
@@ -166,6 +173,8 @@ class ServiceConnections:
         self.may_have_connections = bool(report.problem) or any(scan.connections.values())
         if renewals is None:
             return
+        if self._idle is not None:
+            report.idle_sessions = {backend: self._count_idle(backend, idle) for backend, idle in self._idle.items()}
         self._possible_guests -= scan.connections.keys()
         if renewals.sessions or renewals.first_visits:
             self._renewals.append(renewals)
@@ -174,6 +183,11 @@ class ServiceConnections:
         unknown = [backend for backend in renewals.unknown if backend not in self._older_sessions]
         if unknown and (self._lister is None or self._lister.done()):
             self._lister = asyncio.create_task(self._hold_older_sessions(unknown))
+
+    def _count_idle(self, backend: Backend, idle: IdleSessions) -> int:
+        affinity = self._service.store.affinity
+        stored = sum(affinity.get_stored_lifetime_s(flow_id, backend) is not None for flow_id in idle.sample)
+        return max(0, idle.total * stored // len(idle.sample) - idle.connections)
 
     def was_used_recently(self, now_s: float) -> bool:
         return bool(self._report.list_recently_used(now_s))

@@ -26,6 +26,7 @@ from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.services.service_runtime import RuntimeOptions, Service, ServiceRuntime
 from rocinante.backends.backend_record import Health, Membership
+from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import BACKENDS_MAX
 from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
@@ -79,6 +80,7 @@ class BalancerRunner:
         self._synchronizer = DataPlaneSynchronizer(plane, self._runtime.database)
         self._services: dict[str, Service] = {}
         self._rules: dict[str, ServiceRules] = {}
+        self._removal_due_s = 0.0
         self._loop = uvloop.new_event_loop()
         self._result: Future[None] | None = None
         self._plan_changed = asyncio.Event()
@@ -167,6 +169,8 @@ class BalancerRunner:
             while True:
                 await asyncio.sleep(service_constants.TICK_S)
                 await self._file.reload_if_due(self._reload_services, self._report)
+                if time.monotonic() >= self._removal_due_s:
+                    await self._close_removed_services()
                 await self._runtime.maintain(list(self._services.values()))
                 self._update_fault()
                 self._update_metrics()
@@ -216,10 +220,18 @@ class BalancerRunner:
     async def _reload_services(self) -> None:
         await self._start_services()
         await self._stepped.wait()
+        await self._close_removed_services()
+
+    async def _close_removed_services(self) -> None:
+        """Withdraws from the services that have left the file. Each blocks drains until its last flow has ended."""
+        started_s = time.monotonic()
         for name in self._services.keys() - self.configs.keys():
-            is_serving = await self._synchronizer.may_have_flows(name, self._rules[name].plan)
-            await self._close_service(name, is_serving=is_serving)
-            await self._runtime.delete_saved_state(name)
+            self._services[name].monitor.connections.record_failure("the service was removed, but may still have flows")
+            if not await self._synchronizer.may_have_flows(name, self._rules[name].plan):
+                await self._close_service(name, is_serving=False)
+                await self._runtime.delete_saved_state(name)
+        pause_s = min(compute_scan_pause(time.monotonic() - started_s), constants.COUNT_PAUSE_S_MAX)
+        self._removal_due_s = time.monotonic() + pause_s
 
     def _create_service(self, config: ServiceConfig) -> Service:
         def get_problem() -> str:
@@ -242,7 +254,7 @@ class BalancerRunner:
         del self._services[name], self._rules[name]
 
     def _update_fault(self) -> None:
-        pools = (service.pool for service in self._services.values())
+        pools = (service.pool for name, service in self._services.items() if name in self.configs)
         fault = self._reachability.find_fault(pools, time.monotonic())
         self.reaches_backends = None if fault is None else not fault
         self._fault_file.update(fault, self._options.find_host_fault())
@@ -252,7 +264,7 @@ class BalancerRunner:
         return self._fault_file.fault or next((part.problem for part in parts if part.problem), "")
 
     def _update_metrics(self) -> None:
-        services = self._services
+        services = {name: service for name, service in self._services.items() if name in self.configs}
         synchronizer = self._synchronizer
         problems = (f"{name}: {problem}" for name, service in services.items() if (problem := service.problem))
         why = self._find_shared_problem() or next(problems, "")

@@ -19,7 +19,6 @@ from rocinante.agents.haproxy.renewer import EntryRenewer
 from rocinante.agents.haproxy.replicator import StickReplicator
 from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.runner import Agent
-from rocinante.agents.socket_table import KernelSocketTable
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.net.listen import enable_keepalive
 
@@ -91,7 +90,7 @@ class HaproxyAgent(Agent[StickTableCluster]):
         )
         self._startup_deadline_s = loop.time() + options.wait_s
         if self._agent_check is not None:
-            renewer = EntryRenewer(self._replicator, self._agent_check.list_local_servers, KernelSocketTable())
+            renewer = EntryRenewer(self._replicator, self._agent_check.list_local_servers, self._agent_check.sockets)
             self._renewal = asyncio.create_task(renewer.run())
         try:
             self._server = await loop.create_server(lambda: HaproxySession(self._replicator), *address)

@@ -23,98 +23,48 @@ import psutil
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
+from rocinante.agents.haproxy.checked_servers import HaproxyServer
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
+from rocinante.agents.haproxy.service_responder import DrainOptions, SavedServers, ServiceResponder
 from rocinante.agents.haproxy.unreported_services import UnreportedServices
-from rocinante.agents.instance import derive_instance
-from rocinante.agents.socket_table import Connections, KernelSocketTable, describe_query_error
+from rocinante.agents.instance import derive_identity
+from rocinante.agents.proxy_sockets import ProxySocketTable, identify_caller
+from rocinante.agents.socket_table import Connections, describe_query_error
 from rocinante.agents.state_file import AgentStateStorage
-from rocinante.backends.connection_counter import ConnectionCounter, compute_scan_pause
-from rocinante.backends.records import HAPROXY_AGENT, parse_backend_address
-from rocinante.backends.votes import BackendEntry
+from rocinante.backends.connection_counter import compute_scan_pause
+from rocinante.backends.records import parse_backend_address
+from rocinante.backends.settings import RemoteProxy
 from rocinante.client import Client
-from rocinante.client.backends.follower import StatusFollower
-from rocinante.client.backends.publisher import StatusPublisher
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backends import BackendState
 
 log = logging.getLogger(__name__)
 _REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?( +weight)?")
 _REQUEST_BYTES_MAX: Final = 512
 _parse_backend: Final = lru_cache(maxsize=4096)(parse_backend_address)
 
-_SavedServers = list[tuple[HaproxyServer, bool]]
-
-
-class _ServiceResponder:
-    """Follows one service, and confirms its states once each of HAProxy's servers has received them."""
-
-    def __init__(self, client: Client, service: str, instance: int, saved: _SavedServers) -> None:
-        self._service = service
-        self._instance = instance
-        self.servers = CheckedServers(saved, time.monotonic())
-        self.counter = ConnectionCounter()
-        self._counted: dict[str, BackendState] = {}
-        self._connect(client)
-
-    def _connect(self, client: Client) -> None:
-        connection = client._connection
-        self.follower = StatusFollower(connection, self._service, self._instance, lambda: None)
-        self.publisher = StatusPublisher(connection, self._service, HAPROXY_AGENT, self._instance, is_persistent=True)
-        self.follower.start()
-
-    def replace_client(self, client: Client) -> None:
-        self.close(withdraws=False)
-        self._connect(client)
-
-    def publish(self, now_s: float, empty_tables: Container[str], *, is_replicating: bool) -> None:
-        """Writes the report, even before the states are loaded, because the previous process's may be outdated."""
-        view = self.follower.view
-        countable = self.servers.select_countable(view, now_s)
-        unchanged = [address for address, state in countable.items() if self._counted.get(address) is state]
-        self.counter.watch(map(_parse_backend, unchanged), now_s)  # a change of state restarts the count
-        self._counted = countable
-        names = self.servers.list_stick_servers(empty_tables)
-        out_of_service = view.find_out_of_service(names)
-        self_drained = view.find_self_drained(names) & countable.keys()
-        entries = {
-            address: BackendEntry(
-                is_guest=address not in names,
-                is_draining=address in self_drained,
-                drains_itself=address in self_drained,
-                awaits_sessions=not is_replicating and address in out_of_service,
-                stick_servers=names.get(address, ()),
-                connections=self.counter.get_count(_parse_backend(address)),
-            )
-            for address in (*names, *sorted(out_of_service))
-        }
-        problem = self.servers.find_problem(now_s) if view.is_loaded else "it has not loaded the states"
-        self.publisher.publish(
-            entries,
-            view.intents_digest if self.servers.has_sent_all(view) else view.intents_digest ^ 1,
-            disruptions=view.disruptions,
-            counts_connections=True,
-            problem=problem or self.counter.problem,
-        )
-
-    def close(self, *, withdraws: bool = True) -> None:
-        self.follower.close()
-        self.publisher.close(constants.WITHDRAW_WAIT_S, withdraws=withdraws, is_serving=True)
-
 
 class AgentCheckServer:
     """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it. `state_store` tells the
     next process which servers to expect, and which of them are drained."""
 
-    def __init__(self, client: Client, listen: str, state_store: AgentStateStorage | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        listen: str,
+        state_store: AgentStateStorage | None = None,
+        options: DrainOptions | None = None,
+    ) -> None:
+        self._options = options or DrainOptions()
+        self._started_s = time.monotonic()
+        self.sockets = ProxySocketTable()
         self._client = client
         self._listen = listen
         self._state_store = state_store
-        self._instance = derive_instance(client, [listen])
-        self._services: dict[str, _ServiceResponder] = {}
-        self._unreported = UnreportedServices(self._instance)
+        self._identity = derive_identity(client, [listen])
+        self._services: dict[str, ServiceResponder] = {}
+        self._unreported = UnreportedServices(self._identity.instance)
         self._server: asyncio.Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._log = DeduplicatingLogger()
@@ -128,9 +78,17 @@ class AgentCheckServer:
             server = await asyncio.start_server(self._serve, *address, limit=_REQUEST_BYTES_MAX)
         except OSError as error:
             raise AgentError(f"--agent-check {self._listen}: {error.strerror or error}") from None
-        self._services = {name: _ServiceResponder(self._client, name, self._instance, saved[name]) for name in saved}
+        self._services = {name: self._create_responder(name, saved[name]) for name in saved}
         self._server = server
-        self._tasks = [asyncio.create_task(work) for work in (self._count_connections(), self._register_unreported())]
+        self._tasks = [
+            asyncio.create_task(work)
+            for work in (self._count_connections(), self._register_unreported(), self._withdraw_abandoned())
+        ]
+
+    def _create_responder(self, name: str, saved: SavedServers) -> ServiceResponder:
+        service = ServiceResponder(self._client, name, self._identity, saved, self._options)
+        service.report.counter.describe_owners = self.sockets.describe_owners
+        return service
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
@@ -138,7 +96,9 @@ class AgentCheckServer:
                 async with asyncio.timeout(constants.AGENT_CHECK_TIMEOUT_S):
                     line = await reader.readuntil()
                 if peer := writer.get_extra_info("peername"):
-                    writer.write(self._respond(peer[0], line.decode("latin-1").strip()))
+                    response = self._respond(peer[0], line.decode("latin-1").strip())
+                    self.sockets.callers.add(identify_caller(writer.get_extra_info("socket")))
+                    writer.write(response)
             except (TimeoutError, asyncio.LimitOverrunError):
                 self._log.warn("ignoring an agent check without a complete line: agent-send must end with \\n")
             except InvalidArgument as error:
@@ -159,7 +119,7 @@ class AgentCheckServer:
         if (service := self._services.get(name)) is None:
             if len(self._services) >= constants.AGENT_CHECK_SERVICES_MAX:
                 raise InvalidArgument("service", f"an agent follows at most {len(self._services)} services")
-            service = self._services[name] = _ServiceResponder(self._client, name, self._instance, [])
+            service = self._services[name] = self._create_responder(name, [])
         if server not in service.servers and len(service.servers) >= constants.AGENT_CHECK_SERVERS_MAX:
             raise InvalidArgument("backend", f"a service has at most {len(service.servers)} servers")
         response = service.servers.respond(server, service.follower.view, time.monotonic(), int(1000 * time.time()))
@@ -192,23 +152,44 @@ class AgentCheckServer:
         for task in self._tasks:
             if task.done():
                 task.result()
+        count = len(self._services) if now_s - self._started_s >= constants.AGENT_CHECK_IDLE_S else 0
         for service in self._services.values():
-            service.servers.forget_idle(now_s)
-            if service.servers:
-                service.publish(now_s, empty_tables, is_replicating=is_replicating)
+            if not _is_abandoned(service, now_s):  # otherwise its servers are needed to find the last connections
+                service.servers.forget_idle(now_s)
+            service.publish(now_s, empty_tables, is_replicating=is_replicating, service_count=count)
         if any(service.servers.needs_saving for service in self._services.values()):
             self._save_servers()
-        for name in [name for name, service in self._services.items() if not service.servers]:
-            log.warning("HAProxy no longer checks the service %s, so its drains cannot be confirmed", name)
-            await asyncio.to_thread(self._services.pop(name).close)
+
+    async def _withdraw_abandoned(self) -> None:
+        while True:
+            await asyncio.sleep(constants.RETIRE_WAIT_S)
+            now_s = time.monotonic()
+            for name, service in list(self._services.items()):
+                is_unused = _is_abandoned(service, now_s) and not await self._has_connections(service)
+                if is_unused and _is_abandoned(service, now_s):
+                    log.warning(
+                        "HAProxy no longer checks the service %s, so its drains do not wait for this host", name
+                    )
+                    del self._services[name]
+                    self._save_servers()
+                    await asyncio.to_thread(service.close, is_serving=False)
+
+    async def _has_connections(self, service: ServiceResponder) -> bool:
+        """Returns whether HAProxy has a connection to a service's backends, or that is unknown."""
+        if service.servers.remote_peer and self._options.remote_proxy is RemoteProxy.WAIT:
+            return True
+        backends = [_parse_backend(server.address) for server in service.servers]
+        with suppress(OSError):
+            return any((await asyncio.to_thread(self.sockets.list_connections, backends)).values())
+        return True
 
     async def _count_connections(self) -> None:
         while True:
-            counters = [service.counter for service in self._services.values()]
+            counters = [service.report.counter for service in self._services.values()]
             backends = {backend for counter in counters for backend in counter.backends}
             started_s = time.monotonic()
             try:
-                found, cpu_s = await asyncio.to_thread(_scan, backends) if backends else ({}, 0.0)
+                found, cpu_s = await asyncio.to_thread(_scan, self.sockets, backends) if backends else ({}, 0.0)
             except OSError as error:
                 cpu_s = 0.0
                 self._log.warn(problem := describe_query_error(error))
@@ -236,18 +217,40 @@ class AgentCheckServer:
             service.replace_client(client)
 
     async def stop(self) -> None:
+        """Withdraws from each service that HAProxy no longer serves. The others block drains until the next start."""
+        for task in self._tasks:
+            task.cancel()
+        services = list(self._services.values())
+        results = await asyncio.gather(*map(self._is_served, services))
         if self._server is not None:
             self._server.close()
             self._server = None
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*(asyncio.to_thread(service.close) for service in self._services.values()))
+        served = dict(zip(services, results, strict=True))
+        await asyncio.gather(
+            *(asyncio.to_thread(item.close, is_serving=served.get(item, True)) for item in self._services.values())
+        )
+
+    async def _is_served(self, service: ServiceResponder) -> bool:
+        """Waits until HAProxy sends another check, or has missed two. It may have exited just now."""
+        checked_s = service.servers.last_check_s
+        gone_s = checked_s + service.servers.quiet_s
+        if gone_s > time.monotonic() + constants.RETIRE_WAIT_S:
+            return True
+        while service.servers.last_check_s == checked_s:
+            if time.monotonic() >= gone_s:
+                return await self._has_connections(service)
+            await asyncio.sleep(constants.TICK_S)
+        return True
 
 
-def _scan(backends: Iterable[Backend]) -> tuple[Mapping[Backend, Connections], float]:
+def _is_abandoned(service: ServiceResponder, now_s: float) -> bool:
+    return now_s - service.servers.last_check_s >= constants.AGENT_CHECK_IDLE_S
+
+
+def _scan(table: ProxySocketTable, backends: Iterable[Backend]) -> tuple[Mapping[Backend, Connections], float]:
     """Returns the connections to the backends, and the CPU time that the scan took. Raises OSError."""
     started_s = time.thread_time()
-    return KernelSocketTable().list_connections(list(backends)), time.thread_time() - started_s
+    return table.list_connections(list(backends)), time.thread_time() - started_s
 
 
 @lru_cache(maxsize=1024)
@@ -258,9 +261,9 @@ def _is_local_address(text: str) -> bool:
     return ip_address(host).is_loopback or host in own
 
 
-def _load_servers(state_store: AgentStateStorage | None) -> dict[str, _SavedServers]:
+def _load_servers(state_store: AgentStateStorage | None) -> dict[str, SavedServers]:
     """Returns the saved servers of each service, or none if the file is damaged."""
-    saved: dict[str, _SavedServers] = {}
+    saved: dict[str, SavedServers] = {}
     try:
         for name, items in (state_store.read() if state_store is not None else {}).items():
             abbreviate_service(name)

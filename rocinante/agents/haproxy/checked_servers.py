@@ -1,11 +1,11 @@
-"""Decides the responses to HAProxy's agent checks of one service, and what the agent may claim about that HAProxy.
+"""Applies the plan of one service through HAProxy's agent checks, and tracks what that HAProxy has received.
 Performs no I/O, and reads no clock.
 
 | The backend is                        | Response   | With `weight` in `agent-send` |
 | ------------------------------------- | ---------- | ----------------------------- |
 | in service                            | `up`       | `up`                          |
 | in service again                      | `ready up` | `100% up`                     |
-| draining, or its sessions are on hold | `drain up` | `0% up`                       |
+| not a target, but keeps its sessions  | `drain up` | `0% up`                       |
 | disabled                              | maint      | `down`                        |
 
 `down` replaces `up` while the backend's sessions move. `ready` lifts `disabled` in haproxy.cfg, and `100%` undoes a
@@ -16,16 +16,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rocinante.agents.haproxy import constants
+from rocinante.backends.policy import plan_from_view
+from rocinante.backends.settings import RemoteProxy
 from rocinante.backends.view import ServiceView
-from rocinante.formats.backends import BackendState
+from rocinante.formats.backends import BackendPlan, BackendState
 
 _STICK_SERVERS_MAX: Final = 4
 """Maximum number of names of one backend in a report. With more, its sessions count as unknown."""
+_QUIET_S_MIN: Final = 1.0
 _MISSED_CHECKS_MAX: Final = 3
 
 
@@ -54,6 +57,7 @@ class _Checks:
     is_seen: bool = False
     interval_s: float = 0.0
     """The longest time between two checks."""
+    last_interval_s: float = math.inf
     sent_state: BackendState | None = None
     restored_s: float = math.inf
     """The time of the first response that ended a state."""
@@ -68,6 +72,7 @@ class CheckedServers:
     def __init__(self, saved: Iterable[tuple[HaproxyServer, bool]], now_s: float) -> None:
         self._checks = {server: _Checks(now_s, may_have_state) for server, may_have_state in saved}
         self._has_seen_round = False
+        self._planned: tuple[ServiceView, BackendPlan] | None = None
         self.needs_saving = False
         self.has_unsaved_drain = False
         """Whether the state must be saved before the response is sent, or the next process would not end the drain."""
@@ -95,16 +100,16 @@ class CheckedServers:
             is_recent = wall_ms - view.enabled_ms.get(server.address, -math.inf) < constants.AGENT_CHECK_MARKER_MS
             checks.may_have_state = server.uses_weight or is_recent
             self.needs_saving = True
-        states = self._find_states(view) if server.address in view.verdict.self_drained else view.states
-        checks.sent_state = state = states.get(server.address, BackendState.ENABLED)
+        plan = self.get_plan(view)
+        checks.sent_state = state = plan.out_of_service.get(server.address, BackendState.ENABLED)
         if state is BackendState.DISABLED:
             if server.uses_weight:
                 return b"down\n"
             self._record_state(checks)
             return b"maint\n"
-        verdict = view.get_current_verdict(server.address)
-        health = b"down\n" if verdict.moves_sessions else b"up\n"
-        if state is BackendState.DRAINING or verdict.holds_sessions:
+        is_ending = server.address in plan.ending
+        health = b"down\n" if is_ending else b"up\n"
+        if state is BackendState.DRAINING or not (is_ending or server.address in plan.targets):
             self._record_state(checks)
             return (b"0% " if server.uses_weight else b"drain ") + health
         if not checks.may_have_state:
@@ -123,21 +128,41 @@ class CheckedServers:
     def _record_check(self, server: HaproxyServer, now_s: float) -> _Checks:
         if (checks := self._checks.get(server)) is None:
             checks = self._checks[server] = _Checks(now_s)
+            self._planned = None
         if checks.is_seen:
-            checks.interval_s = max(checks.interval_s, now_s - checks.last_s)
+            checks.last_interval_s = now_s - checks.last_s
+            checks.interval_s = max(checks.interval_s, checks.last_interval_s)
             self._has_seen_round = True
         checks.is_seen = True
         checks.last_s = now_s
         return checks
 
-    def _find_states(self, view: ServiceView) -> dict[str, BackendState]:
-        return view.find_out_of_service(server.address for server in self._checks)
+    def get_plan(self, view: ServiceView) -> BackendPlan:
+        if self._planned is None or self._planned[0] is not view:
+            self._planned = view, plan_from_view(view, [server.address for server in self._checks])
+        return self._planned[1]
+
+    @property
+    def last_check_s(self) -> float:
+        return max((checks.last_s for checks in self._checks.values()), default=-math.inf)
+
+    @property
+    def quiet_s(self) -> float:
+        """The time without any check that shows that HAProxy no longer has the service."""
+        interval_s = max((item.last_interval_s for item in self._checks.values()), default=math.inf)
+        return constants.AGENT_CHECK_STALE_S if interval_s == math.inf else max(2 * interval_s, _QUIET_S_MIN)
+
+    @property
+    def remote_peer(self) -> str:
+        """A HAProxy outside the agent's network namespace, or ""."""
+        return min((server.peer for server in self._checks if not server.is_local), default="")
 
     def forget_idle(self, now_s: float) -> None:
         """Forgets the servers that HAProxy no longer checks."""
         oldest_s = now_s - constants.AGENT_CHECK_IDLE_S
         for server in [server for server, checks in self._checks.items() if checks.last_s <= oldest_s]:
             del self._checks[server]
+            self._planned = None
             self.needs_saving = True
 
     def list_stick_servers(self, empty_tables: Container[str] = ()) -> dict[str, tuple[str, ...]]:
@@ -152,9 +177,9 @@ class CheckedServers:
 
     def has_sent_all(self, view: ServiceView) -> bool:
         """Returns whether HAProxy has received the current state of each server."""
-        return view.is_loaded and not self._find_unsent(self._find_states(view))
+        return view.is_loaded and not self._find_unsent(self.get_plan(view).out_of_service)
 
-    def _find_unsent(self, states: dict[str, BackendState]) -> Container[str]:
+    def _find_unsent(self, states: Mapping[str, BackendState]) -> Container[str]:
         return {
             server.address
             for server, checks in self._checks.items()
@@ -164,15 +189,15 @@ class CheckedServers:
     def select_countable(self, view: ServiceView, now_s: float) -> dict[str, BackendState]:
         """Returns the backends that certainly get no new sessions. A HAProxy that has stopped checking a server may
         have been reloaded, which ends a drain."""
-        states = self._find_states(view)
+        states = self.get_plan(view).out_of_service
         unsent = self._find_unsent(states)
         stale = {server.address for server, checks in self._checks.items() if not checks.is_recent(now_s)}
         return {address: state for address, state in states.items() if address not in unsent and address not in stale}
 
-    def find_problem(self, now_s: float) -> str:
+    def find_problem(self, now_s: float, remote_proxy: RemoteProxy = RemoteProxy.WAIT) -> str:
         """Returns why HAProxy's connections are unknown for all backends, or ""."""
-        if remote := min((server.peer for server in self._checks if not server.is_local), default=""):
-            return f"HAProxy at {remote} is outside the agent's network namespace"
+        if self.remote_peer and remote_proxy is RemoteProxy.WAIT:
+            return f"HAProxy at {self.remote_peer} is outside the agent's network namespace: see `--remote-proxy warn`"
         if not any(checks.is_recent(now_s) for checks in self._checks.values()):
             return "HAProxy has stopped sending agent checks"
         return "" if self._has_seen_round else "it has not yet seen HAProxy check every server"

@@ -24,7 +24,7 @@ from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.balancing import SessionBalancer
 from rocinante.backends.connection_report import CallerHistory, ConnectionReport
 from rocinante.backends.pool import BackendPool
-from rocinante.backends.records import parse_backend_address
+from rocinante.backends.records import BalancerIdentity, parse_backend_address
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import RocinanteError
@@ -45,7 +45,7 @@ class BackendMonitor:
         state: ServiceState,
         resolver: HostResolver,
         pacer: CheckPacer,
-        instance: int,
+        identity: BalancerIdentity,
         rules: KernelRules | None = None,
     ) -> None:
         self._has_sessions = rules is None
@@ -61,7 +61,7 @@ class BackendMonitor:
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
         self.pool = BackendPool(config)
         self.balancer = SessionBalancer(self.pool)
-        self._counts = SessionCountUpdater(self.balancer, store, instance)
+        self._counts = SessionCountUpdater(self.balancer, store, identity.instance)
         self.listings = ServiceListings(self.pool, store)
         self.checker = BackendChecker(self.pool, pacer, self._publish)
         previous = map(parse_backend_address, self._saved.up if self._saved else ())
@@ -69,7 +69,7 @@ class BackendMonitor:
         self.connections = ConnectionReport(self.pool, previous, callers)
         self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end)
         self.status = SharedStatus(
-            self.pool, self.connections, self.leases, instance, self.checker.check_reported, self._save, rules
+            self.pool, self.connections, self.leases, identity, self.checker.check_reported, self._save, rules
         )
         self._restore(self._saved or SavedBackends({}, []), time.monotonic())
         self.listings.update_index()
@@ -212,6 +212,7 @@ class BackendMonitor:
 
     async def _update_counts(self) -> None:
         if self._has_sessions:
+            self.balancer.idle_sessions = self.status.idle_sessions
             await self._counts.update(time.monotonic())
 
     async def _find_standbys(self) -> None:

@@ -28,6 +28,7 @@ from rocinante.backends.settings import (
     Frontend,
     HealthCheckConfig,
     Protocol,
+    RemoteProxy,
     Removal,
     ServiceConfig,
 )
@@ -38,7 +39,7 @@ from rocinante.flows import Backend, FlowError, session_flow
 from rocinante.flows.filter import NetworkPrefix, parse_networks
 from rocinante.formats.duration import parse_duration
 from rocinante.identity import is_ip, normalize_address
-from rocinante.limits import FLOW_TTL_MS_MAX
+from rocinante.limits import FLOW_TTL_MS_MAX, FORGET_AFTER_S_MAX
 
 _TOKEN_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
 _PATH_PATTERN: Final = re.compile(r"/[!-~]{0,1023}")
@@ -54,6 +55,7 @@ _HTTP_KEYS: Final = ("cookie", "header", "issued", "learned", "cookieAttributes"
 _LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol", "balance")
 _SERVICE_KEYS: Final = [
     *("backends", "ttl", *_HTTP_KEYS),
+    *("forgetAfter", "remoteProxy"),
     *("check", "failover", "mirror", "moveAfter", "removal", "networks", "protocol", "tls", *_LAYER4_KEYS),
 ]
 _CHECK_KEYS: Final = [
@@ -139,6 +141,8 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
         removal=_parse_choice(section, "removal", Removal.MOVE),
+        forget_after_s=_parse_duration(section, "forgetAfter", 1, FORGET_AFTER_S_MAX, "1s to 168h, such as 5m") or 0,
+        remote_proxy=_parse_choice(section, "remoteProxy", RemoteProxy.WAIT),
         networks=_parse_network_list(section),
         protocol=protocol or Protocol.HTTP,
         tls=tls,

@@ -2,6 +2,7 @@
 
     header                 JSON: the format, and the endpoints of the cluster
     applied                exists once a kernel balancer has derived its rules from this state
+    callers                JSON: the owners of the proxy's sockets (agents/proxy_sockets.py)
     SERVICE/backends       JSON: `SavedBackends`, without its `sources`
     SERVICE/sources        JSON: those, apart because 0.7.0 rejects a field that it does not know
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
@@ -46,6 +47,7 @@ T = TypeVar("T")
 _FORMAT: Final = 1
 _HEADER_KEY: Final = b"header"
 _APPLIED_KEY: Final = b"applied"
+_CALLERS_KEY: Final = b"callers"
 _BATCH_RECORDS: Final = 256
 """Number of records per batch of a bulk operation, during which other threads wait."""
 _WRITE_BUFFER_BYTES: Final = 1024 * KIB
@@ -156,6 +158,14 @@ class StateDatabase:
     def mark_rules_applied(self) -> None:
         if not self.describes_rules:
             self.write([(_APPLIED_KEY, b"")])
+
+    def load_callers(self) -> Mapping[str, Any] | None:
+        document: Mapping[str, Any] | None = json.loads(self.get(_CALLERS_KEY) or b"null")
+        return document
+
+    def save_callers(self, document: Mapping[str, Any] | None) -> None:
+        if (data := json.dumps(document).encode()) != self.get(_CALLERS_KEY):
+            self.write([(_CALLERS_KEY, data)])
 
     def get(self, key: bytes) -> bytes | None:
         return self._run(lambda: self._db.get(key, verify_checksums=True))

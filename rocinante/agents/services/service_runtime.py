@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from rocinante.agents.instance import derive_instance
+from rocinante.agents.instance import derive_identity
 from rocinante.agents.services import constants
 from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.health_check import CheckPacer
@@ -60,7 +60,7 @@ class ServiceRuntime:
         self.database = StateDatabase()
         self._resolver = HostResolver()
         self._pacer = CheckPacer()
-        self._instance = derive_instance(client, options.addresses)
+        self.identity = derive_identity(client, options.addresses)
 
     def open(self) -> None:
         """Raises AgentError for an unusable state directory."""
@@ -77,12 +77,12 @@ class ServiceRuntime:
         """`get_problem` returns the problem that the service reports to the cluster, and runs on another thread."""
         state = ServiceState(self.database, config.name)
         store = SessionStore(config.name, self._get_settings(config), state, self._options.cluster_wait_s, get_problem)
-        monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self._instance, rules)
+        monitor = BackendMonitor(config, store, state, self._resolver, self._pacer, self.identity, rules)
         return Service(config, store, monitor), state
 
     def _get_settings(self, config: ServiceConfig) -> AffinitySettings:
         has_mirror = config.has_mirror and self._options.has_sessions
-        return AffinitySettings(self._client, config.ttl_s, has_mirror, self._instance, self._options.program)
+        return AffinitySettings(self._client, config.ttl_s, has_mirror, self.identity.instance, self._options.program)
 
     async def start_service(self, service: Service) -> None:
         """Returns after the first checks, even if the cluster is unreachable."""
@@ -96,6 +96,7 @@ class ServiceRuntime:
         """Moves the services to new settings and clients, and raises the error of a failed task. Call it each tick."""
         for service in services:
             service.monitor.raise_if_failed()
+            service.monitor.status.service_count = len(services)
             service.store.prune_saved_records()
         await asyncio.gather(*(service.store.hand_over(self._get_settings(service.config)) for service in services))
         for client in list(self._previous_clients):

@@ -7,27 +7,28 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from rocinante.agents.services import constants
 from rocinante.agents.services.cookie_scopes import CookieScopes
 from rocinante.agents.services.leases import LeaseLedger
 from rocinante.backends.connection_report import ConnectionReport
-from rocinante.backends.constants import BACKENDS_MAX
 from rocinante.backends.pool import BackendPool, Decision
-from rocinante.backends.records import AFFINITY_AGENT, parse_backend_address
-from rocinante.backends.report import build_entries, compute_check_group
+from rocinante.backends.records import (
+    AFFINITY_AGENT,
+    BalancerIdentity,
+    encode_confirmation,
+    parse_address_keys,
+)
+from rocinante.backends.report import build_entries, compute_check_group, find_report_due_s
 from rocinante.backends.settings import TCP_CHECK
 from rocinante.backends.verdicts import CheckGroup
 from rocinante.backends.view import ServiceView
 from rocinante.client import Client
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.backends.publisher import StatusPublisher
-from rocinante.flows import Backend, FlowError
+from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
-
-T = TypeVar("T")
 
 
 class KernelRules(Protocol):
@@ -56,7 +57,7 @@ class SharedStatus:
         pool: BackendPool,
         connections: ConnectionReport,
         leases: LeaseLedger,
-        instance: int,
+        identity: BalancerIdentity,
         check: Callable[[Sequence[Backend]], None],
         on_states: Callable[[], None],
         rules: KernelRules | None = None,
@@ -65,7 +66,10 @@ class SharedStatus:
         self._pool = pool
         self._connections = connections
         self._leases = leases
-        self._instance = instance
+        self._identity = identity
+        self._instance = identity.instance
+        self.service_count = 0
+        """The number of the agent's services, once all have started."""
         self._check = check
         self._on_states = on_states
         self._client: Client | None = None
@@ -88,7 +92,7 @@ class SharedStatus:
             name = self._pool.config.name
             follower = StatusFollower(client._connection, name, self._instance, notify_loop)
             kind = self._rules.kind if self._rules else AFFINITY_AGENT
-            publisher = StatusPublisher(client._connection, name, kind, self._instance, is_persistent=True)
+            publisher = StatusPublisher(client._connection, name, kind, self._identity)
             self._client = client
             self._workers = follower, publisher
             self._pool.record_disconnection()
@@ -109,6 +113,10 @@ class SharedStatus:
         """The permission for which the states cannot be read or confirmed, or ""."""
         return next((worker.denial for worker in self._workers or () if worker.denial), "")
 
+    @property
+    def idle_sessions(self) -> Mapping[Backend, int]:
+        return parse_address_keys(self._view.verdict.idle_sessions)
+
     async def wait_loaded(self, timeout_s: float) -> None:
         await self._wait_until(lambda: self._view.is_loaded, time.monotonic() + timeout_s)
 
@@ -125,16 +133,14 @@ class SharedStatus:
         self._view = view
         self.cookie_scopes.shared = view.verdict.cookie_scopes
         if view.states != previous.states or not previous.is_loaded:
-            self._pool.apply_states(_parse_keys(view.states))
+            self._pool.apply_states(parse_address_keys(view.states))
             self._on_states()
             if self._find_group_to_rely_on(compute_check_group(self._pool)) is None:
                 self._check(self._pool.list_unverified())
         if view.is_current:
             is_alone = view.verdict.sole_observer == self._instance
-            self._check(self._pool.apply_verdicts(_parse_keys(view.verdict.backends), is_alone=is_alone))
-            self._check(
-                self._pool.apply_self_drains(frozenset(filter(None, map(_parse_address, view.verdict.self_drained))))
-            )
+            self._check(self._pool.apply_verdicts(parse_address_keys(view.verdict.backends), is_alone=is_alone))
+            self._check(self._pool.apply_self_drains(parse_address_keys(dict.fromkeys(view.verdict.self_drained))))
         else:
             self._pool.record_disconnection()
         self.publish()
@@ -157,11 +163,11 @@ class SharedStatus:
         if self._rules is not None:
             leased |= self._rules.select_targeted(self._connections.list_backends())
         self._connections.add_counts(entries, now_s, leased)
-        digest = self._view.intents_digest
         is_verifying = group is None and bool(self._pool.list_unverified())
-        if not leased.isdisjoint(self._pool.states) or is_verifying or (self._rules and not self._rules.is_in_effect):
-            digest ^= 1  # confirms nothing, whereas the previous digest would confirm a return to the previous states
-        elif group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
+        is_in_effect = self._rules is None or self._rules.is_in_effect
+        is_confirmed = leased.isdisjoint(self._pool.states) and is_in_effect and not is_verifying
+        digest = encode_confirmation(self._view.intents_digest, is_confirmed=is_confirmed)
+        if is_confirmed and group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members
         self._confirmed_digest = digest
         has_drain = BackendState.DRAINING in self._view.states.values()
@@ -176,7 +182,10 @@ class SharedStatus:
             has_failover=config.has_failover,
             cookie_scopes=self.cookie_scopes.own,
             return_addresses=self._rules.return_addresses if self._rules else (),
-            counts_connections=True,
+            forget_after_s=config.forget_after_s,
+            service_count=self.service_count if is_in_effect else 0,  # older rules may have other services
+            due_s=find_report_due_s(self._pool, now_s),
+            counts_connections=self._connections.is_required,
             problem=self._connections.problem,
         )
 
@@ -204,15 +213,3 @@ class SharedStatus:
     @property
     def _reaches_observers(self) -> bool:
         return self._workers is not None and self._pool.is_connected and not self._workers[1].problem
-
-
-def _parse_keys(by_address: Mapping[str, T]) -> dict[Backend, T]:
-    return {backend: value for text, value in by_address.items() if (backend := _parse_address(text))}
-
-
-@lru_cache(maxsize=4 * BACKENDS_MAX)
-def _parse_address(text: str) -> Backend | None:
-    try:
-        return parse_backend_address(text)
-    except FlowError:
-        return None

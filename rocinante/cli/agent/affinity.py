@@ -178,6 +178,12 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     `removal`: `move` to move the sessions of a backend that leaves the file or DNS (the default), or `drain` to keep
     them there while it passes its checks.
 
+    `forgetAfter`: the time for which this host blocks drains once its agent is silent or stopped (default and maximum
+    168h). An agent counts as silent after 30 s.
+
+    `remoteProxy`: `wait` if drains must wait for a proxy in another network namespace, whose connections are unknown
+    (the default), or `warn` to accept a warning.
+
     `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
     none in this file is usable (default false).
 

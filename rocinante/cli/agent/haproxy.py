@@ -23,7 +23,9 @@ from rocinante.cli.agent.control import (
 )
 from rocinante.cli.common import format_examples, get_settings
 from rocinante.cli.help import option
+from rocinante.cli.param_types import duration_parser
 from rocinante.errors import InvalidArgument
+from rocinante.limits import FORGET_AFTER_S_MAX
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -60,6 +62,21 @@ AgentCheckOption = Annotated[
         "Respond to HAProxy's agent-check on this address, so that it follows `rocinante backend` (default: off).",
     ),
 ]
+ForgetAfterOption = Annotated[
+    float | None,
+    option(
+        "--forget-after DURATION",
+        "Block drains for only this long once the agent is silent or stopped (default: a week).",
+        parser=duration_parser(above_s=0, max_s=FORGET_AFTER_S_MAX),
+    ),
+]
+RemoteProxyOption = Annotated[
+    str,
+    option(
+        "--remote-proxy ACTION",
+        "What a drain does about a HAProxy in another network namespace, whose connections are unknown: wait or warn.",
+    ),
+]
 WaitOption = Annotated[
     float,
     option(
@@ -82,6 +99,8 @@ def haproxy(
     wait: WaitOption = STARTUP_WAIT_S,
     quiet: QuietOption = False,
     agent_check: AgentCheckOption = "",
+    forget_after_s: ForgetAfterOption = None,
+    remote_proxy: RemoteProxyOption = "wait",
 ) -> None:
     """Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.
 
@@ -94,9 +113,16 @@ def haproxy(
     from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
     from rocinante.agents.haproxy.agent_check import AgentCheckServer
     from rocinante.agents.haproxy.cluster import ClientStickTableCluster
+    from rocinante.agents.haproxy.service_responder import DrainOptions
     from rocinante.agents.state_file import JsonStateFile
+    from rocinante.backends.settings import RemoteProxy
     from rocinante.cli.agent.run import AgentRunner
 
+    if remote_proxy.lower() not in list(RemoteProxy):
+        raise typer.BadParameter("--remote-proxy must be wait or warn")
+    drain_options = DrainOptions(forget_after_s or 0.0, RemoteProxy(remote_proxy.lower()))
+    if drain_options != DrainOptions() and not agent_check:
+        raise typer.BadParameter("--forget-after and --remote-proxy require --agent-check")
     options = HaproxyAgentOptions(
         listen, name, _parse_sum_table_options(sums or []), control or default_control_socket("haproxy"), wait
     )
@@ -111,7 +137,7 @@ def haproxy(
         )
         cluster = runner.open_cluster_connection()
         state_file = JsonStateFile(options.control.with_suffix(".servers")) if options.control else None
-        responder = AgentCheckServer(cluster.client, agent_check, state_file) if agent_check else None
+        responder = AgentCheckServer(cluster.client, agent_check, state_file, drain_options) if agent_check else None
         runner.run(
             HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics
         )

@@ -14,7 +14,9 @@ from typing import Final
 
 from rocinante.backends.records import (
     ABSENCE_MS_MAX,
+    PYTHON_BALANCER,
     RESTART_MS,
+    BalancerIdentity,
     BalancerReport,
     encode_report,
     extract_votes,
@@ -35,18 +37,16 @@ _PROBLEM_CHARACTERS_MAX: Final = 120
 
 
 class StatusPublisher:
-    """Runs the thread `backend-report`. With `is_persistent`, the next process on this host has the same `instance`, so
-    the report bridges a restart. After a crash it stays for days, because the proxy may still have users."""
+    """Runs the thread `backend-report`. An agent's next process has the same `instance`, so the report bridges a
+    restart. After a crash it stays for days, because the proxy may still have users."""
 
-    def __init__(
-        self, connection: Connection, service: str, kind: str, instance: int, *, is_persistent: bool = False
-    ) -> None:
+    def __init__(self, connection: Connection, service: str, kind: str, identity: BalancerIdentity) -> None:
         self._connection = connection
         self._flows = FlowTableClient(connection)
         host = socket.gethostname()[:_HOST_CHARACTERS_MAX]
-        started_ms = int(1000 * time.time()) if is_persistent else 0
-        self._header = BalancerReport(instance, 0, {}, service, kind, host, os.getpid(), started_ms=started_ms)
-        self._is_persistent = is_persistent
+        self._header = BalancerReport(0, 0, {}, service, kind, host, os.getpid())._replace(**identity._asdict())
+        self._is_persistent = kind != PYTHON_BALANCER
+        self._due_s = math.inf
         self._report: BalancerReport | None = None
         self._disruptions = 0
         self._written_votes: tuple[BalancerReport, int] | None = None
@@ -78,9 +78,13 @@ class StatusPublisher:
         problem: str = "",
         cookie_scopes: tuple[int, ...] = (),
         return_addresses: tuple[str, ...] = (),
+        forget_after_s: float = 0.0,
+        service_count: int = 0,
+        due_s: float = math.inf,
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
-        (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them."""
+        (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them.
+        The next report must arrive by the monotonic time `due_s`."""
         report = self._header._replace(
             entries=entries,
             intents_digest=intents_digest,
@@ -91,9 +95,12 @@ class StatusPublisher:
             counts_connections=counts_connections,
             cookie_scopes=cookie_scopes,
             return_addresses=return_addresses,
+            forget_after_ms=round(1000 * forget_after_s),
+            service_count=service_count,
             problem=problem[:_PROBLEM_CHARACTERS_MAX],
         )
-        if (report, disruptions) != (self._report, self._disruptions):
+        if (report, disruptions, due_s) != (self._report, self._disruptions, self._due_s):
+            self._due_s = due_s
             self._report = report
             self._disruptions = disruptions
             self._changed.set()
@@ -146,6 +153,8 @@ class StatusPublisher:
         now_s = time.monotonic()
         votes_lifetime_s = min(lifetime_s, report.absent_after_ms / 1000)
         is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > votes_lifetime_s / 3)
+        if (due_ms := 1000 * (self._due_s - now_s)) < report.silent_after_ms:
+            report = report._replace(next_report_ms=max(1, math.ceil(due_ms)))
         self._put(StatusKind.REPORT, report, lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
@@ -159,6 +168,7 @@ class StatusPublisher:
     def _withdraw(self, report: BalancerReport) -> None:
         if self._is_persistent:
             self._written_votes = None  # they get the shorter lifetime too
+            self._due_s = math.inf
             stopped_ms = int(1000 * time.time()) if self._is_serving else 0
             lifetime_ms = ABSENCE_MS_MAX if self._is_serving else RESTART_MS
             self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), lifetime_ms / 1000)

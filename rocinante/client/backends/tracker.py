@@ -12,7 +12,10 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractContextManager, suppress
 from functools import lru_cache
 
-from rocinante.backends.records import PYTHON_BALANCER
+from rocinante.backends.constants import CONNECTION_SETTLE_S
+from rocinante.backends.policy import plan_from_view
+from rocinante.backends.records import PYTHON_BALANCER, BalancerIdentity, parse_address_keys
+from rocinante.backends.report import PlanReport
 from rocinante.backends.view import ServiceView
 from rocinante.backends.votes import BackendEntry
 from rocinante.client import atfork, constants
@@ -26,7 +29,7 @@ from rocinante.client.shutdown import register_exit_hook
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
-from rocinante.formats.backends import BackendState
+from rocinante.formats.backends import BackendPlan, BackendState
 
 
 class BackendTracker(ClosingContext):
@@ -44,7 +47,6 @@ class BackendTracker(ClosingContext):
         self._service = service
         self._counts_connections = counts_connections
         self._view = ServiceView()
-        self._self_drained: frozenset[str] = frozenset()
         self._is_closed = False
         self.after_fork()
         self.set_backends(backends)
@@ -57,6 +59,7 @@ class BackendTracker(ClosingContext):
         self._pid = os.getpid()
         self._lock = threading.RLock()
         self._counts = ConnectionCounts()
+        self._report = PlanReport()
         self._loaded: Future[None] = Future()
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
 
@@ -65,7 +68,10 @@ class BackendTracker(ClosingContext):
             if self._workers is None and not self._is_closed:
                 instance = secrets.randbits(64) or 1
                 follower = StatusFollower(self._connection, self._service, instance, self._apply_view)
-                self._workers = follower, StatusPublisher(self._connection, self._service, PYTHON_BALANCER, instance)
+                publisher = StatusPublisher(
+                    self._connection, self._service, PYTHON_BALANCER, BalancerIdentity(instance)
+                )
+                self._workers = follower, publisher
                 follower.start()
                 if self._counts_connections:
                     threading.Thread(target=self._report_counts, name="backend-count", daemon=True).start()
@@ -74,8 +80,9 @@ class BackendTracker(ClosingContext):
     def _apply_view(self) -> None:
         with self._lock:
             if self._workers is not None and (view := self._workers[0].view).is_loaded:
-                self._view = view
-                self._self_drained = view.find_self_drained(self._backends)
+                if view is not self._view:
+                    self._plan = plan_from_view(view, self._backends)
+                    self._view = view
                 self._workers[1].publish(
                     self._describe_backends(view),
                     view.intents_digest,
@@ -86,23 +93,17 @@ class BackendTracker(ClosingContext):
                     self._loaded.set_result(None)
 
     def _describe_backends(self, view: ServiceView) -> dict[str, BackendEntry]:
-        """Returns the report's entries. They include counted backends that are not listed, which a flow can name."""
-        states = view.find_out_of_service(self._backends)
-        counts = self._counts.select(states, time.monotonic()) if self._counts_connections else {}
-        return {
-            address: BackendEntry(
-                is_guest=address not in self._backends,
-                is_draining=address in self._self_drained,
-                drains_itself=address in self._self_drained,
-                connections=counts.get(address),
-            )
-            for address in (*self._backends, *counts)
-        }
+        now_s = time.monotonic()
+        states = self._plan.out_of_service
+        if self._counts_connections:
+            self._report.counter.record_counts(parse_address_keys(self._counts.watch(states)), now_s)
+        entries = self._report.build_entries(view, self._plan, self._backends, states, now_s)
+        return entries if self._counts_connections else {address: entries[address] for address in self._backends}
 
     def _report_counts(self) -> None:
         counts = self._counts
         while counts is self._counts and not (self._is_closed or self._connection.caller.closed):
-            counts.changed.wait(constants.BACKEND_COUNT_SETTLE_S / 2)
+            counts.changed.wait(CONNECTION_SETTLE_S)
             counts.changed.clear()
             self._apply_view()
             time.sleep(constants.BACKEND_REPORT_PAUSE_S)
@@ -119,8 +120,10 @@ class BackendTracker(ClosingContext):
         """Replaces the list of this balancer's backends. Raises InvalidArgument."""
         if isinstance(backends, str | Backend):
             raise InvalidArgument("backends", "must be a list of backends")
-        self._backends = dict.fromkeys(map(_format_backend, backends))
-        self._apply_view()
+        with self._lock:
+            self._backends = dict.fromkeys(map(_format_backend, backends))
+            self._plan = plan_from_view(self._view, self._backends)
+            self._apply_view()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Waits until the states are loaded, by default for the client's timeout, and returns whether they are."""
@@ -130,11 +133,17 @@ class BackendTracker(ClosingContext):
                 wait_for_result(self._loaded, self._connection.caller.deadline(timeout_s).timeout_s)
         return self._loaded.done()
 
+    def get_plan(self) -> BackendPlan:
+        """Returns the backends for new sessions, and those whose sessions must move, as the agents choose them. Unlike
+        `gets_new_sessions` and `keeps_sessions`, it avoids a flapping backend, and keeps serving if all checks fail."""
+        self._get_view()
+        return self._plan
+
     def gets_new_sessions(self, backend: Backend | str) -> bool:
         """Returns whether `choose` may pick a backend: it is enabled, not down, and does not drain itself."""
         view = self._get_view()
         address = _format_backend(backend)
-        is_drained = address in view.states or address in self._self_drained
+        is_drained = address in view.states or (address in self._backends and address in self._plan.out_of_service)
         return not (is_drained or view.get_current_verdict(address).is_down)
 
     def keeps_sessions(self, backend: Backend | str) -> bool:

@@ -27,7 +27,7 @@ class ListBackendsResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses")
+    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses", "absent")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class ServiceStatus(_message.Message):
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_FIELD_NUMBER: _ClassVar[int]
     name: str
     balancers: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
@@ -42,10 +43,11 @@ class ServiceStatus(_message.Message):
     warnings: _containers.RepeatedScalarFieldContainer[str]
     excluded: _containers.RepeatedScalarFieldContainer[str]
     return_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    absent: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +74,8 @@ class BackendStatus(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     CUT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     CUT_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_ENDS_WAIT_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_WARNING_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -98,17 +102,21 @@ class BackendStatus(_message.Message):
     deadline_ms: int
     cut_sessions: int
     cut_connections: int
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
+    deadline_ends_wait: bool
+    deadline_warning: str
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ...) -> None: ...
 
 class BackendUsage(_message.Message):
-    __slots__ = ("place", "sessions", "connections")
+    __slots__ = ("place", "sessions", "connections", "owners")
     PLACE_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     place: str
     sessions: int
     connections: int
-    def __init__(self, place: _Optional[str] = ..., sessions: _Optional[int] = ..., connections: _Optional[int] = ...) -> None: ...
+    owners: str
+    def __init__(self, place: _Optional[str] = ..., sessions: _Optional[int] = ..., connections: _Optional[int] = ..., owners: _Optional[str] = ...) -> None: ...
 
 class ForgetBalancersRequest(_message.Message):
     __slots__ = ("place",)
@@ -249,9 +257,9 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "former_instance", "service_count")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -266,6 +274,9 @@ class BalancerReport(_message.Message):
         IS_LATE_FIELD_NUMBER: _ClassVar[int]
         CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
         DRAINS_ITSELF_FIELD_NUMBER: _ClassVar[int]
+        LOSS_FIELD_NUMBER: _ClassVar[int]
+        IDLE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        OWNERS_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -280,7 +291,10 @@ class BalancerReport(_message.Message):
         is_late: bool
         connections: int
         drains_itself: bool
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ...) -> None: ...
+        loss: int
+        idle_sessions: int
+        owners: str
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -298,6 +312,12 @@ class BalancerReport(_message.Message):
     STOPPED_MS_FIELD_NUMBER: _ClassVar[int]
     COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
     RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    NEXT_REPORT_MS_FIELD_NUMBER: _ClassVar[int]
+    FORGET_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    HOST_MARKS_FIELD_NUMBER: _ClassVar[int]
+    LISTENERS_FIELD_NUMBER: _ClassVar[int]
+    FORMER_INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_COUNT_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -315,10 +335,16 @@ class BalancerReport(_message.Message):
     stopped_ms: int
     cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
     return_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    next_report_ms: int
+    forget_after_ms: int
+    host_marks: _containers.RepeatedScalarFieldContainer[int]
+    listeners: int
+    former_instance: int
+    service_count: int
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., former_instance: _Optional[int] = ..., service_count: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
-    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes")
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions")
     class Backend(_message.Message):
         __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -332,6 +358,13 @@ class ServiceVerdict(_message.Message):
         revision: int
         is_watched: bool
         def __init__(self, address: _Optional[str] = ..., is_down: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., revision: _Optional[int] = ..., is_watched: _Optional[bool] = ...) -> None: ...
+    class IdleSessions(_message.Message):
+        __slots__ = ("address", "sessions")
+        ADDRESS_FIELD_NUMBER: _ClassVar[int]
+        SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        address: str
+        sessions: int
+        def __init__(self, address: _Optional[str] = ..., sessions: _Optional[int] = ...) -> None: ...
     class CheckGroup(_message.Message):
         __slots__ = ("id", "checkers", "spacing")
         ID_FIELD_NUMBER: _ClassVar[int]
@@ -348,6 +381,8 @@ class ServiceVerdict(_message.Message):
     SOLE_OBSERVER_FIELD_NUMBER: _ClassVar[int]
     SELF_DRAINED_FIELD_NUMBER: _ClassVar[int]
     COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
+    FLAPPING_FIELD_NUMBER: _ClassVar[int]
+    IDLE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     parts: int
     backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
     groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
@@ -355,4 +390,6 @@ class ServiceVerdict(_message.Message):
     sole_observer: int
     self_drained: _containers.RepeatedScalarFieldContainer[str]
     cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ...) -> None: ...
+    flapping: _containers.RepeatedScalarFieldContainer[str]
+    idle_sessions: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.IdleSessions]
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., flapping: _Optional[_Iterable[str]] = ..., idle_sessions: _Optional[_Iterable[_Union[ServiceVerdict.IdleSessions, _Mapping]]] = ...) -> None: ...

@@ -13,7 +13,14 @@ from typing import Any, Final, NamedTuple
 
 from rocinante import error_fragments
 from rocinante.error_fragments import Alarm
-from rocinante.formats.health import BACKEND_DOWN, BACKEND_GROWN, Alert, HealthLevel
+from rocinante.formats.health import (
+    BACKEND_DOWN,
+    BACKEND_GROWN,
+    DRAINS_BLOCKED,
+    LAST_BACKEND_DEADLINE,
+    Alert,
+    HealthLevel,
+)
 from rocinante.identity import format_endpoint
 from rocinante.server.interfaces import NodeStatus
 
@@ -102,6 +109,14 @@ ALERT_DEFINITIONS: Final = {
         WARN, "restart the application, or disable the backend", "rocinantebackenddown",
         "Its sessions move to other backends.", "{cluster} backend list",
         resolved_text="backend {subject} is no longer reported down"),
+    DRAINS_BLOCKED: AlertDefinition(
+        WARN, "start the agent, or run `rocinante backend forget` for a retired host", "rocinantedrainsblocked",
+        "No backend of {subject} becomes safe to stop.", "{cluster} backend list",
+        resolved_text="drains of {subject} no longer wait for an absent balancer"),
+    LAST_BACKEND_DEADLINE: AlertDefinition(
+        WARN, "enable this backend, or repair another one", "rocinantelastbackenddeadline",
+        "All requests will fail after the deadline.", "{cluster} backend list",
+        resolved_text="backend {subject} is no longer the last one with a pending deadline"),
     BACKEND_GROWN: AlertDefinition(
         WARN, "block or rate-limit the clients that open these connections", "rocinantebackendgrown",
         "{subject} may become overloaded and respond slowly.", "{cluster} flow list --backend {subject}"),

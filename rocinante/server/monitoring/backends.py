@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Final, NamedTuple
 
-from rocinante.backends.drains import abridge, find_remaining_use, judge_drain
-from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence
+from rocinante.backends.drains import abridge, add_deadline_result, find_remaining_use, judge_drain, judge_unknown_port
+from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence, list_absent
 from rocinante.backends.index import ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
-from rocinante.backends.status import describe_backends, explain_stranding
+from rocinante.backends.status import add_deadline_warning, describe_backends, explain_stranding
 from rocinante.backends.upkeep import list_forgettable
 from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
 from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
-from rocinante.formats.health import BACKEND_DOWN, Alert
+from rocinante.formats.health import BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE, Alert
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
@@ -66,6 +66,8 @@ class BackendDirectory:
         self._counted_s = -math.inf
         self._refresh_due_s = -math.inf
         self._history: dict[tuple[str, str], tuple[int, ...]] = {}
+        self._listed_s: dict[tuple[str, str], float] = {}
+        """When each recent backend of a service was last listed."""
         self._expiries = ExpiryTracker()
         self._flow_counter = BackendFlowCounter(node.state, monotonic)
         self.feed = StatusFeed(node.state, node.now_ms)
@@ -73,7 +75,6 @@ class BackendDirectory:
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
         self.alerts: list[Alert] = []
-        """One for each enabled backend that is down."""
         node.state.on_flow_changes = self._note_changes
         self._load_states()
 
@@ -133,13 +134,10 @@ class BackendDirectory:
             replace(service, backends=tuple(self._with_last_count(service.name, item) for item in service.backends))
             for service in services
         ]
-        self.alerts = [
-            create_alert(
-                BACKEND_DOWN, f"{address} of {name}", f"backend {address} of {name} is down: {describe_failures(item)}"
-            )
-            for (name, address), item in backends.items()
-            if item.health is BackendHealth.DOWN and item.state is BackendState.ENABLED
-        ]
+        self.alerts = [alert for service in services for alert in _list_alerts(service)]
+        oldest_s = now_s - constants.FORMER_BACKEND_S
+        recent = {key: time_s for key, time_s in self._listed_s.items() if time_s > oldest_s}
+        self._listed_s = recent | dict.fromkeys(backends, now_s)
 
     def _with_last_count(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))
@@ -154,7 +152,23 @@ class BackendDirectory:
 
     def describe_drain(self, service: str, address: str, exclude: Collection[str] = ()) -> ServiceStatus | None:
         query = _Query(service, address, True, self._group_agents(), exclude, with_unlisted=True)
-        return next(iter(self._describe_services(query)), None)
+        if (status := next(iter(self._describe_services(query)), None)) is None:
+            return None
+        (backend,) = status.backends
+        if not backend.safe_to_stop or backend.datacenters or (status.name, address) in self._listed_s:
+            return status
+        others = (
+            item.backends[0]
+            for other in self._list_other_ports(service, address)
+            for item in self._describe_services(query._replace(address=other))
+        )
+        return replace(status, backends=(judge_unknown_port(backend, others),))
+
+    def _list_other_ports(self, service: str, address: str) -> list[str]:
+        with self.feed.open_index() as index:
+            item = index.services.get(abbreviate_service(service))
+            addresses = {*item.backends, *item.get_listings()} - {address} if item else set()
+        return sorted(other for other in addresses if other.rpartition(":")[0] == address.rpartition(":")[0])
 
     def _group_agents(self) -> dict[str, list[AgentView]]:
         agents: dict[str, list[AgentView]] = {}
@@ -233,8 +247,11 @@ class BackendDirectory:
         if not found:
             return None
         name = service.name
+        found = [add_deadline_warning(backend, service, node.datacenter, node.now_ms) for backend in found]
         backends = tuple(self._with_history(name, backend) for backend in found)
-        status = ServiceStatus(name, len(service.balancers), (), backends)
+        status = ServiceStatus(
+            name, len(service.balancers), (), backends, absent=abridge(list_absent(service, node.now_ms))
+        )
         if query.agents is None and not query.counts_sessions:
             return status, []
         evidence = ServiceEvidence(service, (query.agents or {}).get(service.stored_name, ()), node, query.exclude)
@@ -249,8 +266,9 @@ class BackendDirectory:
                 sorted({address for item in service.balancers.values() for address in item.report.return_addresses})
             ),
             excluded=tuple(evidence.list_excluded()),
-            backends=tuple(_with_readiness(backend, evidence) for backend in backends),
         )
+        results = (add_deadline_result(_with_readiness(item, evidence), status, node.now_ms) for item in backends)
+        status = replace(status, backends=tuple(results))
         uses = (find_remaining_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
         kinds = {balancer.report.kind for balancer in service.balancers.values() if balancer.is_live}
         is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT}
@@ -259,6 +277,19 @@ class BackendDirectory:
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))
         return replace(backend, session_history=history) if history else backend
+
+
+def _list_alerts(service: ServiceStatus) -> Iterator[Alert]:
+    if service.absent:
+        yield create_alert(
+            DRAINS_BLOCKED, service.name, f"drains of {service.name} will wait for the {service.absent[0]}"
+        )
+    for backend in service.backends:
+        subject = f"{backend.address} of {service.name}"
+        if backend.health is BackendHealth.DOWN and backend.state is BackendState.ENABLED:
+            yield create_alert(BACKEND_DOWN, subject, f"backend {subject} is down: {describe_failures(backend)}")
+        if backend.deadline_warning:
+            yield create_alert(LAST_BACKEND_DEADLINE, subject, f"backend {subject}: {backend.deadline_warning}")
 
 
 def _with_readiness(backend: BackendStatus, evidence: ServiceEvidence) -> BackendStatus:

@@ -21,9 +21,9 @@ from typing import Final
 from rocinante.formats.agents import AgentState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
-    BACKEND_DOWN,
     BACKEND_STATE,
     BUSIEST_BACKEND,
+    SERVICE_ALERT_KINDS,
     Alert,
     ClusterEvent,
     HealthLevel,
@@ -528,7 +528,7 @@ class ClusterMonitor:
             self._external_tracker.with_start_time(alert) for alert in self._check_links_and_agents(status, now_ms)
         ]
         cleared_alerts = self._external_tracker.recently_cleared_alerts(external_alerts)
-        external_alerts += [alert for alert in cleared_alerts if alert.kind != BACKEND_DOWN]
+        external_alerts += [alert for alert in cleared_alerts if alert.kind not in SERVICE_ALERT_KINDS]
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
         return build_health_summary(status, tuple(alert for alert in all_alerts if alert.kind not in hidden_kinds))
 
@@ -555,7 +555,7 @@ class ClusterMonitor:
     def incidents(self, since_ms: int, limit: int, *, hidden_kinds: frozenset[str] = frozenset()) -> Sequence[Incident]:
         _, incidents = self._get_timeline(hidden_kinds)
         active_alerts = self.health_summary(hidden_kinds=hidden_kinds).concerns
-        if BACKEND_DOWN not in hidden_kinds:
+        if hidden_kinds.isdisjoint(SERVICE_ALERT_KINDS):
             active_alerts += tuple(map(self._external_tracker.with_start_time, self.backends.alerts))
         matching = [
             incident

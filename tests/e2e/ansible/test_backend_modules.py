@@ -71,7 +71,7 @@ class Shop(ExitStack):
 
     def run(self, name="backend", **options):
         defaults = {"endpoints": self.endpoints, "ca_path": str(self.ca.path), "token": TOKENS["pipeline"]}
-        defaults |= {"host": self.first} if name == "backend" else {}
+        defaults |= {"host": self.first, "service": "web"} if name == "backend" else {}
         return run_module(name, **defaults | options)
 
     def succeed(self, name="backend", **options):
@@ -113,13 +113,14 @@ def test_check_mode_predicts_change_and_diff(shop):
     options = {"state": "drain", "owner": "ci", "reason": "für 42"}
     name = f"{shop.first} of web"
     drained = {"state": "draining", "owner": "ci", "reason": "für 42"}
+    assert shop.run(**options, service=None)["error_reason"] == "BACKEND_HAS_OTHER_SERVICE"
     predicted = shop.succeed(**options, **WAIT, _ansible_check_mode=True)
     assert shop.get_states() == ["enabled", "enabled"]
     for result in predicted, shop.succeed(**options):
         assert result["changed"]
         assert result["diff"] == {"before": {name: {"state": "enabled"}}, "after": {name: drained}}
     assert shop.get_states() == ["draining", "enabled"]
-    assert shop.get_states("api") == ["enabled", "enabled"], "the token covers only one service"
+    assert shop.get_states("api") == ["enabled", "enabled"], "the task names only one service"
     assert not shop.succeed(**options)["changed"]
     assert not shop.succeed(**options, _ansible_check_mode=True)["changed"]
 
@@ -218,6 +219,7 @@ def test_example_stops_at_failed_host_and_resumes(shop, tmp_path):
         "deploy_endpoints": shop.endpoints,
         "deploy_ca_path": str(shop.ca.path),
         "deploy_token": TOKENS["pipeline"],
+        "deploy_service": "web",
         "deploy_tasks": str(tmp_path / "update.yml"),
     }
     hosts = {f"app{number}": {"app_port": app.port} for number, app in enumerate(shop.apps, 1)}

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from itertools import count
 
 import httpx
 import pytest
 
 from rocinante.backends.records import AFFINITY_AGENT, BalancerReport, digest_intents, encode_report
-from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.backends.votes import BackendEntry, Loss, Vote
 from rocinante.cli import backend_wait
 from rocinante.client import Client, RestClient, aio
 from rocinante.client.connection import Connection
@@ -156,7 +158,10 @@ def test_wait_shows_what_remains_and_warns_once(service):
     service.steps = [lambda: None, end_use]
     result = service.run("drain", A, "--deadline", "1h", "--wait", "1m")
     assert result.text == f"{A} is draining in {service.name}, and safe to stop\n"
-    assert "1 session remains (dc1: 1); 2 connections remain (affinity agent on lb1 in dc1, pid 7: 2)" in result.err
+    assert "1 session remains, 2 connections remain\n" in result.err
+    assert result.err.count("- 1 session: dc1\n") == 1
+    assert result.err.count("- 2 connections: affinity agent on lb1 in dc1, pid 7\n") == 1
+    assert max(map(len, result.err.splitlines())) <= 120
     assert "its deadline is 2" in result.err
     assert "cannot end before 2" in result.err
     assert result.err.count("warning") == result.err.count("does not count open connections") == 1
@@ -176,7 +181,7 @@ def test_exclusion_skips_balancer_and_is_reported(service):
 
 def test_wait_skips_sessions_of_dead_backend(service):
     service.add_session()
-    service.entries[A] = DEAD
+    service.entries[A] = DEAD._replace(loss=Loss.CONNECTIONS)
     assert "it is down, so its sessions and connections were not" in service.run("drain", A, "--wait", "1m").text
 
 
@@ -288,3 +293,15 @@ def test_deadline_survives_restart_of_all_nodes(tmp_path):
         cluster.kill(1)
         cluster.start()
         wait_until(lambda: client.backends.list()[0].backends[0].has_passed_deadline, poll_s=0.1)
+
+
+def test_deadline_ends_wait_for_a_silent_host_that_status_has_shown(service, cli):
+    report = BalancerReport(2, 0, {}, service.name, AFFINITY_AGENT, "lost", 7)
+    (record,) = encode_report(service.name, StatusKind.REPORT, report, 0)
+    service.client.flows.put([replace(record, updated_ms=int(1000 * time.time()) - 600_000)], ttl=900)
+    cause = "affinity agent on lost in dc1, pid 7: silent for 10 min"
+    wait_until(lambda: f"Drains of {service.name} will wait for the {cause}" in " ".join(cli("status").text.split()))
+    document = service.run_json("drain", A, "--deadline", "0.1", "--wait", "1m")
+    assert document["deadline_passed"]
+    assert not document["safe_to_stop"]
+    assert document["warnings"] == [f"{service.name}: the deadline ended the wait for {cause}"]

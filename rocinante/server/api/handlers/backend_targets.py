@@ -6,7 +6,7 @@ from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.backends.records import parse_backend_address
-from rocinante.errors import InvalidArgument, NotFound, Reason
+from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Reason
 from rocinante.flows import FlowError
 from rocinante.flows.session import abbreviate_service
 from rocinante.formats.backends import BackendStatus
@@ -96,9 +96,12 @@ def select_backends(
     permitted: Container[str] | None,
     *,
     force: bool,
+    is_drain: bool,
 ) -> Selection:
     """Returns the backends of the targets in one service, or in all. Raises NotFound for a target that has none, unless
-    `force`, `service` and its port say which ones to assume. `permitted` hides all but these stored names."""
+    `force`, `service` and its port say which ones to assume. `permitted` hides all but these stored names.
+
+    A drain that would omit a hidden backend raises FailedPrecondition, because its result would not be safe to stop."""
     services = [] if all(target.port for target in targets) else directory.list_services(service)
     selection: Selection = {}
     for target in targets:
@@ -120,7 +123,14 @@ def select_backends(
                 if split_endpoint(backend.address)[0] in target.ips
             }
         if permitted is not None:
+            hidden = [backend for key, backend in found.items() if abbreviate_service(key[0]) not in permitted]
             found = {key: backend for key, backend in found.items() if abbreviate_service(key[0]) in permitted}
+            if is_drain and found and any(backend and backend.datacenters for backend in hidden):
+                raise FailedPrecondition(
+                    f"{target} also serves a service that this caller may not drain: grant `backends: write` for all "
+                    "its services, or name one service (--service) if the others keep running",
+                    reason=Reason.BACKEND_HAS_OTHER_SERVICE,
+                )
         if not found:
             raise NotFound(
                 f"no balancer lists {target}{service and f' for {service}'}: check `rocinante backend list`"

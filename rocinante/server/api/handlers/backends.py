@@ -136,7 +136,14 @@ async def change_states(
     for _ in range(_ATTEMPTS_MAX):
         await ctx.read(linearizable=True)
         selection = await ctx.offload(
-            lambda: select_backends(ctx.node.monitor.backends, targets, service, services, force=force)
+            lambda: select_backends(
+                ctx.node.monitor.backends,
+                targets,
+                service,
+                services,
+                force=force,
+                is_drain=state == BackendState.DRAINING,
+            )
         )
         now_ms = ctx.node.now_ms()
         deadline_ms = deadline_after_ms and now_ms + deadline_after_ms

@@ -271,6 +271,10 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
             "service",
             "state",
         ),
+        _gauge("backend_drains_blocked", "1 if a service's drains will wait for a silent or stopped agent.", "service"),
+        _gauge(
+            "backend_last_has_deadline", "1 if a deadline will disable a service's last working backend.", "service"
+        ),
         _gauge("backend_failing_observers", "Agents whose last check of a backend failed.", "backend", "service"),
         _gauge("backend_sessions", "Sessions of a backend, counted once a minute.", "backend", "service"),
         _gauge("backend_growth", "Largest growth factor of a backend's flows over the previous hour; 0 if below 10."),

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -177,7 +177,11 @@ def _balancer_samples(registry: BalancerRegistryInterface) -> Iterable[MetricSam
         yield _make_sample("balancer_recent_conflicts", group.recent_conflicts, group=group.name)
 
 
-def _backend_samples(services: Iterable[ServiceStatus]) -> Iterable[MetricSample]:
+def _backend_samples(services: Sequence[ServiceStatus]) -> Iterable[MetricSample]:
+    for service in services[:_BACKENDS_MAX]:
+        is_threatened = any(backend.deadline_warning for backend in service.backends)
+        yield _make_sample("backend_drains_blocked", bool(service.absent), service=service.name)
+        yield _make_sample("backend_last_has_deadline", is_threatened, service=service.name)
     backends = ((service.name, backend) for service in services for backend in service.backends)
     for name, backend in islice(backends, _BACKENDS_MAX):
         labels = {"service": name, "backend": backend.address}

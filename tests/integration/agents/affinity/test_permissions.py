@@ -128,6 +128,10 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
     script = 'restart_app() { echo "restarted $1"; }\n' + re.sub(r"--wait \w+", "--wait 2m", script)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"ROCINANTE_CLUSTER": cluster.endpoint(1), "PATH": path}
+    refused = subprocess.run(["sh", "-c", script], env=environment, capture_output=True, text=True, check=False)
+    assert "also serves a service that this caller may not drain" in refused.stderr
+    assert "restarted" not in refused.stdout
+    script = script.replace("--deadline", "--service web --deadline")
     assert f"restarted {addresses[0]}" in subprocess.check_output(["sh", "-c", script], env=environment, text=True)
     changes = [event.text for event in operator.cluster.events() if event.kind == "backend-state"]
     assert changes[0].startswith(f"backend {addresses[0]} of web was drained by pipeline")

@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 from rocinante.backends.settings import Protocol
+from tests.integration.agents.affinity.drains import drain, wait_connections
 from tests.integration.agents.affinity.generated import needs_proxies, start_generated
 from tests.integration.agents.affinity.harness import PROXIES, send, web_service
 from tests.support.ca import CertificateAuthority
@@ -92,6 +93,13 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, t
         backends.pop(address).stop()
         assert user.find_backend(proxy) in backends
     assert agent.status()["stale"] == []
+    if not protocol.uses_tls:  # Caddy 2.6 never closes such a connection
+        proxies[1].kill()
+        proxies[1] = start_generated(site, "current-caddy", agent, tls=site_tls)
+    (address,) = {user.find_backend(proxy) for proxy in proxies}
+    drain(client, "web", address)
+    wait_connections(client, "web", address, 0)  # no proxy keeps an idle one
+    client.backends.set_state(address, "enabled")
     if protocol is not Protocol.HTTPS:
         return
 

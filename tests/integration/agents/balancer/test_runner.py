@@ -176,8 +176,10 @@ def test_flows_end_when_their_backend_dies_or_leaves_the_file(site, monkeypatch)
     gateway.write([stays], name="other")
     gateway.wait(lambda: gateway.runner.metrics.reloads == 2)
     assert list(gateway.plane.plan) == ["other"]
-    (removed,) = site.client.backends.list("web")
-    assert any("stopped for" in cause for cause in removed.unconfirmed)
+    site.client.backends.set_state(stays, "draining", service="web", force=True)
+    gateway.wait(lambda: "the service was removed, but may still have flows" in str(site.client.backends.list("web")))
+    gateway.plane.flows.clear()
+    gateway.wait(lambda: site.client.backends.list("web")[0].balancers == 0)
 
 
 def test_agent_keeps_iterating_while_its_data_plane_blocks(site):

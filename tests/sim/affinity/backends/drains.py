@@ -10,7 +10,7 @@ from tests.sim.affinity.backends.connectivity import Connectivity
 from tests.sim.affinity.backends.evidence import Evidence
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.liveness import AVOID_S_MAX, Liveness
-from tests.sim.affinity.backends.servers import Server
+from tests.sim.affinity.backends.servers import Condition, Server
 from tests.sim.affinity.backends.sessions import Session
 from tests.sim.affinity.backends.world import World
 from tests.sim.affinity.connectivity import HOP_S
@@ -51,6 +51,9 @@ class DrainOracle:
                 self._check_presence(server, site, host)
         if self._is_agreed_down(server, status):
             self._scheduler.count("limit: safe to stop because it is down")
+            is_serving = all(self._world.get_condition(host, server) is Condition.UNHEALTHY for host in required)
+            if status.safe_to_stop and is_serving and any(item.host in required for item in server.connections):
+                raise SimulationFailure(f"not safe to stop: {server} only fails its check, and has connections")
             return
         for connection in server.connections if status.safe_to_stop else ():
             if connection.host in required:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+from rocinante.agents.instance import HostFacts
 from rocinante.backends.backend_record import CheckOutcome, CheckResult
 from rocinante.backends.settings import HealthCheckConfig
 from rocinante.net.http1 import HttpReply, HttpRequest
@@ -49,6 +50,7 @@ class Machine:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.facts = HostFacts(name, None, f"first boot of {name}", (name,))
         self.generation = 0
         self.paused = False
         self.deferred_events: list[tuple[str, Callable[[], object]]] = []
@@ -202,7 +204,9 @@ class ProxyHost(Machine):
         if is_cut:
             self.network.close()
 
-    def call_agent(self, operation: str, headers: Mapping[bytes, bytes]) -> Future[HttpReply | None]:
+    def call_agent(
+        self, operation: str, headers: Mapping[bytes, bytes], service: str = SERVICE
+    ) -> Future[HttpReply | None]:
         """Sends a request to the agent, or to the next one to listen. The result is None if that process ends first."""
         result: Future[HttpReply | None] = Future()
 
@@ -211,7 +215,7 @@ class ProxyHost(Machine):
                 self._backlog.append(accept)
             elif result.set_running_or_notify_cancel():
                 self._replies = [*(reply for reply in self._replies if not reply.done()), result]
-                reply = self._agent._handler.handle_request(HttpRequest("GET", f"/{operation}/{SERVICE}", b"", headers))
+                reply = self._agent._handler.handle_request(HttpRequest("GET", f"/{operation}/{service}", b"", headers))
                 if isinstance(reply, HttpReply):
                     result.set_result(reply)
                 else:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
 import pytest
@@ -26,6 +26,7 @@ from greenlet import getcurrent
 
 import rocinante.agents.affinity.agent
 import rocinante.client.backends.api  # noqa: F401  # the modules must be loaded before they are patched
+from rocinante.agents.balancer.synchronizer import DataPlaneSynchronizer
 from rocinante.agents.services import constants as agent_constants
 from rocinante.client import Client, blocking_primitives
 from rocinante.client.affinity.agent_affinity import AgentAffinity
@@ -39,9 +40,7 @@ from tests.sim.scheduler import EPOCH_NS, EventHandle, Scheduler, current_host
 
 _PATCHED_PACKAGES: Final = (
     "rocinante.client.",
-    "rocinante.agents.affinity.",
-    "rocinante.agents.services.",
-    "rocinante.agents.instance",
+    *(f"rocinante.agents.{name}" for name in ("affinity.", "balancer.", "haproxy.", "instance", "services.")),
 )
 _TICK_S: Final = 1.0
 """Replaces the interval at which an agent looks at its file, to save CPU time."""
@@ -152,10 +151,13 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "threading": _override(threading, Thread=AgentThread, Event=ClearableEvent, current_thread=getcurrent),
         "random": _override(random, Random=lambda: scheduler.random),
         "secrets": _override(secrets, token_bytes=lambda count=32: rng.randbytes(count), randbits=rng.getrandbits),
-        "socket": _override(socket, gethostname=lambda: current_host().name),
+        "socket": _override(socket, gethostname=lambda: current_host().facts.name),
         "os": _override(os, getpid=lambda: getattr(scheduler.current_host, "pid", 0)),
         "AgentAffinity": partial(AgentAffinity, env=env),
-        "KernelSocketTable": lambda: current_host().sockets,
+        "ProxySocketTable": lambda: current_host().sockets,
+        "read_host_facts": lambda: current_host().facts,
+        "DataPlaneSynchronizer": partial(DataPlaneSynchronizer, clock=scheduler.monotonic),
+        "uvloop": SimpleNamespace(new_event_loop=asyncio.get_running_loop),
         "HostResolver": _HostResolver,
         "check_backend": lambda backend, check, *_: current_host().check_backend(str(backend), check),
         "open_listeners": lambda _addresses, cleanup: current_host().listen(cleanup),

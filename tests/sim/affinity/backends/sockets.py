@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
+from rocinante.agents.proxy_sockets import ProxySocketTable
 from rocinante.agents.socket_table import IDLE_UNKNOWN_MS, Connections
 from rocinante.flows import Backend
 from tests.sim.affinity.backends.periods import Periods
@@ -39,11 +40,12 @@ class Socket:
     closed_s: float = math.inf
 
 
-class SimSocketTable:
-    """Implements `SocketTable`. It has the users' connections, the idle ones in the proxy's pool, and those of the
+class SimSocketTable(ProxySocketTable):
+    """Has the users' connections, the idle ones in the proxy's pool, and those of the
     proxy's own health checks."""
 
     def __init__(self, scheduler: Scheduler, pool_idle_s: float) -> None:
+        super().__init__()
         self.failing = Periods()
         """While a query fails."""
         self.has_checks = True
@@ -52,6 +54,9 @@ class SimSocketTable:
         self._pool_idle_s = pool_idle_s
         self._cookies = count(1)
         self._sockets: list[Socket] = []
+
+    def restore(self, *_: object) -> None:
+        """Does nothing, because all sockets are the proxy's."""
 
     def send_request(self, server: Server, *, is_sending: bool = False) -> Socket:
         """Sends a request on the connection that became idle last, or on a new one. It is in use until `release`."""

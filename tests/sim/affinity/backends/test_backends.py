@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 SEEDS = (31, 5, 10, 13, 22, 28, 36, 43, 46, 53, 55, 63, 67, 237)
 """A cheap selection that has all of `LABELS`."""
 REGRESSION_SEEDS = (
+    88200123,  # the vote of a crashed observer does not extend `moveAfter`
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
     1202163555,  # a lease starts with the response to a request that waited for a verdict
     384230640,  # connections renew their sessions while the listing of older sessions waits for the cluster

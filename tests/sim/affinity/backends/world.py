@@ -51,7 +51,8 @@ class World:
                 site.start()
             self.scheduler.run_until(START_S_MAX, self.fleet.is_replicating)
             assert self.fleet.is_replicating(), "the sites did not start"
-            self._populate(Path(directory))
+            self.directory = Path(directory)
+            self._populate(self.directory)
             try:
                 yield
             finally:

@@ -12,6 +12,7 @@ from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.health_check import CheckPacer
 from rocinante.agents.services.saved_state import ServiceState
 from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.records import BalancerIdentity
 from rocinante.backends.settings import BackendConfig, HealthCheckConfig, ServiceConfig
 from rocinante.backends.view import ServiceView
 from rocinante.formats.backends import BackendState
@@ -57,7 +58,9 @@ class Surroundings:
     async def run(self, *backends, rules=None, **settings):
         settings = {"check": HealthCheckConfig(interval_s=3600)} | settings
         config = ServiceConfig("web", tuple(map(BackendConfig, backends)), **settings)
-        monitor = BackendMonitor(config, self.store, self.state, mock.Mock(), CheckPacer(), INSTANCE, rules)
+        monitor = BackendMonitor(
+            config, self.store, self.state, mock.Mock(), CheckPacer(), BalancerIdentity(INSTANCE), rules
+        )
         await monitor.start(config)
         try:
             yield monitor

@@ -123,9 +123,9 @@ def test_files_with_a_queue_are_stale_if_they_may_not_reach_a_backend(added, is_
 def test_scan_counts_the_services_protocol_on_all_ports():
     extra = Backend(A.address, 4500)
     tables = {socket.IPPROTO_TCP: {A: {1: 0}, extra: {2: 0}}, socket.IPPROTO_UDP: {A: {3: 0}, extra: {4: 0}}}
-    scanner = ConnectionScanner()
-    scanner._table = mock.Mock()
-    scanner._table.list_connections = lambda peers, protocol, **_: {peer: tables[protocol][peer] for peer in peers}
+    scanner = ConnectionScanner(None, 1)
+    scanner.table = mock.Mock()
+    scanner.table.list_connections = lambda peers, protocol, **_: {peer: tables[protocol][peer] for peer in peers}
     configs = [replace(UDP, protocol=protocol, extra_ports=(4500,)) for protocol in (Protocol.TCP, Protocol.UDP)]
     orders = {mock.Mock(): ScanOrder([A], config) for config in (*configs, ServiceConfig("recipe", ()))}
     outcomes, _ = scanner._run_queries(orders, 0)

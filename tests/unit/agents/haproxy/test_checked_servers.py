@@ -6,6 +6,7 @@ import pytest
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
+from rocinante.backends.settings import RemoteProxy
 from rocinante.backends.verdicts import ServiceVerdict
 from rocinante.backends.view import ServiceView
 from rocinante.backends.votes import BackendVerdict
@@ -68,7 +69,7 @@ def test_next_process_ends_the_drain_of_its_predecessor(servers):
     [(DRAINING, b"drain up\n"), (DISABLED, b"maint\n"), (with_verdict(holds_sessions=True), b"drain up\n")],
 )
 def test_ready_ends_only_a_state_that_an_agent_has_set(view, response):
-    servers = CheckedServers([], 0)
+    servers = CheckedServers([(S2, False)], 0)
     assert servers.respond(PLAIN, ENABLED, 0) == b"up\n"
     assert servers.respond(PLAIN, view, 1) == response
     assert CheckedServers(servers.export(), 2).respond(PLAIN, ENABLED, 2) == b"ready up\n"
@@ -127,4 +128,8 @@ def test_only_names_in_an_empty_table_are_omitted(servers):
 def test_remote_haproxy_is_a_problem(servers):
     for now_s in (0, 1):
         servers.respond(S1._replace(peer="192.0.2.9", is_local=False), ENABLED, now_s)
-    assert servers.find_problem(1) == "HAProxy at 192.0.2.9 is outside the agent's network namespace"
+    assert (
+        servers.find_problem(1)
+        == "HAProxy at 192.0.2.9 is outside the agent's network namespace: see `--remote-proxy warn`"
+    )
+    assert not servers.find_problem(1, RemoteProxy.WARN)

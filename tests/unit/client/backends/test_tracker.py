@@ -7,9 +7,11 @@ from unittest import mock
 
 import pytest
 
+from rocinante.backends.policy import plan_from_view
+from rocinante.backends.report import PlanReport
 from rocinante.backends.verdicts import ServiceVerdict
 from rocinante.backends.view import ServiceView
-from rocinante.backends.votes import BackendEntry
+from rocinante.backends.votes import BackendEntry, BackendVerdict
 from rocinante.client.backends import tracker
 from rocinante.client.backends.connection_counts import ConnectionCounts
 from rocinante.errors import InvalidArgument
@@ -20,26 +22,30 @@ DRAINING = {A: BackendState.DRAINING}
 
 
 def test_count_is_unknown_just_after_each_change_of_state():
-    counts = ConnectionCounts()
-    assert [counts.select(DRAINING, now_s)[A] for now_s in (0, 0.9, 1)] == [None, None, 0]
-    assert [counts.select({A: BackendState.DISABLED}, now_s)[A] for now_s in (2, 3)] == [None, 0]
-    assert counts.select({}, 4) == {}
-    assert counts.select({A: BackendState.DISABLED}, 5) == {A: None}
+    report = PlanReport()
+
+    def count(states, now_s):
+        view = ServiceView(states=states)
+        report.counter.record_counts({}, now_s)
+        return report.build_entries(view, plan_from_view(view, [A, B]), [A, B], states, now_s)[A].connections
+
+    assert [count(DRAINING, now_s) for now_s in (0, 0.4, 0.5)] == [None, None, 0]
+    assert [count({A: BackendState.DISABLED}, now_s) for now_s in (2, 3)] == [None, 0]
+    assert count({}, 4) is None
+    assert count({A: BackendState.DISABLED}, 5) is None
 
 
-def test_only_changes_from_and_to_zero_are_reported_at_once():
+def test_only_changes_from_and_to_zero_wake_the_reporter():
     counts = ConnectionCounts()
-    counts.select(DRAINING, 0)
-    counts.select(DRAINING, 1)
+    counts.watch(DRAINING)
     with counts.count(A):
         assert counts.changed.is_set()
-        assert counts.select(DRAINING, 1.1) == {A: 1}
         counts.changed.clear()
         with counts.count(A), counts.count(B):
             assert not counts.changed.is_set()
-            assert [counts.select(DRAINING, now_s)[A] for now_s in (2, 6.2)] == [1, 2]
+            assert counts.watch(DRAINING) == {A: 2}
     assert counts.changed.is_set()
-    assert counts.select(DRAINING, 6.3) == {A: 0}
+    assert counts.watch(DRAINING) == {A: 0}
 
 
 @pytest.fixture
@@ -48,7 +54,7 @@ def track(monkeypatch):
     for name in ("StatusFollower", "StatusPublisher", "register_exit_hook"):
         monkeypatch.setattr(tracker, name, mock.Mock())
     monkeypatch.setattr(tracker.BackendTracker, "_report_counts", lambda _: None)
-    monkeypatch.setattr(tracker.constants, "BACKEND_COUNT_SETTLE_S", 0)
+    monkeypatch.setattr("rocinante.backends.constants.CONNECTION_SETTLE_S", 0)
 
     def create(counts_connections, **fields):
         tracker.StatusFollower().view = ServiceView(is_loaded=True, is_current=True, **fields)
@@ -99,3 +105,13 @@ def test_forked_child_does_not_count_the_connections_of_its_parent(track):
             report()
             assert report().args[0][A].connections == 1
     assert report().args[0][A].connections == 0
+
+
+@pytest.mark.parametrize("holds_sessions", [False, True])
+def test_only_the_plan_keeps_serving_if_all_backends_are_down(track, holds_sessions):
+    status, _ = track(False, verdict=ServiceVerdict(dict.fromkeys([A, B], BackendVerdict(True, holds_sessions))))
+    status.set_backends([A, B])
+    assert not status.gets_new_sessions(A)
+    assert status.keeps_sessions(A) == holds_sessions
+    assert status.get_plan().targets == (A, B)
+    assert not status.get_plan().ending

@@ -6,7 +6,7 @@ import pytest
 
 from rocinante.backends.records import BackendIntent, BalancerReport, encode_intent, encode_report, extract_votes
 from rocinante.backends.verdicts import ServiceVerdict, encode_verdict
-from rocinante.backends.view import ServiceView, StatusRecord, StatusRecords, ViewBuilder
+from rocinante.backends.view import StatusRecord, StatusRecords, ViewBuilder
 from rocinante.backends.votes import BackendEntry, BackendVerdict, Vote
 from rocinante.flows.session import StatusKind
 from rocinante.formats.backends import BackendState
@@ -136,11 +136,3 @@ def test_self_drain_lasts_until_the_observers_have_reconnected():
     balancer.store(encode_verdict("web", "dc1", ServiceVerdict()))
     assert balancer.update(100).verdict.self_drained == {ADDRESS}
     assert not balancer.update(105).verdict.self_drained
-
-
-def test_balancer_avoids_self_drained_backends_only_while_it_has_another():
-    verdict = DOWN._replace(self_drained=frozenset("ab"))
-    view = ServiceView(is_loaded=True, is_current=True, states={"drained": BackendState.DRAINING}, verdict=verdict)
-    assert view.find_self_drained(["a", "c"]) == {"a"}
-    assert not view.find_self_drained(["a", "b", "drained", ADDRESS])
-    assert not view._replace(is_current=False).find_self_drained(["a", "c"])

@@ -8,7 +8,14 @@ from unittest import mock
 
 import pytest
 
-from rocinante.backends.records import ABSENCE_MS_MAX, OBSERVER_LIFETIME_MS, RESTART_MS, decode_report
+from rocinante.backends.records import (
+    ABSENCE_MS_MAX,
+    OBSERVER_LIFETIME_MS,
+    PYTHON_BALANCER,
+    RESTART_MS,
+    BalancerIdentity,
+    decode_report,
+)
 from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client.backends import publisher
 from rocinante.client.backends.follower import StatusFollower
@@ -22,7 +29,9 @@ def test_lost_votes_are_written_again(monkeypatch):
     flows = mock.Mock(put=lambda records, **_: writes.put({record.original.source_port for record in records}))
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
     monkeypatch.setattr(publisher, "seconds_until_report", lambda *_: 3600)
-    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1)
+    writer = publisher.StatusPublisher(
+        mock.Mock(**{"caller.closed": False}), "web", PYTHON_BALANCER, BalancerIdentity(1)
+    )
     try:
         for digest, disruptions, has_votes in [(0, 0, True), (1, 0, False), (2, 1, True)]:
             writer.publish({}, digest, disruptions=disruptions, check_timeout_s=1)
@@ -37,7 +46,9 @@ def test_report_is_repeated_soon_once_it_skips_no_more_repetitions(monkeypatch):
     writes = Queue()
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: mock.Mock(put=lambda records, **_: writes.put(records)))
     monkeypatch.setattr(publisher, "seconds_until_report", lambda _, skipped: 3600 * skipped)
-    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1)
+    writer = publisher.StatusPublisher(
+        mock.Mock(**{"caller.closed": False}), "web", PYTHON_BALANCER, BalancerIdentity(1)
+    )
     try:
         for skipped, count in [(7, 1), (0, 3)]:
             writer.publish({}, 0, disruptions=0, skipped_repetitions=skipped)
@@ -50,7 +61,7 @@ def test_report_is_repeated_soon_once_it_skips_no_more_repetitions(monkeypatch):
 def test_agent_that_stops_keeps_its_objections_and_leaves_its_check_group(monkeypatch):
     flows = mock.Mock()
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
-    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1, is_persistent=True)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", BalancerIdentity(1))
     entries = {"a": BackendEntry(Vote.PASSING), "b": BackendEntry(Vote.DEAD)}
     writer.publish(entries, 0, disruptions=0, check_timeout_s=1, check_group=7)
     writer.close(TIMEOUT_S)
@@ -65,7 +76,7 @@ def test_report_outlives_its_agent_while_the_proxy_may_have_users(monkeypatch, i
     flows = mock.Mock(put=lambda _, ttl, **__: lifetimes_ms.put(1000 * ttl))
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
     monkeypatch.setattr(publisher, "seconds_until_report", lambda *_: 3600)
-    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", 1, is_persistent=True)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", BalancerIdentity(1))
     writer.publish({}, 0, disruptions=0, check_timeout_s=1)
     running = [lifetimes_ms.get(timeout=TIMEOUT_S) for _ in range(2)]
     writer.close(TIMEOUT_S, is_serving=is_serving)

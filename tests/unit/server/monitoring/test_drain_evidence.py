@@ -15,7 +15,7 @@ from rocinante.backends.records import (
     RESTART_MS,
     parse_backend_address,
 )
-from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.backends.votes import BackendEntry, Loss, Vote
 from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backends import BackendHealth, BackendState, BackendUsage
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -104,7 +104,7 @@ def test_status_says_where_sessions_remain_and_when_they_can_end(fleet):
 def test_dead_backend_is_waited_for_only_while_it_holds_its_sessions(fleet, holds_sessions):
     fleet.add_session("ann")
     for instance in 1, 2:
-        fleet.confirm(instance, DEAD._replace(connections=1, holds_sessions=holds_sessions))
+        fleet.confirm(instance, DEAD._replace(connections=1, loss=Loss.CONNECTIONS, holds_sessions=holds_sessions))
     fleet.publish()
     assert fleet.get_backend().health is BackendHealth.DOWN
     assert fleet.is_safe() is not holds_sessions

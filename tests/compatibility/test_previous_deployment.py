@@ -1,0 +1,77 @@
+"""Runs the deployment script of the previous release's manual, with that release's files for HAProxy and nginx."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+
+from rocinante.client import Client
+from tests.compatibility.released import PREVIOUS_RELEASE, export_release, extract_release
+from tests.integration.agents.affinity import generated, harness
+from tests.integration.agents.affinity.harness import Site, load_recipe, send, web_service
+from tests.support.cluster import Cluster
+from tests.support.polling import wait_until
+from tests.support.tools import requires
+
+pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeout(400)]
+
+
+@pytest.fixture
+def previous_files(tmp_path, monkeypatch):
+    """Makes the harness use the manual and the generator of the previous release."""
+
+    def generate(services, *arguments):
+        command = [sys.executable, "-m", "rocinante", "agent", "affinity", "config", f"--services={services}"]
+        return subprocess.check_output([*command, *arguments], cwd=extract_release(PREVIOUS_RELEASE), text=True)
+
+    export_release(PREVIOUS_RELEASE, tmp_path, "docs")
+    monkeypatch.setattr(harness, "MANUALS", [tmp_path / "docs" / f"{name}.md" for name in ("sessions", "backends")])
+    monkeypatch.setattr(generated, "generate", generate)
+
+
+def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(previous_files, tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("nodes"), 1) as cluster, Site(tmp_path_factory.mktemp("site")) as site:
+        cluster.start()
+        cluster.wait_leader()
+        client = site.enter_context(Client(cluster.endpoints()))
+        apps = site.start_apps(3)
+        services = web_service(apps, cookie="route", issued=True, ttl="5s")
+
+        def add_hosts():
+            agent = site.start_agent(client.endpoints, services, is_managed=True)
+            checks, peer_port = site.start_haproxy_agent(client.endpoints)
+            haproxy = site.start_haproxy(checks, peer_port, [app.port for app in apps])
+            return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
+
+        with chdir(extract_release(PREVIOUS_RELEASE)):
+            nginx, agent, haproxy, checks = add_hosts()
+        wait_until(lambda: [item.balancers for item in client.backends.list()] == [2])
+        first = send(nginx.port).headers
+        cookie = {"Cookie": first["Set-Cookie"].partition(";")[0]}
+        for process in agent, checks:  # they crash, and return as this release
+            process.kill()
+            process.start()
+        new_nginx, *_ = add_hosts()
+        for proxy in nginx, new_nginx:
+            assert send(proxy.port, "/", cookie).headers["X-Served-By"] == first["X-Served-By"]
+        wait_until(lambda: client.backends.list()[0].balancers > 4, poll_s=0.2)
+        wait_until(lambda: client.backends.list()[0].balancers == 4, poll_s=0.5)
+
+        nginx.kill()
+        haproxy.stop()
+        for process in agent, checks:
+            process.process.terminate()
+
+        script = load_recipe("deploy.sh", backend_ports=[app.port for app in apps])
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        environment = os.environ | {"ROCINANTE_CLUSTER": cluster.endpoint(1), "PATH": path}
+        command = ["timeout", "180", "sh", "-c", f"restart_app() {{ :; }}\n{script}"]
+        output = subprocess.check_output(command, env=environment, text=True)
+        assert re.findall(r"(\S+) is draining in web, and safe to stop", output) == [app.address for app in apps]
+        assert send(new_nginx.port).status == 200

@@ -1,0 +1,1 @@
+"""Simulates every kind of balancer, with several services and a changing fleet."""
