@@ -55,8 +55,9 @@ class DeadlinePlanner:
             return None
         disabled = intent._replace(state=BackendState.DISABLED)
         if status := next((status for status in statuses if status.address == intent.address), None):
+            sessions = None if status.waiting_for and not status.sessions else status.sessions  # some may be unstored
             disabled = disabled._replace(
-                cut_sessions=status.sessions and min(status.sessions, CUT_COUNT_MAX),
+                cut_sessions=sessions and min(sessions, CUT_COUNT_MAX),
                 cut_connections=status.connections and min(status.connections, CUT_COUNT_MAX),
             )
         return DeadlineWrite(replace(encode_intent(disabled), updated_ms=times_ms(flow.value)[1] + 1), data)

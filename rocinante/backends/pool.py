@@ -461,7 +461,8 @@ class BackendPool:
         now_s = now.monotonic_s
         if record.health is not Health.RISING:
             log.warning("backend %s of %s failed its check: %s", record.backend, self.config.name, result.cause)
-        if record.state is BackendState.ENABLED and not record.drains_itself:  # restarts during a drain are intended
+        may_be_enabled = record.state is BackendState.ENABLED or not self.is_connected
+        if may_be_enabled and not record.drains_itself:  # restarts during a drain are intended
             recent = (time_s for time_s in record.failures_s if now_s - time_s <= constants.FLAPPING_WINDOW_S)
             record.failures_s = (*recent, now_s)[-constants.FLAPPING_FAILURES :]
         if len(record.failures_s) == constants.FLAPPING_FAILURES and not record.is_flapping:

@@ -66,7 +66,11 @@ class OwnedSite(Site):
         sessions, connections = self.counts
         backends = [
             SimpleNamespace(
-                address=name, is_usable=self.get_state(name) is ENABLED, sessions=sessions, connections=connections
+                address=name,
+                is_usable=self.get_state(name) is ENABLED,
+                sessions=sessions,
+                connections=connections,
+                waiting_for=[],
             )
             for name in ADDRESSES
         ]
