@@ -10,6 +10,7 @@ AGENT_RETRY_PAUSE_S: Final = 0.2
 AGENT_RETRY_PAUSE_S_MAX: Final = 2.0
 TASK_POLL_S: Final = 0.25
 """Interval at which `AgentDriver` checks whether any of its periodic tasks is due."""
+WATCHDOG_INTERVAL_S: Final = 1.0
 STATUS_INTERVAL_S: Final = 5.0
 """Interval at which an agent sends its status to systemd and checks whether a health report is due."""
 CONTROL_CONNECTIONS_MAX: Final = 32

@@ -28,7 +28,7 @@ class HostFacts(NamedTuple):
     namespace: str
     """The boot ID and the network namespace, or "" if a unit hides them."""
     addresses: tuple[str, ...]
-    """What tells the host apart from a clone with its name."""
+    """What distinguishes the host from a clone with its name."""
 
 
 def derive_identity(client: Client, listeners: Iterable[str]) -> BalancerIdentity:

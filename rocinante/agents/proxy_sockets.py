@@ -22,7 +22,7 @@ from rocinante.agents.socket_table import (
     Owner,
     find_peer_owner,
     list_cookies,
-    list_listening_cgroups,
+    list_listening_owners,
 )
 from rocinante.flows import Backend
 
@@ -74,7 +74,7 @@ class ProxySocketTable(KernelSocketTable):
         self, found: Mapping[Backend, ConnectionsByOwner], protocol: int
     ) -> Mapping[Backend, Connections]:
         callers = set(filter(None, self.callers.copy()))
-        list_listening = cache(list_listening_cgroups)
+        list_listening = cache(lambda: {cgroup for _, cgroup in list_listening_owners()})
         selected: dict[Backend, dict[int, int]] = {}
         doubts = {key: users for key, users in self._doubts.items() if key[0] not in found or key[1] != protocol}
         for backend, by_owner in found.items():

@@ -10,6 +10,7 @@ connection. The metrics are also served on a Unix socket and a TCP port (control
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 import uvloop
 from sdnotify import SystemdNotifier
 
-from rocinante.agents.constants import STATUS_INTERVAL_S, TASK_POLL_S
+from rocinante.agents.constants import STATUS_INTERVAL_S, TASK_POLL_S, WATCHDOG_INTERVAL_S
 from rocinante.agents.control_server import ControlResponse, ControlServer, listen_tcp, listen_unix
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics
@@ -108,6 +109,7 @@ class AgentDriver(Generic[ClusterT]):
     async def serve(self) -> None:
         """Runs the agent on the caller's event loop until it stops. Raises `AgentError`."""
         servers: list[ControlServer] = []
+        watchdog = asyncio.create_task(self._feed_watchdog()) if "WATCHDOG_USEC" in os.environ else None
         try:
             self._open_servers(servers)
             await self.agent.start()
@@ -122,8 +124,16 @@ class AgentDriver(Generic[ClusterT]):
             try:
                 await self.agent.stop(lambda: self._should_abort)
             finally:
+                if watchdog is not None:
+                    watchdog.cancel()
                 for server in servers:
                     server.close()
+
+    async def _feed_watchdog(self) -> None:
+        """Shows systemd that the event loop runs. It is a task of its own, so that it never waits for the cluster."""
+        while True:
+            self._systemd.notify("WATCHDOG=1")
+            await asyncio.sleep(WATCHDOG_INTERVAL_S)
 
     def collect_metrics(self) -> AgentMetrics:
         """Returns a snapshot of the agent's metrics."""

@@ -9,11 +9,12 @@ import os
 import socket
 import struct
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Container, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import lru_cache, reduce
+from itertools import product
 from operator import or_
-from typing import Final
+from typing import Final, Protocol
 
 from rocinante.flows import Backend
 from rocinante.limits import KIB
@@ -26,7 +27,6 @@ IDLE_UNKNOWN_MS: Final = 2**32 - 1
 Owner = tuple[int, int]
 """The user ID and the cgroup ID of a socket. The latter is 0 if it is unknown, as before Linux 5.8."""
 ConnectionsByOwner = defaultdict[Owner, dict[int, int]]
-_ConnectionsByPeer = Mapping[tuple[bytes, bytes], ConnectionsByOwner]
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _DUMP_REQUEST: Final = 0x301
@@ -89,6 +89,16 @@ class KernelSocketTable:
     ) -> Mapping[Backend, Connections]:
         return {backend: reduce(or_, by_owner.values() or [{}]) for backend, by_owner in found.items()}
 
+    def list_destinations(self, ports: Container[int]) -> list[Backend]:
+        """Returns the remote ends of all connections to these ports, as far as they can be read. Blocks."""
+        destinations = []
+        for family, protocol in product((socket.AF_INET, socket.AF_INET6), (socket.IPPROTO_TCP, socket.IPPROTO_UDP)):
+            found = _Destinations(ports)
+            with suppress(OSError):  # the scans then fail too
+                _dump(struct.pack("=BBBxI48x", family, protocol, 0, _STATES), found)
+            destinations += [Backend(_shorten(address, family), port) for port, address in sorted(found.peers)]
+        return destinations
+
     def count_peers(self) -> Counter[bytes]:
         """Returns the number of TCP connections with each remote address, in either direction. An IPv4 address has four
         bytes. Blocks, and raises OSError."""
@@ -97,9 +107,27 @@ class KernelSocketTable:
             by_peer = _AllPeers()
             _dump(struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, _STATES | _CLOSE_WAIT), by_peer)
             for address, by_owner in by_peer.by_address.items():
-                short = address[:4] if family == socket.AF_INET else address.removeprefix(_MAPPED_PREFIX)
-                counts[short] += sum(map(len, by_owner.values()))
+                counts[_shorten(address, family)] += sum(map(len, by_owner.values()))
         return counts
+
+
+def _shorten(address: bytes, family: int) -> bytes:
+    return address[:4] if family == socket.AF_INET else address.removeprefix(_MAPPED_PREFIX)
+
+
+class _Collector(Protocol):
+    def get(self, peer: tuple[bytes, bytes], /) -> ConnectionsByOwner | None:
+        """Returns where a dump adds the sockets with this remote port and address, or None to skip them."""
+
+
+class _Destinations:
+    def __init__(self, ports: Container[int]) -> None:
+        self._ports = ports
+        self.peers: set[tuple[int, bytes]] = set()
+
+    def get(self, peer: tuple[bytes, bytes]) -> None:
+        if (port := int.from_bytes(peer[0])) in self._ports:
+            self.peers.add((port, peer[1]))
 
 
 class _AllPeers:
@@ -127,9 +155,9 @@ def list_cookies(protocol: int) -> set[int]:
     return set[int]().union(*(connections for _, connections in _list_sockets(protocol, _STATES)))
 
 
-def list_listening_cgroups() -> set[int]:
-    """Returns the cgroups that have a listening TCP socket. Raises OSError."""
-    return {cgroup for (_, cgroup), _ in _list_sockets(socket.IPPROTO_TCP, _LISTEN)}
+def list_listening_owners() -> set[Owner]:
+    """Returns the owners of the listening TCP sockets. Raises OSError."""
+    return {owner for owner, _ in _list_sockets(socket.IPPROTO_TCP, _LISTEN)}
 
 
 def find_peer_owner(connection: socket.socket) -> Owner | None:
@@ -213,7 +241,7 @@ def _build_filter(backends: Collection[Backend]) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _REQUEST_BYTECODE) + program
 
 
-def _dump(request: bytes, by_peer: _ConnectionsByPeer | _AllPeers, flags: int = _DUMP_REQUEST) -> None:
+def _dump(request: bytes, by_peer: _Collector, flags: int = _DUMP_REQUEST) -> None:
     buffer = memoryview(bytearray(_DATAGRAM_BYTES_MAX))
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
         netlink.settimeout(_TIMEOUT_S)
@@ -222,7 +250,7 @@ def _dump(request: bytes, by_peer: _ConnectionsByPeer | _AllPeers, flags: int = 
             pass
 
 
-def _parse_datagram(data: memoryview, by_peer: _ConnectionsByPeer | _AllPeers) -> bool:
+def _parse_datagram(data: memoryview, by_peer: _Collector) -> bool:
     """Adds the sockets in a datagram to their backends. Returns whether the dump is complete. Raises OSError.
 
     Nearly all messages have the same length and layout, so each run of them is unpacked with one format."""

@@ -13,12 +13,12 @@ What a balancer decides:
     policy               which backends get new sessions, and which keep theirs
     balancing            spreads the clients without a key among them
     flow_planner         extends the policy to the flows of a kernel
-    report               what the balancer says and confirms
+    report               what the balancer reports and confirms
     connection_report    its connections, by the rules of `connection_counter`
 
 What a node decides:
 
-    index, status        what all balancers say about each backend
+    index, status        what all balancers report about each backend
     verdict_planner      the records that a leader writes
     upkeep               when a balancer or datacenter is no longer waited for
     evidence             what the balancers have confirmed, and still use

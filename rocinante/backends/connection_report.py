@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Container, Iterable, Mapping
+from itertools import islice
 from typing import Final
 
 from rocinante.backends import constants
@@ -71,6 +72,12 @@ class ConnectionReport:
     def lacks_a_count(self) -> bool:
         """Whether the next scans will give a drained or disabled backend its first count."""
         return not self.counter.problem and any(self.counter.get_count(item) is None for item in self._pool.states)
+
+    def adopt(self, destinations: Iterable[Backend]) -> None:
+        """Counts the connections that a process without saved state finds on the service's ports. Their backend may
+        have left the service while no agent ran."""
+        ports = {item.address.port for item in self._pool.config.backends}
+        self._connected.update(islice((item for item in destinations if item.port in ports), constants.BACKENDS_MAX))
 
     def list_backends(self) -> set[Backend]:
         """Returns all backends to which the proxy may have a connection for this service."""

@@ -88,7 +88,7 @@ class BalancerIdentity(NamedTuple):
     host_marks: tuple[int, ...] = ()
     """Hashes of which at least one is the same after a reboot, and none on a clone."""
     listeners: int = 0
-    """Tells apart the agents of one host."""
+    """Distinguishes the agents of one host."""
     former_instance: int = 0
     """The `instance` that it had up to 0.8.0."""
 

@@ -25,14 +25,9 @@ pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeou
 @pytest.fixture
 def previous_files(tmp_path, monkeypatch):
     """Makes the harness use the manual and the generator of the previous release."""
-
-    def generate(services, *arguments):
-        command = [sys.executable, "-m", "rocinante", "agent", "affinity", "config", f"--services={services}"]
-        return subprocess.check_output([*command, *arguments], cwd=extract_release(PREVIOUS_RELEASE), text=True)
-
     export_release(PREVIOUS_RELEASE, tmp_path, "docs")
     monkeypatch.setattr(harness, "MANUALS", [tmp_path / "docs" / f"{name}.md" for name in ("sessions", "backends")])
-    monkeypatch.setattr(generated, "generate", generate)
+    monkeypatch.setattr(generated, "generate", generated.generate_with_previous_release)
 
 
 def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(previous_files, tmp_path_factory):

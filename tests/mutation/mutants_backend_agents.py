@@ -116,7 +116,7 @@ _HEALTH: Final = _define(
     ),
     (
         "restarts during a drain count as flapping",
-        *(_POOL, "if record.state is BackendState.ENABLED and not", "if not"),
+        *(_POOL, "if may_be_enabled and not", "if not"),
         "rare_failures_and_restarts_during_a_drain_are_not_flapping",
     ),
     (

@@ -170,5 +170,5 @@ BACKEND_SIMULATION: Final = (
         test="test_drains.py::test_enable_wins_over_a_deadline_that_passes_in_a_partitioned_datacenter",
     ),
     _mutant("a deadline reports no cut connection", _DEADLINES, "min(status.connections, CUT_COUNT_MAX)", "0", seed=14),
-    _mutant("a deadline reports no cut session", _DEADLINES, "min(status.sessions, CUT_COUNT_MAX)", "0", seed=14),
+    _mutant("a deadline reports no cut session", _DEADLINES, "min(sessions, CUT_COUNT_MAX)", "0", seed=14),
 )

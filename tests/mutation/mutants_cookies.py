@@ -32,9 +32,8 @@ COOKIES: Final = (
     ),
     *_define(
         "issued_cookies::withheld_cookie_is_suspected_only_in_cross_site_requests",
-        ("a POST counts as a link", _BROWSERS, ' and not headers.get(b"origin")', ""),
         ("Origin is ignored", _BROWSERS, 'if origin := headers.get(b"origin"):', 'if origin := b"":'),
-        ("a link has Strict cookies", _BROWSERS, '(same_site == "strict" or not is_link)', "not is_link"),
+        ("a link has Strict cookies", _BROWSERS, 'site == b"cross-site"', "False"),
     ),
     *_define(
         "issued_cookies::withheld_cookie_is_not_replaced_and_the_next_post_arrives",
@@ -71,7 +70,7 @@ COOKIES: Final = (
     ),
     *_define(
         "issued_cookies::cookies_are_compatible_with_the_previous_release",
-        ("a cookie of 0.7.0 is foreign", _COOKIES, " and value.startswith((_MARKER, _COPY_MARKER))", ""),
+        ("a cookie of 0.7.0 is foreign", _COOKIES, " and value.startswith((_PREFIX, _COPY_PREFIX))", ""),
     ),
     *_define(
         "issued_cookies::moved_session_stays_after_its_record_expires",
@@ -84,7 +83,7 @@ COOKIES: Final = (
     ),
     *_define(
         "issued_cookies::reissued_cookie_wins_over_its_predecessor_with_another_path",
-        ("a superseded cookie counts", _ISSUED, " if not _is_superseded(key, suffixes)", ""),
+        ("a superseded cookie counts", _ISSUED, " if is_marker(key) or not _is_superseded(key, suffixes)", ""),
     ),
     *_define(
         "issued_cookies::cookie_is_not_reissued_for_a_substitute_or_a_draining_backend",

@@ -34,7 +34,7 @@ spec:
           command:
             - sh
             - -ec
-            - rocinante agent affinity config nginx --part upstreams >/generated/rocinante.conf
+            - rocinante agent affinity config nginx --part upstreams --fallback --no-guess --routes-dir /routes >/generated/rocinante.conf
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -47,7 +47,14 @@ spec:
           image: rocinante
           imagePullPolicy: IfNotPresent
           restartPolicy: Always
-          args: [agent, affinity, --quiet, --state-dir, /var/lib/rocinante]
+          args: [agent, affinity, --quiet, --state-dir, /var/lib/rocinante, --use-last-valid, --routes-dir, /routes,
+                 --metrics, "0.0.0.0:9082"]
+          # Restarts a frozen agent. Unlike /ready, this path also succeeds while the cluster is down.
+          livenessProbe:
+            httpGet: {path: /status, port: 9082}
+            initialDelaySeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 3
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -68,6 +75,7 @@ spec:
             - {name: agent, mountPath: /etc/rocinante, readOnly: true}
             - {name: run, mountPath: /run/rocinante-affinity}
             - {name: state, mountPath: /var/lib/rocinante}
+            - {name: routes, mountPath: /routes}
       containers:
         - name: nginx
           # The stop signal of this image is SIGQUIT, after which nginx serves its open connections until they end.
@@ -93,6 +101,7 @@ spec:
           volumeMounts:
             - {name: site, mountPath: /etc/nginx/site, readOnly: true}
             - {name: generated, mountPath: /etc/nginx/generated, readOnly: true}
+            - {name: routes, mountPath: /routes, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: agent
@@ -106,6 +115,7 @@ spec:
         - name: site
           configMap: {name: nginx}
         - {name: generated, emptyDir: {}}
+        - {name: routes, emptyDir: {}}
         - {name: run, emptyDir: {}}
         - {name: state, emptyDir: {}}
         - {name: tmp, emptyDir: {}}

@@ -12,6 +12,9 @@ connection_scanner   reads the kernel's socket table for all services
 service_connections  applies each scan to one service, with the next module and agents/session_holds.py
 idle_sessions        finds the held sessions that are no load
 callers              identifies the proxy
+fallback             accounts for a proxy that serves without the agent
+route_directory      the files that such a proxy reads
+nginx_check          finds the settings of a site that do not work with the agent, using `nginx_dump`
 stale_files          notices generated files that no longer match a service
 proxy_identity       finds out which files have sent a request
 proxy_config         generates the configurations of nginx, Caddy and Envoy

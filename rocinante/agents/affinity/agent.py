@@ -22,8 +22,10 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
 from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+from rocinante.agents.affinity.fallback import ProxyFallback
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
+from rocinante.agents.affinity.route_directory import RouteDirectory, plan_routes
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
@@ -53,6 +55,8 @@ class AffinityAgentOptions:
     startup_wait_s: float = service_constants.STARTUP_WAIT_S
     cluster_wait_s: float = service_constants.CLUSTER_WAIT_S
     state_directory: Path | None = None
+    routes_directory: Path | None = None
+    uses_last_valid: bool = False
 
 
 class AffinityAgent(Agent[Client]):
@@ -72,7 +76,10 @@ class AffinityAgent(Agent[Client]):
             parse_local_address(address)
         self._options = options
         self._report = report
-        self._file = ServiceFile(options.services, load_services, watcher)
+        self._file = ServiceFile(
+            options.services, load_services, watcher, options.state_directory if options.uses_last_valid else None
+        )
+        self._routes = RouteDirectory(options.routes_directory) if options.routes_directory else None
         self._warnings: list[str] = []
         runtime_options = RuntimeOptions(
             constants.PROGRAM, options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
@@ -113,6 +120,11 @@ class AffinityAgent(Agent[Client]):
         if is_restart:
             await asyncio.gather(*(service.monitor.refresh_states() for service in self._services))
             await self._listen()
+        else:
+            ports = {item.address.port for config in self.configs.values() for item in config.backends}
+            destinations = self._scanner.table.list_destinations(ports)
+            for service in self._services:
+                service.monitor.connections.adopt(destinations)
         await asyncio.gather(*map(self._runtime.start_service, self._services))
         if not is_restart:
             await self._listen()
@@ -143,8 +155,23 @@ class AffinityAgent(Agent[Client]):
         self._handler.missing_services.advance(self._routers, time.monotonic())
         for router in self._routers.values():
             router.proxy_files.advance(time.monotonic())
+            router.fallback.advance(time.monotonic())
         await self._runtime.maintain(self._services)
+        await self._publish_routes()
         return True
+
+    async def _publish_routes(self) -> None:
+        if self._routes is not None:
+            now_s = time.monotonic()
+            routes = {
+                item.config.name: plan_routes(item.pool, now_s) for item in self._services if item.config.is_issued
+            }
+            if routes != self._routes.written:
+                await asyncio.to_thread(self._routes.write, routes)
+
+    @property
+    def _shared_problem(self) -> str:
+        return self._file.problem or self._runtime.database.problem or (self._routes.problem if self._routes else "")
 
     async def stop(self, _should_abort: Callable[[], bool]) -> None:
         """Sends the last writes, completes the requests in progress, and closes the affinities."""
@@ -191,13 +218,15 @@ class AffinityAgent(Agent[Client]):
         def get_problem() -> str:
             router = self._routers.get(config.name)
             own = (self._describe_stale_files([router]) or router.service.monitor.problem) if router else ""
-            return self._file.problem or self._runtime.database.problem or own
+            return self._shared_problem or own
 
         base, state = self._runtime.create_service(config, get_problem)
         service = SessionService(config, base.store, base.monitor)
         service.monitor.connections.counter.describe_owners = self._scanner.table.describe_owners
         self._scanner.services[config.name] = ServiceConnections(service, state)
-        return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning))
+        fallback = ProxyFallback(service.pool, state.load_fallback(), state.save_fallback)
+        fallback.advance(time.monotonic())
+        return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning), fallback)
 
     def _describe_stale_files(self, routers: Iterable[RequestRouter]) -> str:
         """A service that the agent lacks, or may not use, has no report, so all others carry its problem."""
@@ -208,12 +237,14 @@ class AffinityAgent(Agent[Client]):
 
     async def _close_service(self, service: SessionService) -> None:
         is_serving = await self._scanner.remove(service.config.name)
+        if not is_serving and (router := self._routers.get(service.config.name)):
+            is_serving = router.fallback.may_be_serving(self._scanner.table.callers)
         await self._runtime.close_service(service, is_serving=is_serving)
 
     def collect_metrics(self) -> AffinityMetrics:
         services = self._services
         problems = (f"{service.config.name}: {problem}" for service in services if (problem := service.problem))
-        why = self._file.problem or self._runtime.database.problem or next(problems, "")
+        why = self._shared_problem or next(problems, "")
         why = why or self._describe_stale_files(self._routers.values())
         stale = [name for name, router in self._routers.items() if router.proxy_files.problem]
         stale += self._handler.missing_services.names

@@ -20,6 +20,12 @@ _PLAIN_ATTRIBUTES: Final = "Path=/; HttpOnly"
 _LOCAL_HOST: Final = re.compile(rb"(?i)(?:(?:.*\.)?localhost\.?|127\.[\d.]+|\[::1\])(?::\d+)?")
 
 
+def list_marker_attributes(config: ServiceConfig) -> tuple[str, str]:
+    """Returns the attributes with which a proxy sets a marker, without and with TLS."""
+    configured = config.cookie_attributes
+    return configured or _PLAIN_ATTRIBUTES, configured or _TLS_ATTRIBUTES
+
+
 def choose_attributes(config: ServiceConfig, request: HttpRequest) -> str:
     """Returns the attributes for a cookie of the agent. By default, a browser sends it as widely as it can, because
     every request with the application's cookie needs it, and it grants no access."""
@@ -42,14 +48,13 @@ def parse_attributes(text: str) -> Mapping[str, str]:
 
 def may_withhold_cookie(config: ServiceConfig, request: HttpRequest) -> bool:
     """Returns whether the browser may hold a cookie of the agent that it did not send with this request. That includes
-    the default cookie with TLS, which 0.7.0 issued with SameSite=Lax."""
+    the default cookie, because the site's proxy may have made it SameSite=Strict."""
     same_site = _get_same_site(config)
     headers = request.headers
     if same_site == "none":
         return False
     if site := headers.get(b"sec-fetch-site"):
-        is_link = headers.get(b"sec-fetch-dest") == b"document" and not headers.get(b"origin")
-        return site == b"cross-site" and (same_site == "strict" or not is_link)
+        return site == b"cross-site"
     if origin := headers.get(b"origin"):  # every POST has it
         return _strip_port(origin.partition(b"://")[2]) != _strip_port(headers.get(b"x-forwarded-host", b"?"))
     # Nothing distinguishes a link on another site from a typed address.

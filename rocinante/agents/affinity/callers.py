@@ -1,5 +1,5 @@
 """Identifies the agent's callers. If a proxy is in another network namespace, the agent cannot see its connections,
-and must not report zero. Otherwise its owner tells them from those of other programs."""
+and must not report zero. Otherwise its owner distinguishes them from those of other programs."""
 
 from __future__ import annotations
 

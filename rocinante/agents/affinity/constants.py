@@ -35,6 +35,11 @@ COOKIE_VALUES_MAX: Final = 6
 
 PROXY_WAIT_S: Final = 15
 """Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
+FALLBACK_WAIT_MS: Final = 800
+"""The same if it can route the cookie itself."""
+FALLBACK_RESPONSE_S: Final = 0.5
+"""Time after which the agent gives such a proxy the session's current backend, instead of waiting for a verdict."""
+DEFAULT_ROUTES_DIRECTORY: Final = "/var/cache/rocinante-routes"
 DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
 DEFAULT_RELAY_ADDRESS: Final = "127.0.0.1:8083"
 UDP_IDLE_S_MAX: Final = 600

@@ -4,7 +4,7 @@ A session is stored only when its cookie returns, so that clients without cookie
 itself identifies the backend that served the first request, in every datacenter and also while the cluster is down.
 Its value is 45 bytes in URL-safe Base64:
 
-     3  a marker, which also records whether the browser needs a recent copy (issued_cookies.py)
+     3  a prefix, which also records whether the browser needs a recent copy (issued_cookies.py)
      3  a hash of the service's name
     10  random bytes, which a reissued cookie keeps
      4  the time of issue, in seconds since 1970
@@ -12,6 +12,9 @@ Its value is 45 bytes in URL-safe Base64:
      9  a hash of the preceding bytes and the backend's address
 
 The first three fields are the *nonce*. Agents of 0.7.0 fill all of it with random bytes, and do not interpret it.
+
+A *marker* is the value that a proxy sets without the agent. Its random bytes and its time are zero, so all users of a
+backend share it. It is never stored: the agent replaces it with a personal cookie for that backend.
 
 A stored session always overrides the cookie. The last field has no secret: it rejects an edited cookie, unless the
 client knows the backend's address. Even then, a cookie can only name a backend of the service."""
@@ -43,8 +46,8 @@ _RANDOM_BYTES: Final = 10
 _DIGEST_BYTES: Final = 9
 _LAYOUT: Final = struct.Struct(f">{_NONCE_BYTES}sI16s{_DIGEST_BYTES}s")
 _VALUE_PATTERN: Final = re.compile(rb"[-\w]{60}")
-_MARKER: Final = b"Rc1a"
-_COPY_MARKER: Final = b"Rc1b"
+_PREFIX: Final = b"Rc1a"
+_COPY_PREFIX: Final = b"Rc1b"
 _SERVICE_PART: Final = slice(4, 8)
 _SESSION_PART: Final = slice(8, 21)
 _BACKEND_PART: Final = slice(28, 48)
@@ -64,7 +67,7 @@ class RouteCookie(NamedTuple):
     @classmethod
     def issue(cls, service: str, backend: Backend, *, needs_copy: bool = False) -> RouteCookie:
         """Returns the cookie of a new session."""
-        tag = urlsafe_b64decode((_COPY_MARKER if needs_copy else _MARKER) + _encode_service_part(service))
+        tag = urlsafe_b64decode((_COPY_PREFIX if needs_copy else _PREFIX) + encode_service_part(service))
         return cls._build(tag + secrets.token_bytes(_RANDOM_BYTES), int(time.time()), service, backend)
 
     def reissue(self, service: str, backend: Backend, now_s: float) -> RouteCookie:
@@ -96,17 +99,32 @@ class RouteCookie(NamedTuple):
         return blake2s(_LAYOUT.pack(*self)[:-_DIGEST_BYTES] + str(backend).encode(), digest_size=_DIGEST_BYTES).digest()
 
 
+@lru_cache(maxsize=constants.SERVICES_MAX * BACKENDS_MAX)
+def format_marker(service: str, backend: Backend) -> str:
+    nonce = urlsafe_b64decode(_PREFIX + encode_service_part(service)) + bytes(_RANDOM_BYTES)
+    return RouteCookie._build(nonce, 0, service, backend).encode()
+
+
+def is_marker(value: bytes) -> bool:
+    return not value[_SESSION_PART].strip(b"A")
+
+
+def get_backend_tag(value: str) -> str:
+    """Returns the characters by which a proxy recognizes a cookie's backend."""
+    return value[_BACKEND_PART]
+
+
 def names_backend(value: bytes, service: str, backend: Backend) -> bool:
     return value[_BACKEND_PART] == _encode_backend_part(service, backend)
 
 
 def is_of_other_service(value: bytes, service: str) -> bool:
     """Returns False also for a cookie of 0.7.0, which does not name its service."""
-    return value[_SERVICE_PART] != _encode_service_part(service) and value.startswith((_MARKER, _COPY_MARKER))
+    return value[_SERVICE_PART] != encode_service_part(service) and value.startswith((_PREFIX, _COPY_PREFIX))
 
 
 def needs_recent_copy(value: bytes) -> bool:
-    return value.startswith(_COPY_MARKER)
+    return value.startswith(_COPY_PREFIX)
 
 
 def get_session_part(value: bytes) -> bytes:
@@ -115,7 +133,7 @@ def get_session_part(value: bytes) -> bytes:
 
 
 @lru_cache(maxsize=2 * constants.SERVICES_MAX)
-def _encode_service_part(service: str) -> bytes:
+def encode_service_part(service: str) -> bytes:
     return urlsafe_b64encode(blake2s(service.encode(), digest_size=3).digest())
 
 

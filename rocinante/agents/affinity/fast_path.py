@@ -13,7 +13,8 @@ from rocinante.agents.affinity.proxy_identity import Proxy
 from rocinante.net.http1 import HEAD_BYTES_MAX
 
 _REQUEST: Final = re.compile(
-    rb"GET /route/([-.\w]++)(?:\?config=([0-9a-f]++))? HTTP/1\.1\r\n(?i:host): ([!-~]++)\r\n"
+    rb"GET /route/([-.\w]++)(?:\?config=([0-9a-f]++))?(?:(?(2)&|\?)fallback=?([\d.:]{0,21}+))?"
+    rb" HTTP/1\.1\r\n(?i:host): ([!-~]++)\r\n"
     rb"(?:(?!(?i:host|connection|content-length|transfer-encoding):)[-\w]++:[ -~]*+\r\n)*+\r\n"
 )
 """Exactly one request without a body, after which the connection stays open."""
@@ -26,6 +27,8 @@ class RouteRequest(NamedTuple):
     """The same as that of `identify_proxy`, or b"" if that finds none."""
     data: bytes
     lowercase: bytes
+    fallback: bytes | None
+    """The argument of `ProxyFallback.record_request`."""
 
     @property
     def proxy(self) -> Proxy | None:
@@ -45,14 +48,14 @@ def parse_route_request(data: bytes) -> RouteRequest | None:
     """Returns the request that `data` consists of, or None if that needs the general parser."""
     if len(data) >= HEAD_BYTES_MAX or not (match := _REQUEST.fullmatch(data)):
         return None
-    service, fingerprint, host = match.groups()
+    service, fingerprint, fallback, host = match.groups()
     lowercase = data.lower()
     if fingerprint is None:
         fingerprint = _find_header(data, lowercase, _FINGERPRINT_HEADER)
         may_be_forged = host != b"agent" or _forwards_headers(lowercase)
         if fingerprint is None or (fingerprint and may_be_forged):
             return None
-    return RouteRequest(service.decode(), fingerprint, data, lowercase)
+    return RouteRequest(service.decode(), fingerprint, data, lowercase, fallback)
 
 
 def _forwards_headers(lowercase: bytes) -> bool:

@@ -27,7 +27,13 @@ from rocinante.agents.affinity.browsers import (
     widen_attributes,
     withholds_old_cookies,
 )
-from rocinante.agents.affinity.cookies import RouteCookie, get_session_part, is_of_other_service, needs_recent_copy
+from rocinante.agents.affinity.cookies import (
+    RouteCookie,
+    get_session_part,
+    is_marker,
+    is_of_other_service,
+    needs_recent_copy,
+)
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
@@ -71,8 +77,16 @@ def read_held_cookies(config: ServiceConfig, header: bytes) -> HeldCookies:
         if suffix.endswith(_SPARE_SUFFIX):
             spare_key, spare_set_s = key, int(set_s or 0)
     if len(suffixes) > 1:
-        suffixes = {key: suffix for key, suffix in suffixes.items() if not _is_superseded(key, suffixes)}
+        suffixes = {
+            key: suffix for key, suffix in suffixes.items() if is_marker(key) or not _is_superseded(key, suffixes)
+        }
     return HeldCookies(suffixes, is_name_taken, spare_key, spare_set_s)
+
+
+def list_cookie_names(config: ServiceConfig) -> list[str]:
+    """Returns the names in their order of preference. The last one is the spare's."""
+    suffix = _get_service_suffix(config.name)
+    return [(config.cookie + end).decode() for end in (b"", suffix, suffix + _SPARE_SUFFIX)]
 
 
 def create_key(config: ServiceConfig, request: HttpRequest, backend: Backend) -> bytes:

@@ -27,7 +27,15 @@ from typing import NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.browsers import choose_attributes
-from rocinante.agents.affinity.cookies import RouteCookie, find_cookie, list_cookies, names_backend, parse_set_cookies
+from rocinante.agents.affinity.cookies import (
+    RouteCookie,
+    find_cookie,
+    is_marker,
+    list_cookies,
+    names_backend,
+    parse_set_cookies,
+)
+from rocinante.agents.affinity.fallback import ProxyFallback
 from rocinante.agents.affinity.first_requests import FirstRequestGroups, RequestGroup
 from rocinante.agents.affinity.issued_cookies import (
     HeldCookies,
@@ -44,6 +52,7 @@ from rocinante.backends.policy import gets_new_sessions
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple, session_flow
 from rocinante.flows.session import SESSION_KEY_BYTES_MAX, listing_flow_by_hash, pack_session_id
+from rocinante.formats.backends import BackendState
 from rocinante.net.http1 import HttpRequest
 
 
@@ -55,7 +64,10 @@ class RoutingDecision(NamedTuple):
 class RequestRouter:
     """Routes the proxied requests of one service."""
 
-    def __init__(self, service: SessionService, proxy_files: ProxyFiles | None = None) -> None:
+    def __init__(
+        self, service: SessionService, proxy_files: ProxyFiles | None = None, fallback: ProxyFallback | None = None
+    ) -> None:
+        self.fallback = fallback or ProxyFallback(service.pool)
         self.service = service
         self.proxy_files = proxy_files or ProxyFiles(service.config)
         self._groups = FirstRequestGroups()
@@ -120,6 +132,8 @@ class RequestRouter:
         for key in keys:
             self._groups.record_return(key)
             flow = self._get_flow(key)
+            if held and is_marker(key):
+                return await self._replace_marker(request, held, key, verifies=verifies, is_certain=is_certain)
             try:
                 backend = await self._resume_session(flow, self._find_route_cookie(request, key, keys))
             except Unavailable:
@@ -143,6 +157,36 @@ class RequestRouter:
         if verifies and not await service.monitor.checker.accepts_connections(backend):
             backend = await service.find_replacement(seed, backend)
         return RoutingDecision(backend, self._start_session(request, held, None, backend) if is_certain else "")
+
+    async def _replace_marker(
+        self, request: HttpRequest, held: HeldCookies, marker: bytes, *, verifies: bool, is_certain: bool
+    ) -> RoutingDecision:
+        """Starts a session on a marker's backend, even a draining one, because the user may be logged in there."""
+        service = self.service
+        seed = sha256(self.find_header(request)).digest()  # the same for parallel requests
+        try:
+            named = await self._find_named_backend(RouteCookie.unpack(marker))
+        except Unavailable:
+            named, is_certain = None, False
+        if named and verifies:
+            await service.monitor.checker.accepts_connections(named)
+        backend = service.choose(seed) if named is None or await service.must_move(named) else named
+        service.pool.record_use(backend)
+        if not is_certain:
+            return RoutingDecision(backend)
+        key = create_key(service.config, request, backend)
+        self._await_key(key, backend)
+        return RoutingDecision(backend, format_update(service.config, request, held, marker, key, time.time()))
+
+    def find_current(self, request: HttpRequest) -> Backend | None:
+        """Returns the backend that an issued cookie has now, whatever its health. Never waits."""
+        service = self.service
+        if not (key := self.find_key(request)):
+            return None
+        named = (backend for backend in service.pool.records if names_backend(key, service.config.name, backend))
+        backend = service.store.affinity.get(self._get_flow(key)) or next(named, None)
+        record = service.pool.records.get(backend) if backend else None
+        return backend if record and record.state is not BackendState.DISABLED else None
 
     def _list_keys(self, header: bytes) -> list[bytes]:
         config = self.service.config
@@ -274,10 +318,9 @@ class RequestRouter:
     async def _read_route_cookie(self, flow: FlowTuple, cookie: RouteCookie) -> Backend | None:
         """Returns the backend for a session that is not stored, if its route cookie is valid."""
         service = self.service
-        backend = await service.monitor.listings.find(listing_flow_by_hash(service.config.name, cookie.listing_hash))
-        if backend is None or not cookie.was_issued_for(backend):
+        if (backend := await self._find_named_backend(cookie)) is None:
             return None
-        if time.time() < cookie.issued_s + service.config.ttl_s:
+        if time.time() < cookie.issued_s + service.config.ttl_s or self.fallback.may_have_served(time.monotonic()):
             return backend
         if service.config.is_learned:
             return None
@@ -285,6 +328,11 @@ class RequestRouter:
         if gets_new_sessions(service.pool, backend):
             return backend
         return service.choose_for_new_session(int.from_bytes(flow.source[-8:]))
+
+    async def _find_named_backend(self, cookie: RouteCookie) -> Backend | None:
+        service = self.service
+        backend = await service.monitor.listings.find(listing_flow_by_hash(service.config.name, cookie.listing_hash))
+        return backend if backend is not None and cookie.was_issued_for(backend) else None
 
     @property
     def _learned_route_cookie(self) -> bytes:

@@ -68,6 +68,7 @@ _PROXY_OPERATIONS: Final = ("route", "retry", "observe")
 _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
 )
+_FALLBACK_QUERY: Final = re.compile(rb"(?:^|&)fallback=?([\d.:]{0,21})$")
 _DELETE_QUERY: Final = re.compile(rb"delete=(\d{3})")
 
 
@@ -98,6 +99,8 @@ class AffinityHttpHandler:
         self.requests += 1
         router.service.request_origins.add(is_local)
         self.callers.add(owner)
+        if request.fallback is not None:
+            router.fallback.record_request(request.fallback)
         key = request.get(_LEASE_KEY_HEADER)
         if key and (lease := _issue_lease(router, request.proxy, header, backend, key)):
             return _serialize_route_reply(backend)[:-2] + f"{LEASE_HEADER}: {lease}\r\n\r\n".encode()
@@ -117,6 +120,8 @@ class AffinityHttpHandler:
             if sender is not None:
                 self.missing_services.record_request(rest, sender, time.monotonic())
             return self._reject(400, "unknown service; `rocinante agent affinity status` lists the services")
+        if fallback := "/" not in rest and _FALLBACK_QUERY.search(request.query):
+            router.fallback.record_request(fallback[1])
         if sender is not None:
             router.proxy_files.record_request(sender, time.monotonic())
         elif operation in ("observe", "learn"):
@@ -138,7 +143,8 @@ class AffinityHttpHandler:
             except Unavailable as error:
                 return self._reject(503, error.message)
         if operation in _PROXY_OPERATIONS:
-            return self._defer(_run_proxy_operation(router, operation, request))
+            result = self._defer(_run_proxy_operation(router, operation, request))
+            return _limit_wait(result, router, request) if fallback and router.service.config.is_issued else result
         if request.method != (method := _METHODS[operation]):
             return self._reject(405, f"/{operation} requires {method}")._replace(headers=[("Allow", method)])
         if operation == "watch":
@@ -181,6 +187,31 @@ class AffinityHttpHandler:
     def _reject(self, status: int, cause: str) -> HttpReply:
         self.errors += 1
         return HttpReply(status, f"{cause}\n")
+
+
+def _limit_wait(
+    result: asyncio.Future[HttpReply], router: RequestRouter, request: HttpRequest
+) -> asyncio.Future[HttpReply]:
+    """Responds before the proxy takes the agent for dead, because its fallback moves a session without a verdict."""
+    loop = asyncio.get_running_loop()
+    reply: asyncio.Future[HttpReply] = loop.create_future()
+
+    def respond_early() -> None:
+        if not reply.done() and (backend := router.find_current(request)) is not None:
+            reply.set_result(_build_route_reply(backend))
+
+    def forward(_: object) -> None:
+        timer.cancel()
+        if reply.done() or result.cancelled():
+            reply.cancel()
+        elif error := result.exception():
+            reply.set_exception(error)
+        else:
+            reply.set_result(result.result())
+
+    timer = loop.call_later(constants.FALLBACK_RESPONSE_S, respond_early)
+    result.add_done_callback(forward)
+    return reply
 
 
 async def _run_operation(service: SessionService, operation: str, request: HttpRequest) -> HttpReply:

@@ -48,6 +48,7 @@ class BalancerOptions:
     return_addresses: tuple[str, ...] = ()
     find_host_fault: Callable[[], str | None] = str
     """Returns why the host's settings keep it from serving, "", or None if that is not known yet. Must not block."""
+    uses_last_valid: bool = False
 
 
 class BalancerRunner:
@@ -68,7 +69,9 @@ class BalancerRunner:
         self._make_client = make_client
         self._report = report
         load = partial(load_balanced_services, explain_unsupported=plane.explain_unsupported)
-        self._file = ServiceFile(options.services, load)
+        self._file = ServiceFile(
+            options.services, load, None, options.state_directory if options.uses_last_valid else None
+        )
         runtime_options = RuntimeOptions(
             options.kind,
             [options.kind, options.location],

@@ -46,6 +46,7 @@ class ConntrackOptions:
     services: Path | None = None
     """The file with the services to balance."""
     state_directory: Path | None = None
+    uses_last_valid: bool = False
 
 
 class ConntrackAgent(Agent[ClientFlowCluster]):

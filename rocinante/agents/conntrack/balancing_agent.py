@@ -66,6 +66,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             kind=CONNTRACK_AGENT,
             location=str(options.control),
             state_directory=options.state_directory,
+            uses_last_valid=options.uses_last_valid,
             control=options.control,
             return_addresses=tuple(sorted(map(format_address, own))),
             find_host_fault=self._find_host_fault,

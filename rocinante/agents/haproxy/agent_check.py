@@ -233,11 +233,11 @@ class AgentCheckServer:
     async def _is_served(self, service: ServiceResponder) -> bool:
         """Waits until HAProxy sends another check, or has missed two. It may have exited just now."""
         checked_s = service.servers.last_check_s
-        gone_s = checked_s + service.servers.quiet_s
-        if gone_s > time.monotonic() + constants.RETIRE_WAIT_S:
+        stopped_s = checked_s + service.servers.quiet_s
+        if stopped_s > time.monotonic() + constants.RETIRE_WAIT_S:
             return True
         while service.servers.last_check_s == checked_s:
-            if time.monotonic() >= gone_s:
+            if time.monotonic() >= stopped_s:
                 return await self._has_connections(service)
             await asyncio.sleep(constants.TICK_S)
         return True

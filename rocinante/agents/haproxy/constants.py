@@ -138,7 +138,7 @@ AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024
 WITHDRAW_WAIT_S: Final = 0.5
 RETIRE_WAIT_S: Final = 5.0
-"""The longest time that a stopping agent takes to find that HAProxy has gone, and again to report that."""
+"""The longest time that a stopping agent takes to find that HAProxy has exited, and again to report that."""
 
 # --- renewal of the entries of open connections
 RENEWAL_AGE_SHARE: Final = 1 / 8

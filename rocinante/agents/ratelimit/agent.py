@@ -16,6 +16,7 @@ from pathlib import Path
 from rocinante.agents.config_watcher import ConfigWatcher
 from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
+from rocinante.agents.last_valid import LastValidFiles
 from rocinante.agents.ratelimit import constants
 from rocinante.agents.ratelimit.config import list_limit_files, load_rules
 from rocinante.agents.ratelimit.config_reload import load_rules_in_background, run_in_time_slices
@@ -57,6 +58,8 @@ class RatelimitAgentOptions:
     """Whether all limits are treated as if they were in shadow mode, so that no request is rejected."""
     with_headers: bool = False
     """Whether Envoy adds headers with the limit and the remaining hits to its responses."""
+    copy_directory: Path | None = None
+    """Where the last valid limit files are kept."""
 
 
 class RatelimitAgent(Agent[Client]):
@@ -72,8 +75,9 @@ class RatelimitAgent(Agent[Client]):
         self._addresses = [parse_address_option(address, "--listen") for address in options.listen]
         self._counters = RatelimitCounters()
         self._watcher = ConfigWatcher(lambda: list_limit_files(options.limits), WriteMonitor())
+        self._copy = LastValidFiles(options.copy_directory, lambda: list_limit_files(options.limits))
         try:
-            rules = load_rules(options.limits)
+            rules, config_error = self._copy.load_at_start(load_rules, options.limits)
             self._tls = TlsManager(options.tls) if options.tls is not None else None
         except ConfigError:
             self._watcher.close()
@@ -81,7 +85,7 @@ class RatelimitAgent(Agent[Client]):
         self._decider = RatelimitDecider(
             self._configure_limits(client), rules, self._counters, is_shadow=options.is_shadow
         )
-        self._config_error = ""
+        self._config_error = config_error
         """Reason why the current limit files are not in effect, or "" if they are."""
         self._next_client: Client | None = None
         """Client that replaces the current one in the next loop iteration."""
@@ -223,6 +227,7 @@ class RatelimitAgent(Agent[Client]):
 
     async def _reload_rules(self) -> None:
         """Reloads the limit files and activates their rules. Keeps the previous rules if a file is invalid."""
+        texts = await asyncio.to_thread(self._copy.read)
         try:
             rules = await load_rules_in_background(self._options.limits)
         except ConfigError as error:
@@ -242,6 +247,7 @@ class RatelimitAgent(Agent[Client]):
             if not await self._is_load_valid():
                 return
             await run_in_time_slices(self._decider.replace_rules(rules))
+            await asyncio.to_thread(self._copy.save, texts)
             self._config_error = ""
             self._counters.reloads += 1
             self._report(f"reloaded {format_limit_count(rules.count)}")

@@ -8,6 +8,7 @@
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
     SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
+    SERVICE/fallback       exists once the service's proxy has had a fallback, and has its listener
     SERVICE/foreign        exists while the service's proxy is in another network namespace
     SERVICE/learning       JSON: `Learning`, by which the agent notices that a proxy's files are older than the service
     SERVICE/leases         the Unix time at which the last lease ends
@@ -253,6 +254,12 @@ class ServiceState:
 
     def save_foreign_proxy(self, exists: bool) -> None:
         self._database.write([(self._prefix + b"foreign", b"" if exists else None)])
+
+    def load_fallback(self) -> bytes | None:
+        return self._database.get(self._prefix + b"fallback")
+
+    def save_fallback(self, listener: bytes) -> None:
+        self._database.write([(self._prefix + b"fallback", listener)])
 
     def load_learning(self) -> Learning | None:
         data = self._database.get(self._prefix + b"learning")

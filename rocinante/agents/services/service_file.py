@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from rocinante.agents.config_watcher import ConfigWatcher
+from rocinante.agents.last_valid import LastValidFiles
 from rocinante.agents.write_monitor import WriteMonitor
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import ConfigError
@@ -17,20 +18,25 @@ log = logging.getLogger(__name__)
 
 
 class ServiceFile:
-    """Loads the file with `load`, and again whenever it has changed. The constructor raises ConfigError."""
+    """Loads the file with `load`, and again whenever it has changed. The constructor raises ConfigError,
+    unless `copy_directory` has an earlier version."""
 
     def __init__(
-        self, path: Path, load: Callable[[Path], dict[str, ServiceConfig]], watcher: ConfigWatcher | None = None
+        self,
+        path: Path,
+        load: Callable[[Path], dict[str, ServiceConfig]],
+        watcher: ConfigWatcher | None = None,
+        copy_directory: Path | None = None,
     ) -> None:
         self._path = path
         self._load = load
         self.watcher = watcher or ConfigWatcher(lambda: [path], WriteMonitor())
+        self._copy = LastValidFiles(copy_directory, lambda: [path])
         try:
-            self.configs = load(path)
+            self.configs, self._error = self._copy.load_at_start(lambda paths: load(*paths), [path])
         except ConfigError:
             self.watcher.close()
             raise
-        self._error = ""
         self.reloads = 0
 
     @property
@@ -43,7 +49,7 @@ class ServiceFile:
         if not self.watcher.should_load(time.monotonic()):
             return
         try:
-            configs = await asyncio.to_thread(self._load, self._path)
+            texts, configs = await asyncio.to_thread(lambda: (self._copy.read(), self._load(self._path)))
         except ConfigError as error:
             if self.watcher.is_load_valid(time.monotonic()):
                 self._error = error.problems[0]
@@ -54,6 +60,8 @@ class ServiceFile:
             return
         self.configs = configs
         await apply()
+        if texts is not None:
+            await asyncio.to_thread(self._copy.save, texts)
         self._error = ""
         self.reloads += 1
         report(f"reloaded the services {', '.join(configs) or '(none)'}")

@@ -4,7 +4,7 @@ subcommands query the running agent, validate its file, or print the configurati
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -15,15 +15,20 @@ from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesO
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
+    LastValidOption,
     MetricsOption,
     QuietOption,
     add_status_commands,
     default_control_socket,
+    require_state_directory,
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
 from rocinante.gc_tuning import permanent_allocations
+
+if TYPE_CHECKING:
+    from rocinante.agents.affinity.agent import AffinityAgentOptions
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -40,6 +45,18 @@ StateOption = Annotated[
         "--state-dir DIR",
         "Directory in which the sessions are kept across restarts (default $STATE_DIRECTORY, which systemd sets).",
     ),
+]
+RoutesOption = Annotated[
+    Path | None,
+    option(
+        "--routes-dir DIR",
+        "Directory in which a proxy with --fallback finds the current backends, drains and disables. It must be able "
+        "to read it. Give each agent its own.",
+    ),
+]
+NginxOption = Annotated[
+    typer.FileBinaryRead | None,
+    option("--nginx FILE", "Also check the site in this output of `nginx -T`, or in - for standard input."),
 ]
 ListenOption = Annotated[
     list[str] | None,
@@ -69,6 +86,8 @@ def affinity(
     wait: WaitOption = STARTUP_WAIT_S,
     quiet: QuietOption = False,
     state_dir: StateOption = None,
+    routes_dir: RoutesOption = None,
+    use_last_valid: LastValidOption = False,
 ) -> None:
     """Keep each session on one backend across nginx, Envoy, Caddy and other proxies.
 
@@ -102,21 +121,26 @@ def affinity(
     query `delete=STATUS` shows that the backend has accepted a DELETE request with an Mcp-Session-Id."""
     if ctx.invoked_subcommand is not None:
         return
-    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    with permanent_allocations():
-        from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-        from rocinante.cli.agent.run import AgentRunner
-
-    settings = get_settings(ctx)
     addresses = tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS])
     state_dir = ctx.with_resource(claim_state_directory(state_dir, addresses))
-    options = AffinityAgentOptions(
-        services=services,
-        listen=addresses,
-        startup_wait_s=wait,
-        cluster_wait_s=settings.timeout_s or CLUSTER_WAIT_S,
-        state_directory=state_dir,
-    )
+    require_state_directory(state_dir, uses_last_valid=use_last_valid)
+    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
+    with permanent_allocations():
+        from rocinante.agents.affinity.agent import AffinityAgentOptions
+
+    cluster_wait_s = get_settings(ctx).timeout_s or CLUSTER_WAIT_S
+    options = AffinityAgentOptions(services, addresses, wait, cluster_wait_s, state_dir, routes_dir, use_last_valid)
+    _run_agent(ctx, options, control, metrics, quiet=quiet)
+
+
+def _run_agent(
+    ctx: typer.Context, options: AffinityAgentOptions, control: Path | None, metrics: str, *, quiet: bool
+) -> None:
+    from rocinante.agents.affinity.agent import AffinityAgent
+    from rocinante.cli.agent.run import AgentRunner
+
+    settings = get_settings(ctx)
+    state_dir = options.state_directory
     with AgentRunner(
         settings, lambda client, _: client, "affinity", report_interval_s=constants.REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
@@ -132,74 +156,92 @@ def affinity(
         runner.run(agent, title, notes, control=control, metrics=metrics, reports_health=False, state_dir=state_dir)
 
 
-@subcommand(app, "check", "rocinante agent affinity check services.yaml", cls=OfflineCliCommand)
-def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
-    """Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
-    2. Warnings about cookie settings that lose sessions do not change the status.
+_CHECK_HELP: Final = """\
+Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
+2. Warnings about cookie settings that lose sessions do not change the status.
 
-    `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
-    starts with a letter. The settings are:
+With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix.
 
-    `cookie` or `header`: where a request has its key (default: the header X-Affinity-Key).
+`services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
+starts with a letter. The settings are:
 
-    `ttl`: the lifetime of a session after its last request (default 1h).
+`cookie` or `header`: where a request has its key (default: the header X-Affinity-Key).
 
-    `issued`: whether the agent issues the cookie (default false).
+`ttl`: the lifetime of a session after its last request (default 1h).
 
-    `learned`: whether the backends issue the keys (default false).
+`issued`: whether the agent issues the cookie (default false).
 
-    `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
-    `SameSite=None; Secure` with TLS).
+`learned`: whether the backends issue the keys (default false).
 
-    `protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
-    A `tcp` or `udp` service identifies a client by its address, and has no cookie or header.
+`cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
+`SameSite=None; Secure` with TLS).
 
-    `listen`: for `tcp` and `udp`, the IP:PORT that clients connect to, or a list of up to 16 (required). A gateway or
-    director needs a specific address, and backends of the same address family.
+`protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
+A `tcp` or `udp` service identifies a client by its address, and has no cookie or header.
 
-    `extraPorts`: up to 16 further ports on each `listen` address. Each leads to the same port of the backend's host.
+`listen`: for `tcp` and `udp`, the IP:PORT that clients connect to, or a list of up to 16 (required). A gateway or
+director needs a specific address, and backends of the same address family.
 
-    `balance`: `client` to send all flows of an address to one backend (the default), or `connection` to hash the source
-    port too. Only a gateway supports `connection`.
+`extraPorts`: up to 16 further ports on each `listen` address. Each leads to the same port of the backend's host.
 
-    `proxyProtocol`: whether a proxy sends the PROXY header to the backends (default false).
+`balance`: `client` to send all flows of an address to one backend (the default), or `connection` to hash the source
+port too. Only a gateway supports `connection`.
 
-    `tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
-    `serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
+`proxyProtocol`: whether a proxy sends the PROXY header to the backends (default false).
 
-    `check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
-    `host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`. A `udp` service
-    needs false, a TCP `port`, or `send` with a datagram and optionally `expect` with bytes that the response must
-    contain. Both are text, or a mapping such as `{hex: "00 01"}`.
+`tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
+`serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
 
-    `moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
-    most 1h).
+`check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
+`host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`. A `udp` service
+needs false, a TCP `port`, or `send` with a datagram and optionally `expect` with bytes that the response must
+contain. Both are text, or a mapping such as `{hex: "00 01"}`.
 
-    `removal`: `move` to move the sessions of a backend that leaves the file or DNS (the default), or `drain` to keep
-    them there while it passes its checks.
+`moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
+most 1h).
 
-    `forgetAfter`: the time for which this host blocks drains once its agent is silent or stopped (default and maximum
-    168h). An agent counts as silent after 30 s.
+`removal`: `move` to move the sessions of a backend that leaves the file or DNS (the default), or `drain` to keep
+them there while it passes its checks.
 
-    `remoteProxy`: `wait` if drains must wait for a proxy in another network namespace, whose connections are unknown
-    (the default), or `warn` to accept a warning.
+`forgetAfter`: the time for which this host blocks drains once its agent is silent or stopped (default and maximum
+168h). An agent counts as silent after 30 s.
 
-    `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
-    none in this file is usable (default false).
+`remoteProxy`: `wait` if drains must wait for a proxy in another network namespace, whose connections are unknown
+(the default), or `warn` to accept a warning.
 
-    `networks`: the networks, such as 10.0.0.0/24, in which the agent uses backends that only other hosts list (default
-    all). The session of any other backend moves.
+`failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
+none in this file is usable (default false).
 
-    `mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
+`networks`: the networks, such as 10.0.0.0/24, in which the agent uses backends that only other hosts list (default
+all). The session of any other backend moves.
 
-    `backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
-    an IPv6 address and its port in quotes.
+`mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
 
-    Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
+`backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
+an IPv6 address and its port in quotes.
+
+Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
+
+
+@subcommand(
+    app,
+    "check",
+    "rocinante agent affinity check services.yaml",
+    "rocinante agent affinity check services.yaml --nginx nginx-dump.txt",
+    cls=OfflineCliCommand,
+    help=_CHECK_HELP,
+)
+def check_services(
+    ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")], nginx: NginxOption = None
+) -> None:
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
     from rocinante.agents.services.config import load_services
 
     services = load_services(file)
+    if nginx is not None:
+        from rocinante.agents.affinity.nginx_check import check_site
+
+        check_site(nginx, services.values())
     warnings = list_cookie_warnings(services)
     if not get_settings(ctx).is_json_or_yaml:
         for warning in warnings:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -46,11 +47,41 @@ class NginxPart(StrEnum):
 _ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
 _AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
 _TimeoutOption = Annotated[
-    int, option("--agent-timeout SECONDS", "How long a request waits for the agent.", min=1, max=3600)
+    int | None,
+    option(
+        "--agent-timeout SECONDS",
+        f"How long a request waits for the agent (default {constants.PROXY_WAIT_S}, or "
+        f"{constants.FALLBACK_WAIT_MS / 1000} for an issued cookie with --fallback).",
+        min=1,
+        max=3600,
+    ),
 ]
 _FallbackOption = Annotated[
     bool,
-    option("--fallback", "Without the agent, choose a backend by the client's address. This can log users out."),
+    option(
+        "--fallback",
+        "Without the agent, send an issued cookie to the backend that it names. Other services get a guess by the "
+        "client's address, which can log users out.",
+    ),
+]
+_NoGuessOption = Annotated[bool, option("--no-guess", "Limit --fallback to the services with an issued cookie.")]
+_RoutesOption = Annotated[
+    Path | None,
+    option(
+        "--routes-dir DIR",
+        "The agent's --routes-dir, for --fallback. With this option, nginx resolves no host names itself "
+        f"(default {constants.DEFAULT_ROUTES_DIRECTORY}).",
+    ),
+]
+_HandoverOption = Annotated[
+    bool,
+    option(
+        "--handover", "nginx and Caddy: print the file with which a site moves to or from the agent without a logout."
+    ),
+]
+_UpstreamOption = Annotated[
+    list[str] | None,
+    option("--upstream [SERVICE=]NAME", "nginx: the site's own upstream, for --handover. Give one for each service."),
 ]
 _PartOption = Annotated[
     NginxPart | None,
@@ -94,7 +125,7 @@ def print_proxy_config(
     services: ServicesOption = DEFAULT_SERVICES_FILE,
     service: _ServiceOption = "",
     agent: _AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
-    agent_timeout: _TimeoutOption = constants.PROXY_WAIT_S,
+    agent_timeout: _TimeoutOption = None,
     fallback: _FallbackOption = False,
     part: _PartOption = None,
     relay: _RelayOption = "",
@@ -102,6 +133,10 @@ def print_proxy_config(
     keepalive: _KeepaliveOption = False,
     no_leases: _NoLeasesOption = False,
     no_queue: _NoQueueOption = False,
+    no_guess: _NoGuessOption = False,
+    routes_dir: _RoutesOption = None,
+    handover: _HandoverOption = False,
+    upstream: _UpstreamOption = None,
 ) -> None:
     """Print the configuration with which a proxy uses the agent.
 
@@ -110,34 +145,33 @@ def print_proxy_config(
 
     nginx serves TCP and UDP services with `--part stream` and `--part script`. Envoy serves TCP, and Caddy neither.
 
-    If the agent does not respond, the proxy returns 503 or closes the connection by default, because a wrong backend
-    could log the user out."""
-    from rocinante.agents.affinity.listeners import parse_local_address
+    Without --fallback, the proxy returns 503 or closes the connection if the agent does not respond."""
     from rocinante.agents.affinity.proxy_config import caddy
-    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-    from rocinante.agents.services.config import load_services
 
-    for name, value, kind in (("--part", part, "nginx"), ("--relay", relay, "nginx"), ("--bind", bind, "envoy")):
-        if value and proxy != kind:
-            raise InvalidArgument(name, f"applies only to {kind}")
-    if keepalive and proxy is not ProxyKind.CADDY:
-        raise InvalidArgument("--keepalive", "applies only to caddy; the other proxies always reuse connections")
-    if no_leases and part is not NginxPart.UPSTREAMS and proxy is not ProxyKind.ENVOY:
-        raise InvalidArgument("--no-leases", "applies only to envoy, and to nginx with --part upstreams")
-    configs = load_services(services)
-    selected = [config for name, config in configs.items() if service in ("", name)]
-    if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
-        raise InvalidArgument("--service", f"must be one of {', '.join(configs)}")
-    if proxy is ProxyKind.NGINX and part is None:
+    is_nginx = proxy is ProxyKind.NGINX
+    has_leases = part is NginxPart.UPSTREAMS or proxy is ProxyKind.ENVOY
+    _check_options(
+        ("--part", part, is_nginx, "to nginx"),
+        ("--relay", relay, is_nginx, "to nginx"),
+        ("--bind", bind, proxy is ProxyKind.ENVOY, "to envoy"),
+        ("--keepalive", keepalive, proxy is ProxyKind.CADDY, "to caddy; the other proxies always reuse connections"),
+        ("--no-leases", no_leases, has_leases, "to envoy, and to nginx with --part upstreams"),
+        ("--no-guess", no_guess, fallback, "with --fallback"),
+        ("--routes-dir", routes_dir, fallback, "with --fallback"),
+        ("--upstream", upstream, handover and is_nginx, "to nginx with --handover"),
+        ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx and caddy"),
+        ("--handover", handover, not (part or fallback), "without --part and --fallback"),
+    )
+    selected = _select_named(services, service, proxy)
+    if is_nginx and part is None and not handover:
         part = NginxPart.STREAM if all(config.protocol.is_layer4 for config in selected) else NginxPart.HTTP
-    if no_queue and part is not NginxPart.STREAM:
-        raise InvalidArgument("--no-queue", "applies only to nginx with --part stream")
+    _check_options(("--no-queue", no_queue, part is NginxPart.STREAM, "to nginx with --part stream"))
     selected, warnings = _select_served(selected, proxy, part)
-    if part in (NginxPart.HTTP, NginxPart.SERVER):
-        warnings.append(_TRY_FILES_WARNING)
     try:
-        options = ProxyOptions(parse_local_address(agent, "--agent"), agent_timeout, fallback)
-        if part in (NginxPart.STREAM, NginxPart.SCRIPT):
+        options = _build_options(agent, agent_timeout, routes_dir, has_fallback=fallback, allows_guess=not no_guess)
+        if handover:
+            text = _render_handover(selected, proxy, upstream or [])
+        elif part in (NginxPart.STREAM, NginxPart.SCRIPT):
             text = _render_stream(selected, options, part, relay, has_queue=not no_queue)
         elif part is not None:
             text = _render_nginx(selected, options, part, relay, has_leases=not no_leases)
@@ -147,9 +181,62 @@ def print_proxy_config(
             text = _render_envoy(selected[0], options, bind, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
-    for warning in warnings:
+    if fallback and part is not NginxPart.SCRIPT:  # the first line has the command that generates the file again
+        text = text.replace("`.", f" --fallback{' --no-guess' * no_guess}`.", 1)
+    for warning in warnings + [_TRY_FILES_WARNING] * (part in (NginxPart.HTTP, NginxPart.SERVER)):
         print_error(f"warning: {warning}")
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
+
+
+def _check_options(*rules: tuple[str, object, bool, str]) -> None:
+    """Each rule has an option's name and value, whether it applies, and when it does."""
+    for name, value, applies, condition in rules:
+        if value and not applies:
+            raise InvalidArgument(name, f"applies only {condition}")
+
+
+def _select_named(file: Path, service: str, proxy: ProxyKind) -> list[ServiceConfig]:
+    from rocinante.agents.services.config import load_services
+
+    configs = load_services(file)
+    selected = [config for name, config in configs.items() if service in ("", name)]
+    if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
+        raise InvalidArgument("--service", f"must be one of {', '.join(configs)}")
+    return selected
+
+
+def _build_options(
+    agent: str, wait_s: int | None, routes: Path | None, *, has_fallback: bool, allows_guess: bool
+) -> ProxyOptions:
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+
+    return ProxyOptions(
+        agent=parse_local_address(agent, "--agent"),
+        wait_s=wait_s or constants.PROXY_WAIT_S,
+        has_fallback=has_fallback,
+        allows_guess=allows_guess,
+        cookie_wait_ms=1000 * wait_s if wait_s else constants.FALLBACK_WAIT_MS,
+        routes_directory=routes,
+    )
+
+
+def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams: list[str]) -> str:
+    from rocinante.agents.affinity.proxy_config import caddy, nginx_fallback
+    from rocinante.backends.settings import BackendName
+
+    if not (services := [service for service in services if service.is_issued]):
+        raise InvalidArgument("--handover", "requires a service with an issued cookie")
+    for item in (item for service in services for item in service.backends):
+        if isinstance(item.address, BackendName):
+            raise InvalidArgument("--handover", f"requires IP addresses: replace {item.address} in a copy of the file")
+    if proxy is ProxyKind.CADDY:
+        return caddy.render_handover(services)
+    names = {service or services[0].name: name for service, _, name in (text.rpartition("=") for text in upstreams)}
+    expected = [service.name for service in services]
+    if names.keys() != set(expected) or not all(re.fullmatch(r"[-\w.]+", name, re.ASCII) for name in names.values()):
+        raise InvalidArgument("--upstream", f"must name the site's upstream block for each of {', '.join(expected)}")
+    return nginx_fallback.render_handover([(service, names[service.name]) for service in services])
 
 
 def _select_served(

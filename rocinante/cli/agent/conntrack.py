@@ -16,11 +16,13 @@ from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
+    LastValidOption,
     MetricsOption,
     QuietOption,
     add_status_commands,
     call_agent,
     report_agent_error,
+    require_state_directory,
 )
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
@@ -131,6 +133,7 @@ def conntrack(
     quiet: QuietOption = False,
     services: ServicesOption = None,
     state_dir: StateOption = None,
+    use_last_valid: LastValidOption = False,
     return_address: ReturnAddressesOption = None,
 ) -> None:
     """Share this gateway's connections so that other gateways can take them over if it fails.
@@ -160,7 +163,8 @@ def conntrack(
     control = control or default_socket_path("conntrack")
     if services is not None:
         state_dir = ctx.with_resource(claim_state_directory(state_dir, [str(control)]))
-    options = ConntrackOptions(scope, install, control, metrics, hold, services, state_dir)
+        require_state_directory(state_dir, uses_last_valid=use_last_valid)
+    options = ConntrackOptions(scope, install, control, metrics, hold, services, state_dir, use_last_valid)
     conntrack_run.run_conntrack_agent(get_settings(ctx), options, group, quiet=quiet)
 
 

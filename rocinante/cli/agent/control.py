@@ -118,3 +118,18 @@ def _get_not_ready_reason(kind: str, control: Path | None) -> str:
     except AgentError as error:
         return str(error)
     return "" if status == 200 else f"not ready: {str(text).strip()}"
+
+
+LastValidOption = Annotated[
+    bool,
+    option(
+        "--use-last-valid",
+        "If the file of services or limits is invalid, start with the last accepted one, and report the error. The "
+        "copy is in the state directory.",
+    ),
+]
+
+
+def require_state_directory(directory: Path | None, *, uses_last_valid: bool) -> None:
+    if uses_last_valid and directory is None:
+        raise typer.BadParameter("--use-last-valid requires a state directory, such as $STATE_DIRECTORY")

@@ -21,6 +21,7 @@ from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesO
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
+    LastValidOption,
     MetricsOption,
     QuietOption,
     add_status_commands,
@@ -77,6 +78,7 @@ def ipvs(
     quiet: QuietOption = False,
     services: FollowedServicesOption = "",
     state_dir: StateOption = STATE_DIRECTORY,
+    use_last_valid: LastValidOption = False,
 ) -> None:
     """Share this IPVS director's connections so that they survive the loss of any or all directors.
 
@@ -119,7 +121,7 @@ def ipvs(
             from rocinante.backends.records import IPVS_AGENT
 
             options = BalancerOptions(
-                services=Path(services), kind=IPVS_AGENT, location=location, state_directory=state_dir, control=control
+                Path(services), IPVS_AGENT, location, state_dir, control=control, uses_last_valid=use_last_valid
             )
             plane = IpvsDataPlane(kernel, state_dir, link)
             balancer = BalancerRunner(plane, options, cli_settings.create_client, runner.report.print_line)

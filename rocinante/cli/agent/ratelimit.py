@@ -14,12 +14,15 @@ from rocinante.agents.ratelimit.constants import (
     STARTUP_WAIT_MAX_S,
     STARTUP_WAIT_S,
 )
+from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
+    LastValidOption,
     QuietOption,
     add_status_commands,
     default_control_socket,
+    require_state_directory,
 )
 from rocinante.cli.common import (
     LOCAL_LIMITS_FILE,
@@ -104,6 +107,7 @@ def ratelimit(
     response_headers: ResponseHeadersOption = False,
     shadow: ShadowOption = False,
     quiet: QuietOption = False,
+    use_last_valid: LastValidOption = False,
 ) -> None:
     """Enforce global rate limits across Envoy, nginx and other front ends.
 
@@ -131,6 +135,8 @@ def ratelimit(
     addresses = tuple(listen or [DEFAULT_LISTEN_ADDRESS])
     cli_settings = get_settings(ctx)
     tls = _build_tls_files(tls_cert, tls_key, tls_ca)
+    state_dir = ctx.with_resource(claim_state_directory(None, addresses)) if use_last_valid else None
+    require_state_directory(state_dir, uses_last_valid=use_last_valid)
     options = RatelimitAgentOptions(
         files,
         addresses,
@@ -142,6 +148,7 @@ def ratelimit(
         wait,
         shadow,
         response_headers,
+        state_dir,
     )
     location = "" if addresses[0] == DEFAULT_LISTEN_ADDRESS else addresses[0]
     with AgentRunner(

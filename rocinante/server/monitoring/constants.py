@@ -111,4 +111,4 @@ HISTORY_NODES_MAX: Final = 32
 EVENT_AHEAD_MS_MAX: Final = 60_000
 """An event that is further in the future than this was timestamped before the cluster time was set back."""
 FORMER_BACKEND_S: Final = 3600.0
-"""Time for which a node can tell a backend that has left its service from a mistyped port."""
+"""Time for which a node can distinguish a backend that has left its service from a mistyped port."""

@@ -41,6 +41,15 @@ def private_response(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchan
     return remove(native), remove(ours)
 
 
+def varying_response(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
+    """A response that sets a cookie of ours varies by `Cookie`, so that a cache which ignores `private` does not replace
+    the cookies of other users. It keeps the application's own `Vary`."""
+    if not sets_sticky_cookie(ours):
+        return native, ours
+    added = {"Cookie", f"{native.header('Vary')}, Cookie"} - {native.header("Vary")}
+    return native, _edit_response(ours, "vary", lambda value: None if value in added else value)
+
+
 def connection_reuse(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
     """The generated configuration decides whether it reuses a connection to a backend. For that, nginx's router speaks
     HTTP/1.1, also if the site has the HTTP/1.0 that was the default before nginx 1.29.7."""
@@ -52,7 +61,7 @@ def connection_reuse(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchan
     return remove(native), remove(ours)
 
 
-EVERYWHERE: Final[tuple[Difference, ...]] = (private_response, sticky_cookies, connection_reuse)
+EVERYWHERE: Final[tuple[Difference, ...]] = (private_response, varying_response, sticky_cookies, connection_reuse)
 """The differences that every site permits, in the order of their removal. A test names any other one."""
 
 

@@ -129,6 +129,13 @@ def test_socket_excluded_only_during_query_is_not_listed(sockets: Sockets, monke
     assert list_cookies(backend) == set()
 
 
+def test_destinations_are_found_by_their_port(sockets: Sockets) -> None:
+    used, other, unused = (sockets.listen() for _ in range(3))
+    sockets.connect(used)
+    sockets.connect(other)
+    assert TABLE.list_destinations({used.port, unused.port}) == [used]
+
+
 def test_protocol_without_kernel_support_raises_error(sockets: Sockets) -> None:
     with pytest.raises(OSError, match="No such file") as raised:
         list_cookies(sockets.listen(), socket.IPPROTO_EGP)

@@ -47,6 +47,7 @@ uninstall_units:
 uninstall_directories: >-
   {{ ['/etc/rocinante', '/var/cache/rocinante']
      + (['/var/lib/rocinante', '/var/log/rocinante', '/var/lib/rocinante-affinity', '/var/lib/private/rocinante-affinity',
+         '/var/cache/rocinante-routes', '/var/lib/rocinante-ratelimit', '/var/lib/private/rocinante-ratelimit',
          '/var/lib/rocinante-conntrack', '/var/lib/private/rocinante-conntrack', '/var/lib/rocinante-ipvs']
         if uninstall_data | bool else [])
      + (['/var/lib/rocinante-backup'] if uninstall_backups | bool else []) }}

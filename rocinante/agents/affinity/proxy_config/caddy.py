@@ -18,6 +18,7 @@ from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.logouts import ends_by_delete
+from rocinante.agents.affinity.proxy_config import caddy_fallback
 from rocinante.agents.affinity.proxy_config.options import (
     SHARED_CACHE_HEADERS,
     ConfigTemplate,
@@ -57,21 +58,26 @@ _COMMON: Final = ConfigTemplate("""\
 #     }
 
 (rocinante:agent) {
-    to %agent
+%agent}
+""")
+
+_AGENT: Final = ConfigTemplate("""\
+    to %address
     method GET
     header_up -Upgrade
     header_up -Connection
     header_up -Expect
-    lb_retries 3
     transport http {
-        dial_timeout %{wait_s}s
-        response_header_timeout %{wait_s}s
+        dial_timeout %wait
+        response_header_timeout %wait
         keepalive 1m
         keepalive_idle_conns_per_host 256
     }
-    lb_try_duration %{wait_s}s
+""")
+_AGENT_RETRIES: Final = ConfigTemplate("""\
+    lb_retries 3
+    lb_try_duration %wait
     lb_try_interval 10ms
-}
 """)
 
 _SERVICE: Final = ConfigTemplate(r"""
@@ -94,9 +100,7 @@ _SERVICE: Final = ConfigTemplate(r"""
     }
 }
 
-(rocinante_%name:agent) {
-    rewrite /{http.vars.rocinante.operation.%name}/%name?config=%fingerprint
-    import rocinante:agent
+(rocinante_%name:decision) {
     @rocinante_decided status 200
     handle_response @rocinante_decided {
         vars {
@@ -131,7 +135,8 @@ _SERVICE: Final = ConfigTemplate(r"""
     }
     vars rocinante.step.%name agent
     reverse_proxy {
-        import rocinante_%name:agent
+        rewrite /{http.vars.rocinante.operation.%name}/%name%query
+%first_agent        import rocinante_%name:decision
         @rocinante_no_backend status 503
         handle_response @rocinante_no_backend {
             vars rocinante.step.%name refused
@@ -183,10 +188,7 @@ _SERVICE: Final = ConfigTemplate(r"""
 
 (rocinante_%name:proxy) {
     reverse_proxy {
-%host        transport http {
-            import rocinante_%name:transport
-        }
-        import rocinante_%name:backend
+%backend_settings        import rocinante_%name:backend
     }
 }
 
@@ -222,7 +224,9 @@ _SERVICE: Final = ConfigTemplate(r"""
                     rocinante.operation.%name retry
                 }
                 reverse_proxy {
-                    import rocinante_%name:agent
+                    rewrite /retry/%name?config=%fingerprint
+                    import rocinante:agent
+                    import rocinante_%name:decision
                     handle_response {
                         vars rocinante.step.%name refused
                     }
@@ -311,7 +315,7 @@ _FALLBACK: Final = ConfigTemplate("""\
 %addresses            }
             @rocinante_was_rewritten vars_regexp rocinante.uri.%name /
             rewrite @rocinante_was_rewritten {http.vars.rocinante.uri.%name}
-        }
+%by_cookie        }
 """)
 
 _NO_REUSE: Final = """\
@@ -326,15 +330,37 @@ keepalive_idle_conns_per_host 256
 
 def render_snippets(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_keepalive: bool = False) -> str:
     """Returns the snippets of all services. `has_keepalive` reuses backend connections. Raises InvalidArgument."""
-    agent = format_local_address(options.agent, "unix/")
-    text = _COMMON.substitute(name=services[0].name, agent=agent, wait_s=options.wait_s)
+    wait = f"{options.wait_s}s"
+    text = _COMMON.substitute(
+        name=services[0].name, agent=_render_agent(options, wait) + _AGENT_RETRIES.substitute(wait=wait)
+    )
     return text + "".join(_render_service(service, options, has_keepalive=has_keepalive) for service in services)
+
+
+def render_handover(services: Sequence[ServiceConfig]) -> str:
+    """Returns the snippets with which a site's own reverse_proxy sets and follows route cookies."""
+    snippets = (
+        caddy_fallback.render_handover(service, _render_backend_settings(service, _REUSE)) for service in services
+    )
+    return caddy_fallback.HANDOVER_HEAD.substitute(name=services[0].name) + "".join(snippets)
+
+
+def _render_agent(options: ProxyOptions, wait: str) -> str:
+    return _AGENT.substitute(address=format_local_address(options.agent, "unix/"), wait=wait)
+
+
+def _render_backend_settings(service: ServiceConfig, reuse: str) -> str:
+    # With TLS, Caddy 2.11 would otherwise send the backend's address.
+    host = "header_up Host {http.request.hostport}\n" * service.protocol.uses_tls
+    return f"{host}transport http {{\n{indent(reuse + _render_protocol(service), ' ' * 4)}}}\n"
 
 
 def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepalive: bool) -> str:
     upstreams = chosen = f"{{http.vars.rocinante.backend.{service.name}}}"
-    fallback = ""
-    if options.has_fallback:
+    fallback = by_cookie = snippets = ""
+    first_agent = "    import rocinante:agent\n"
+    backend_settings = _render_backend_settings(service, _REUSE if has_keepalive else _NO_REUSE)
+    if options.falls_back(service):
         # Each upstream is the agent's choice if there is one, and otherwise one of the listed backends.
         addresses = {
             f"rocinante.fallback{number}.{service.name}": backend.address
@@ -342,18 +368,25 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepal
         }
         upstreams = " ".join(f"{chosen}{{http.vars.{variable}}}" for variable in addresses)
         lines = "".join(f"{variable} {address}\n" for variable, address in addresses.items())
-        fallback = _FALLBACK.substitute(name=service.name, addresses=indent(lines, " " * 16))
-    return _SERVICE.substitute(
+        if service.is_issued:
+            snippets = caddy_fallback.render_cookie_snippets(service, backend_settings)
+            by_cookie = caddy_fallback.render_fallback(service, options, backend_settings, list(addresses))
+            first_agent = _render_agent(options, f"{options.cookie_wait_ms}ms")
+        fallback = _FALLBACK.substitute(
+            name=service.name, addresses=indent(lines, " " * 16), by_cookie=indent(by_cookie, " " * 12)
+        )
+    return snippets + _SERVICE.substitute(
         name=service.name,
         fingerprint=compute_fingerprint(service),
         transport=indent((_REUSE if has_keepalive else _NO_REUSE) + _render_protocol(service), " " * 4),
         upstreams=upstreams,
-        policy="ip_hash" if options.has_fallback else "first",
+        policy="ip_hash" if options.falls_back(service) else "first",
         handle_response=_HANDLE_RESPONSE.substitute(name=service.name) if service.is_learned else "",
         learn=_render_learning(service) if service.is_learned else "",
         cache_headers=indent("".join(f"-{header}\n" for header in SHARED_CACHE_HEADERS), " " * 12),
-        # With TLS, Caddy 2.11 would otherwise send the backend's address.
-        host="        header_up Host {http.request.hostport}\n" if service.protocol.uses_tls else "",
+        backend_settings=indent(backend_settings, " " * 8),
+        query=options.add_fallback_query(service, f"?config={compute_fingerprint(service)}"),
+        first_agent=indent(first_agent, " " * 4),
         fallback=fallback,
     )
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.logouts import ends_by_delete
+from rocinante.agents.affinity.proxy_config import envoy_fallback
 from rocinante.agents.affinity.proxy_config.options import (
     FINGERPRINT_HEADER,
     SHARED_CACHE_HEADERS,
@@ -36,12 +37,12 @@ _SCRIPT: Final = ConfigTemplate("""\
 local leases, leased_bytes = {}, 0
 local is_retry    -- the same for all requests of a listener
 
-local function call_agent(handle, operation, headers, query)
+local function call_agent(handle, operation, headers, query, wait_ms)
   headers[":method"], headers[":authority"] = "GET", "agent"
   headers[":path"] = "/" .. operation .. "/%name" .. (query or "")
   headers["%fingerprint_header"] = "%fingerprint"
   headers["x-envoy-retry-on"], headers["x-envoy-max-retries"] = "reset", "3"
-  return handle:httpCall("agent", headers, nil, %{wait_s}000)
+  return handle:httpCall("agent", headers, nil, wait_ms or %{wait_s}000)
 end
 
 local function describe_request(headers)
@@ -79,7 +80,7 @@ local function forward(handle, backend, cookie)
 %remember
 end
 
-function envoy_on_request(handle)
+%{fallback_functions}function envoy_on_request(handle)
   local headers = handle:headers()
   local key, now_ms = find_key(headers), handle:timestamp()
   -- Envoy cannot retry a body that exceeds its buffer, so the agent tests the connection beforehand.
@@ -87,8 +88,9 @@ function envoy_on_request(handle)
   local lease = is_repeatable and leases[key]
   if lease and lease.start_ms <= now_ms and now_ms < lease.end_ms then return forward(handle, lease.backend) end
   is_retry = handle:metadata():get("is_retry")
-  local request = describe_request(headers)
-%lease_request  local decision = call_agent(handle, (is_retry or not is_repeatable) and "retry" or "route", request)
+%skip_agent  local request = describe_request(headers)
+%lease_request  local operation = (is_retry or not is_repeatable) and "retry" or "route"
+  local decision = call_agent(handle, operation, request%first_call)
   local backend, lease_ms = decision["x-affinity-backend"], tonumber(decision["%lease_header"] or "")
   if backend then
     if lease_ms then store_lease(key, {backend = backend, start_ms = now_ms, end_ms = now_ms + lease_ms}) end
@@ -108,7 +110,7 @@ function envoy_on_response(handle)
   end
   local request = (handle:streamInfo():dynamicMetadata():get("affinity") or {}).request
   if not request then return end
-%learn  if request.cookie then set_cookie(headers, request.cookie) end
+%mark%learn  if request.cookie then set_cookie(headers, request.cookie) end
 end
 """)
 
@@ -163,7 +165,8 @@ static_resources:
           - name: remove_routing_headers
             typed_config:
               "@type": %types.http.early_header_mutation.header_mutation.v3.HeaderMutation
-              mutations: [{remove: x-affinity-backend}, {remove: x-envoy-retry-on}, {remove: x-envoy-max-retries}]
+              mutations: [{remove: x-affinity-backend}, {remove: x-affinity-fallback},
+                          {remove: x-envoy-retry-on}, {remove: x-envoy-max-retries}]
           route_config:
             virtual_hosts:
             - name: site
@@ -199,7 +202,7 @@ static_resources:
             - name: retry
               domains: ["*"]
               routes:
-              - match: {prefix: /}
+%retry_route              - match: {prefix: /}
                 metadata: {filter_metadata: {affinity: {is_retry: true}}}
                 route: {cluster: assigned, timeout: 0s}
           http_filters: [*affinity, *router]
@@ -261,6 +264,7 @@ _FALLBACK_CLUSTER: Final = ConfigTemplate("""\
   - name: fallback
     type: STRICT_DNS
     lb_policy: RING_HASH
+    circuit_breakers: *limits
 %tls    typed_extension_protocol_options: *protocol
     load_assignment:
       cluster_name: fallback
@@ -281,14 +285,17 @@ def render_config(
         listen=format_address(listen),
         agent=format_address(options.agent),
         script=indent(_render_script(service, options, has_leases=has_leases), " " * 18),
-        has_fallback=json.dumps(options.has_fallback),
-        fallback_route=_FALLBACK_ROUTE if options.has_fallback else "",
+        has_fallback=json.dumps(options.falls_back(service)),
+        retry_route="              - *fallback\n" * options.routes_cookie(service),
+        fallback_route=(envoy_fallback.ROUTE if service.is_issued else _FALLBACK_ROUTE)
+        if options.falls_back(service)
+        else "",
         http_options="http2_protocol_options: {allow_connect: true}"
         if protocol.uses_http2
         else "http_protocol_options: {}",
         tls=_render_tls(service) if protocol.uses_tls else "",
     )
-    if options.has_fallback:
+    if options.falls_back(service):
         text += _FALLBACK_CLUSTER.substitute(tls="    transport_socket: *tls\n" if protocol.uses_tls else "")
         for backend in list_fallback_backends(service):
             address = format_address((backend.address.host, backend.address.port))
@@ -302,14 +309,24 @@ def _render_script(service: ServiceConfig, options: ProxyOptions, *, has_leases:
     if service.cookie:
         find_key = _FIND_COOKIE.substitute(prefix=json.dumps(f"; {service.cookie.decode()}="))
     method = ', method = headers:get(":method")' if ends_by_delete(service) else ""
+    routes_cookie = options.routes_cookie(service)
+    without_agent, first_call = "else", ""
+    if options.falls_back(service):
+        without_agent = envoy_fallback.WITHOUT_AGENT if routes_cookie else _UNLESS_FALLBACK
+        first_call = f', not is_retry and "{options.add_fallback_query(service)}"'
+        first_call += f", not is_retry and {options.cookie_wait_ms}" * routes_cookie
     return _SCRIPT.substitute(
+        fallback_functions=envoy_fallback.render_functions(service, options) if routes_cookie else "",
+        skip_agent=envoy_fallback.SKIP_AGENT * routes_cookie,
+        mark=envoy_fallback.MARK * routes_cookie,
+        first_call=first_call,
         name=service.name,
         fingerprint=compute_fingerprint(service),
         fingerprint_header=FINGERPRINT_HEADER.lower(),
         request_headers=_format_strings(request_headers),
         cache_headers=_format_strings(SHARED_CACHE_HEADERS),
         wait_s=options.wait_s,
-        without_agent=_UNLESS_FALLBACK if options.has_fallback else "else",
+        without_agent=without_agent,
         remember=_REMEMBER_REQUEST.substitute(method=method) if service.is_learned else _REMEMBER_COOKIE,
         find_key=find_key,
         # No gRPC call states its size, and a test for each one would cost more than the call.

@@ -25,7 +25,7 @@ function envoy_on_request(handle)
   local headers = handle:headers()
   local operation = headers:get("x-affinity-attempt") == "2" and "retry" or "route"
   local decision = handle:httpCall("agent", {
-    [":method"] = "GET", [":authority"] = "agent", [":path"] = "/" .. operation .. "/%name",
+    [":method"] = "GET", [":authority"] = "agent", [":path"] = "/" .. operation .. "/%name%query",
     ["x-affinity-key"] = headers:get("x-affinity-key"), ["%fingerprint_header"] = "%fingerprint",
     ["x-envoy-retry-on"] = "reset", ["x-envoy-max-retries"] = "3",
   }, nil, %{wait_s}000)
@@ -175,7 +175,7 @@ def render_tcp_config(service: ServiceConfig, options: ProxyOptions) -> str:
         )
     text += _render_internal_listener(service, options)
     text += _CLUSTERS.substitute(types=TYPES, agent=format_address(options.agent))
-    for port in (0, *service.extra_ports) if options.has_fallback else ():
+    for port in (0, *service.extra_ports) if options.falls_back(service) else ():
         text += _FALLBACK_CLUSTER.substitute(extra_port=port)
         for item in list_fallback_backends(service):
             address_text = format_address((item.address.host, port or item.address.port))
@@ -192,9 +192,10 @@ def _render_internal_listener(service: ServiceConfig, options: ProxyOptions) -> 
         fingerprint=compute_fingerprint(service),
         fingerprint_header=FINGERPRINT_HEADER.lower(),
         wait_s=options.wait_s,
-        without_agent=_UNLESS_FALLBACK if options.has_fallback else "else",
+        query=options.add_fallback_query(service),
+        without_agent=_UNLESS_FALLBACK if options.falls_back(service) else "else",
     )
-    ports = (0, *service.extra_ports) if options.has_fallback else ()
+    ports = (0, *service.extra_ports) if options.falls_back(service) else ()
     return _INTERNAL_LISTENER.substitute(
         types=TYPES,
         name=service.name,

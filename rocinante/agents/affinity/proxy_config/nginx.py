@@ -103,7 +103,7 @@ def render_http_part(services: Sequence[ServiceConfig], options: ProxyOptions, r
         pools=render_pools(routed, "rocinante", "$rocinante_backend", "$rocinante_upstream"),
     )
     for service in services:
-        if options.has_fallback:
+        if options.falls_back(service):
             text += render_fallback_upstream(service, _get_fallback_name(service), "$remote_addr")
         if service.is_learned:
             listeners = derive_listener(service.name, "relay", relay), _number_listener(relay, learned.index(service))
@@ -126,7 +126,7 @@ def render_server_part(services: Sequence[ServiceConfig], options: ProxyOptions,
             text += _PLAIN_LOCATION.substitute(label=service.name, upstream=format_relay_upstream(service.name))
         else:
             text += _render_locations(service, options)
-        if options.has_fallback:
+        if options.falls_back(service):
             text += _PLAIN_LOCATION.substitute(label=f"{service.name}:fallback", upstream=_get_fallback_name(service))
     return text
 
@@ -168,4 +168,4 @@ def _get_fallback_name(service: ServiceConfig) -> str:
 
 
 def _get_location_without_agent(service: ServiceConfig, options: ProxyOptions) -> str:
-    return f"@rocinante_{service.name}:fallback" if options.has_fallback else "@rocinante:503"
+    return f"@rocinante_{service.name}:fallback" if options.falls_back(service) else "@rocinante:503"

@@ -24,6 +24,18 @@ map $http_upgrade $rocinante_connection {
     default upgrade;
 }
 """
+SHARED_RESPONSE_MAPS: Final = """\
+# Whether the application lets shared caches store the response.
+map $upstream_http_x_accel_expires|$upstream_http_cdn_cache_control$upstream_http_surrogate_control\
+|$sent_http_cache_control $rocinante__shared {
+    "~^(@|0*[1-9])"                   1;
+    "~*max-age=0*[1-9].*[|]"          1;
+    "~*private|no-store|no-cache"     "";
+    '~*public|max-?age="?0*[1-9]'     1;
+    default                           $rocinante__dated;
+}
+map $upstream_http_expires$upstream_http_last_modified $rocinante__dated { "" ""; default 1; }
+"""
 POOL_SETTINGS: Final = f"keepalive 64; keepalive_timeout 1s; keepalive_time {POOLED_CONNECTION_S}s;"
 
 _AGENT_UPSTREAMS: Final = ConfigTemplate("""\
@@ -58,9 +70,9 @@ location = %location {
     proxy_pass_request_headers off;
     proxy_pass_request_body off;
     client_max_body_size 0;
-%headers    proxy_connect_timeout %{wait_s}s;
-    proxy_send_timeout %{wait_s}s;
-    proxy_read_timeout %{wait_s}s;
+%headers    proxy_connect_timeout %wait;
+    proxy_send_timeout %wait;
+    proxy_read_timeout %wait;
     proxy_next_upstream off;
     recursive_error_pages on;
     error_page 502 = %after_failure;
@@ -92,8 +104,11 @@ def render_pools(services: Iterable[ServiceConfig], prefix: str, backend: str, t
     )
 
 
-def render_fallback_upstream(service: ServiceConfig, name: str, key: str) -> str:
-    servers = "".join(f"    server {item.address} weight={item.weight};\n" for item in list_fallback_backends(service))
+def render_fallback_upstream(service: ServiceConfig, name: str, key: str, *, with_names: bool = True) -> str:
+    """nginx does not start if it cannot resolve a host name."""
+    backends = (item for item in list_fallback_backends(service) if with_names or isinstance(item.address, Backend))
+    servers = "".join(f"    server {item.address} weight={item.weight};\n" for item in backends)
+    servers = servers or "    server 127.0.0.1:1 down;\n"
     return f"upstream {name} {{\n    hash {key} consistent;\n{servers}}}\n"
 
 
@@ -111,14 +126,29 @@ def list_agent_headers(service: ServiceConfig, scheme: str, client: str) -> dict
 
 
 def render_agent_locations(
-    service: ServiceConfig, options: ProxyOptions, location: str, upstream: str, headers: Mapping[str, str]
+    service: ServiceConfig,
+    options: ProxyOptions,
+    location: str,
+    upstream: str,
+    headers: Mapping[str, str],
+    router: str = "",
 ) -> str:
-    """Returns the locations for `auth_request`. `location` is their path, with `{}` in place of `route` or `retry`."""
+    """Returns the locations for `auth_request`. `location` is their path, with `{}` in place of `route` or `retry`.
+
+    A `router` that can route the cookie itself waits only briefly. It has a third location, `recover`, in which a
+    second attempt waits for the observers."""
     # The agent trusts the fingerprint in a header only with its own Host.
-    query = "" if "Host" in headers else f"?config={compute_fingerprint(service)}"
+    plain_query = "" if "Host" in headers else f"?config={compute_fingerprint(service)}"
+    is_brief = bool(router) and options.routes_cookie(service)
+    first_wait = f"{options.cookie_wait_ms}ms" if is_brief else f"{options.wait_s}s"
+    calls = [
+        (name, name, options.add_fallback_query(service, plain_query, router), first_wait)
+        for name in ("route", "retry")
+    ]
+    calls += [("recover", "retry", plain_query, f"{options.wait_s}s")] * is_brief
     text = ""
-    for operation in ("route", "retry"):
-        first = location.format(operation)
+    for name, operation, query, wait in calls:
+        first = location.format(name)
         for path, target, after_failure in (
             (first, upstream, f"{first}/again"),
             (f"{first}/again", f"{upstream}_again", "@rocinante:503"),
@@ -131,7 +161,7 @@ def render_agent_locations(
                 query=query,
                 headers="".join(f"    proxy_set_header {name} {value};\n" for name, value in headers.items()),
                 after_failure=after_failure,
-                wait_s=options.wait_s,
+                wait=wait,
             )
     return text
 

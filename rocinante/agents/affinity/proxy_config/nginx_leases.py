@@ -13,10 +13,12 @@ trace there:
 from __future__ import annotations
 
 import hmac
+import os
 import re
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,8 +32,8 @@ from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
 LEASE_LOOKUP: Final = "    auth_request_set $rocinante__grant $upstream_http_x_affinity_lease;\n"
-_MACHINE_ID_FILE: Final = Path("/etc/machine-id")
-_MACHINE_ID_DIGITS: Final = 32
+_SECRET_FILE: Final = "rocinante/lease-secret"
+_SECRET_BYTES: Final = 32
 _EMPTY_GROUPS: Final = f"(?(DEFINE){'()' * 9})"
 """They take the numbers 1 to 9, and cost no time, because they are only defined."""
 _LEASE_PATTERN: Final = (
@@ -95,14 +97,18 @@ map $http_host $%{name}__key { %{name}__read ""; %{name}__read__tls ""; default 
 """)
 
 
-def derive_lease_key(agent: LocalAddress, machine_id_file: Path = _MACHINE_ID_FILE) -> str:
-    """Returns a secret that is stable for one agent of this host, or a random one if the host has no machine ID.
-
-    The file's time is included because a public image can contain a machine ID."""
-    with suppress(OSError):
-        if len(machine_id := machine_id_file.read_bytes().strip()) == _MACHINE_ID_DIGITS:
-            purpose = f"rocinante lease {agent} {machine_id_file.stat().st_ctime_ns}"
-            return hmac.digest(machine_id, purpose.encode(), "sha256").hex()[:KEY_DIGITS]
+def derive_lease_key(agent: LocalAddress, secret_file: Path | None = None) -> str:
+    """Returns a key that is stable for one agent, from a secret that only this user can read. Creates that if it is
+    missing. If it cannot be stored, the key is random."""
+    with suppress(OSError, RuntimeError):
+        path = secret_file or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", _SECRET_FILE)
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(path, "a+b", opener=partial(os.open, mode=0o600)) as file:
+            if not file.tell():
+                file.write(secrets.token_bytes(_SECRET_BYTES))
+            file.seek(0)
+            if len(secret := file.read(_SECRET_BYTES)) == _SECRET_BYTES:
+                return hmac.digest(secret, str(agent).encode(), "sha256").hex()[:KEY_DIGITS]
     return secrets.token_hex(KEY_DIGITS // 2)
 
 

@@ -41,7 +41,10 @@ upstream %{name}__read { server %read; keepalive 64; }
 upstream %{name}__read__tls { server %read_tls; keepalive 64; }
 map $http_cookie $%{name}__reader { %{without_cookie}default %{name}__read$rocinante__tls; }
 # If the site sets no Host header, nginx sends the upstream's name, which should not depend on the method.
-map $http_host $%{name}__host { %{name}__read %name; %{name}__read__tls %{name}__tls; default $http_host; }
+map $http_host $%{name}__host {
+    %{name}__read %name; %{name}__read__tls %{name}__tls; default $http_host;
+    "" localhost;    # the router speaks HTTP/1.1, which requires the header
+}
 """)
 
 _RELAY_TARGET: Final = ConfigTemplate("""\

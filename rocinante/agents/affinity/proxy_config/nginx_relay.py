@@ -97,17 +97,19 @@ def render_relay_location(
     settings: dict[str, _Setting] = {"tls_listener": _split_listener(tls_listener)[0]}
     if fallback_listener:
         settings["fallback"] = _split_listener(fallback_listener)
-    return _render_location(service, options, settings)
+    return _render_location(service, options, settings, tls_listener)
 
 
-def _render_location(service: ServiceConfig, options: ProxyOptions, settings: Mapping[str, _Setting]) -> str:
+def _render_location(
+    service: ServiceConfig, options: ProxyOptions, settings: Mapping[str, _Setting], listener: str = ""
+) -> str:
     if service.protocol.uses_http2:
         raise InvalidArgument(
             f"services.{service.name}.protocol",
             f"is {service.protocol}, but nginx can learn session IDs only over http or https; use one of those, an "
             "issued cookie, Caddy or Envoy, or select another service with --service",
         )
-    table = {**_list_agent_settings(service, options), **settings}
+    table = {**_list_agent_settings(service, options, listener), **settings}
     fields = "".join(f"    {name} = {_format_lua(value)},\n" for name, value in table.items())
     return _LOCATION.substitute(
         tls=_TLS.substitute(ca=service.tls.ca) if service.protocol.uses_tls else "",
@@ -115,18 +117,19 @@ def _render_location(service: ServiceConfig, options: ProxyOptions, settings: Ma
     )
 
 
-def _list_agent_settings(service: ServiceConfig, options: ProxyOptions) -> dict[str, _Setting]:
+def _list_agent_settings(service: ServiceConfig, options: ProxyOptions, listener: str) -> dict[str, _Setting]:
     headers = {name: value for name, value in list_agent_headers(service, "$", "$").items() if value != '""'}
     agent = format_local_address(options.agent, "unix:")
     copied = [name for name, value in headers.items() if value.startswith("$")]
+    # The agent trusts the fingerprint in a header only with its own Host.
+    query = "" if "Host" in headers else f"?config={compute_fingerprint(service)}"
     return {
         "service": service.name,
         # All relays of a worker share its Lua state and its pools.
         "name": f"rocinante {service.name} {compute_fingerprint(service)} {agent}",
         "agent": _split_listener(agent),
         "wait_ms": 1000 * options.wait_s,
-        # The agent trusts the fingerprint in a header only with its own Host.
-        "query": "" if "Host" in headers else f"?config={compute_fingerprint(service)}",
+        "query": options.add_fallback_query(service, query, listener),
         "fixed_headers": "".join(f"{name}: {value}\r\n" for name, value in headers.items() if name not in copied),
         "copied_headers": [[f"{name}: ", *map(_format_prefix, _HEADER_SOURCES.get(name, [name]))] for name in copied],
         "key_header": _format_prefix(get_request_header(service)),

@@ -245,7 +245,8 @@ local function fail(address, cause)
 end
 
 -- Each period has its own pool, which limits the age of a reused connection.
-local function connect(address)
+local function connect(address, timeout_ms)
+    backend:settimeouts(timeout_ms or 0, 0, 0)    -- 0 is the default
     local pool = settings.name .. " " .. address .. " " .. math.floor(ngx.now() / settings.pooled_s)
     local colon = address:find(":", (address:find("]", 1, true) or 0) + 1, true)
     local ok, cause = backend:connect(address:sub(1, colon - 1), tonumber(address:sub(colon + 1)), {pool = pool})
@@ -260,7 +261,7 @@ local function open_backend(request)
     local decision, problem = route(request)
     if decision then
         local address = find_header(decision, "\nx-affinity-backend:")
-        local ok, cause = connect(address)
+        local ok, cause = connect(address, 2000)    -- the agent then tests the backend
         if not ok then
             decision = call_agent("retry", request, settings.query, "")
             if not decision then return fail(address, cause) end
@@ -300,6 +301,7 @@ local function copy_response(exchange, request, address, decision)
         length = 0
     end
     local is_last = exchange.is_last or length == UNTIL_CLOSE or not exchange.is_sent or ngx.worker.exiting()
+    if decision then text = add_header(text, "X-Pad: " .. address) end    -- for the site's log, and not its client
     if is_last and not exchange.is_tunnel then text = add_header(text, "Connection: close") end
     local excess = copy_body(backend, site, text, data, length)
     if is_last or not excess then return stop() end

@@ -13,11 +13,17 @@ from typing import Final
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import (
     CONNECTION_MAP,
+    SHARED_RESPONSE_MAPS,
     list_agent_headers,
     render_agent_locations,
     render_agent_upstreams,
     render_fallback_upstream,
     render_pools,
+)
+from rocinante.agents.affinity.proxy_config.nginx_fallback import (
+    FALLBACK_MAPS,
+    render_fallback_attempts,
+    render_fallback_maps,
 )
 from rocinante.agents.affinity.proxy_config.nginx_leases import (
     LEASE_LOOKUP,
@@ -56,6 +62,8 @@ map $http_x_forwarded_for $rocinante__client {
     ""      $http_x_real_ip;
     default $http_x_forwarded_for;
 }
+# Only a handover file sets it.
+map "" $rocinante_marker { default ""; }
 # The status of the agent's response.
 map "" $rocinante__status { default ""; }
 # After `Connection: close`, a backend may close a pooled connection without announcing it.
@@ -63,25 +71,19 @@ map $http_connection $rocinante__connection {
     close   "";
     default $http_connection;
 }
-# Whether the application lets shared caches store the response.
-map %cache_headers $rocinante__shared {
-    "~^(@|0*[1-9])"                   1;
-    "~*max-age=0*[1-9].*[|]"          1;
-    "~*private|no-store|no-cache"     "";
-    '~*public|max-?age="?0*[1-9]'     1;
-}
+%shared_maps
 # Such a response stays cacheable, unless it starts a session. Any response with the agent's cookie is private.
 map "" $rocinante__offer { default ""; }
 map $rocinante__shared:$upstream_http_set_cookie $rocinante__cookie { 1: ""; default $rocinante__offer; }
 map $rocinante__cookie%lease $rocinante__private { "" ""; default private; }
 map $rocinante__cookie%lease $rocinante__expires { "" ""; default 0; }
+# Even a cache that is forced to store it must not give it to a client that has a cookie of its own.
+map $rocinante__cookie $rocinante__vary { "" ""; default $rocinante__varied; }
+map $upstream_http_vary $rocinante__varied { "" Cookie; default "$upstream_http_vary, Cookie"; }
+# The backend, for log_format. The router names it in X-Pad, which nginx passes to no client.
+map $upstream_http_x_pad $rocinante_upstream_addr { "" $upstream_addr; default $upstream_http_x_pad; }
 """)
 
-_CACHE_HEADERS: Final = (
-    "$upstream_http_x_accel_expires|$upstream_http_cdn_cache_control$upstream_http_surrogate_control"
-    "|$sent_http_cache_control"
-)
-"""The response headers that control a shared cache, in the order of their precedence."""
 
 _SERVICE: Final = ConfigTemplate("""
 # The service %service
@@ -113,6 +115,8 @@ recursive_error_pages on; error_page 418 = @streamed;
 add_header Set-Cookie $rocinante__cookie always;
 add_header Cache-Control $rocinante__private always;
 add_header X-Accel-Expires $rocinante__expires always;
+add_header Vary $rocinante__vary always;
+add_header X-Pad $upstream_addr always;
 proxy_cache off; proxy_store off; proxy_buffering off; proxy_request_buffering on;
 proxy_buffer_size 256k; proxy_buffers 4 256k; proxy_busy_buffers_size 256k;
 proxy_temp_file_write_size 256k; proxy_max_temp_file_size 0;
@@ -157,7 +161,8 @@ _HTTP_LOCATIONS: Final = ConfigTemplate("""\
 location / {
     if ($http_transfer_encoding) { return 418; }
     if ($http_content_length ~ ......) { return 418; }    # 100,000 bytes or more
-%route    error_page 418 = @streamed;
+%route    proxy_connect_timeout 2s;    # the agent then tests the backend, and @retry has the timeout of the http block
+    error_page 418 = @streamed;
     error_page 500 = @without_agent;
     error_page 502 504 = @retry;
 }
@@ -214,9 +219,11 @@ def render_upstreams_part(
         targets=targets,
         connection_map=CONNECTION_MAP,
         listener_maps=LISTENER_MAPS,
-        cache_headers=_CACHE_HEADERS,
+        shared_maps=SHARED_RESPONSE_MAPS,
         lease="$rocinante__lease" * bool(leased),
     )
+    if any(map(options.routes_cookie, services)):
+        text += FALLBACK_MAPS
     if leased:
         text += render_lease_maps(leased, lease_key)
     for service in services:
@@ -236,7 +243,7 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
     # With reuseport, a second nginx can run the same file, and the workers share the connections evenly.
     listen_options = " backlog=4096" + " reuseport" * (not is_unix) + " http2" * service.protocol.is_grpc
     if service.is_learned:
-        fallback = derive_listener(service.name, FALLBACK_ROLE, base) if options.has_fallback else None
+        fallback = derive_listener(service.name, FALLBACK_ROLE, base) if options.falls_back(service) else None
         upstreams = render_relay_target(service, listeners)
         listen = "".join(
             f"listen {item}{listen_options};\n" for item in (listeners.plain, listeners.tls, fallback) if item
@@ -248,11 +255,19 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
         upstreams += render_lease_target(service, lease_key, listeners.read) if lease_key else render_variable(service)
         upstreams += render_agent_upstreams(f"{name}__agent", options)
         upstreams += render_pools([service], f"{name}_", "$rocinante__backend", f"${name}__pool")
-        locations = _render_lookup_locations(service, options, name, has_leases=bool(lease_key))
+        locations = _render_lookup_locations(service, options, name, listeners.plain, has_leases=bool(lease_key))
     without_agent = "    return 503;\n"
-    if options.has_fallback:
-        upstreams += render_fallback_upstream(service, f"{name}__fallback", "$rocinante__client$http_user_agent")
-        without_agent = _FALLBACK.substitute(name=name, proxy_pass=_format_proxy_pass(service.protocol))
+    proxy_pass = _format_proxy_pass(service.protocol)
+    if options.falls_back(service):
+        with_names = not (service.is_issued and options.routes_directory)
+        upstreams += render_fallback_upstream(
+            service, f"{name}__fallback", "$rocinante__client$http_user_agent", with_names=with_names
+        )
+        without_agent = _FALLBACK.substitute(name=name, proxy_pass=proxy_pass)
+    if options.routes_cookie(service):
+        upstreams += render_fallback_maps(service)
+        without_agent, second_attempt = render_fallback_attempts(service, options, proxy_pass)
+        locations += second_attempt
     backend_settings = _render_backend_settings(service, "$http_host" if service.is_learned else f"${name}__host")
     return _SERVICE.substitute(
         service=service.name,
@@ -267,7 +282,7 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, base: LocalAd
 def _render_backend_settings(service: ServiceConfig, host: str) -> str:
     protocol = service.protocol
     module = "grpc" if protocol.is_grpc else "proxy"
-    passed = ("Server", "Date", "X-Pad", *_ACCEL_HEADERS)
+    passed = ("Server", "Date", *_ACCEL_HEADERS)
     text = _TRANSPARENT_MODULE.substitute(
         module=module,
         host=host,
@@ -280,22 +295,24 @@ def _render_backend_settings(service: ServiceConfig, host: str) -> str:
     return text
 
 
-def _render_lookup_locations(service: ServiceConfig, options: ProxyOptions, name: str, *, has_leases: bool) -> str:
+def _render_lookup_locations(
+    service: ServiceConfig, options: ProxyOptions, name: str, listener: str, *, has_leases: bool
+) -> str:
     proxy_pass = _format_proxy_pass(service.protocol)
-    route, retry = (
+    route, retry, recover = (
         _LOOKUP.substitute(operation=operation, name=name, proxy_pass=proxy_pass, lease=LEASE_LOOKUP * has_leases)
-        for operation in ("route", "retry")
+        for operation in ("route", "retry", "recover" if options.routes_cookie(service) else "retry")
     )
     if service.protocol.is_grpc:  # every call is a stream
         text = _STREAMED_LOCATION.substitute(path="/", retry=retry)
     else:
-        text = _HTTP_LOCATIONS.substitute(route=route, retry=retry)
+        text = _HTTP_LOCATIONS.substitute(route=route, retry=recover)
         text += _STREAMED_LOCATION.substitute(path="@streamed", retry=retry)
     headers = list_agent_headers(service, "$rocinante__scheme", "$rocinante__client")
     if has_leases:
         headers[LEASE_KEY_HEADER] = "$rocinante__lookup"
     text += "# nginx resolves `..` in a client's URI, so these locations hide no path of the application.\n"
-    return text + render_agent_locations(service, options, "/../{}", f"{name}__agent", headers)
+    return text + render_agent_locations(service, options, "/../{}", f"{name}__agent", headers, listener)
 
 
 def _format_proxy_pass(protocol: Protocol) -> str:

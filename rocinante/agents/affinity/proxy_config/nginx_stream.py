@@ -141,9 +141,9 @@ def render_stream_part(
         if service.protocol is Protocol.TCP:
             text += _render_tcp(service, options, base)
         else:
-            queue = find_queue_target(service) if has_queue and not options.has_fallback else None
+            queue = find_queue_target(service) if has_queue and not options.falls_back(service) else None
             text += _render_udp(service, options, base, queue)
-        if options.has_fallback:
+        if options.falls_back(service):
             text += _render_fallback(service)
     return text
 
@@ -216,7 +216,7 @@ def _render_script_settings(service: ServiceConfig, options: ProxyOptions, **oth
         "lookupUrl": _format_agent_url(options),
         "extraPorts": service.extra_ports,
         "proxyProtocol": service.has_proxy_protocol,
-        "fallback": _format_fallback_name(service) if options.has_fallback else "",
+        "fallback": _format_fallback_name(service) if options.falls_back(service) else "",
     }
     return _SCRIPT_SETTINGS.substitute(script=SCRIPT_FILE, settings=json.dumps(settings | others))
 

@@ -36,7 +36,8 @@ async function lookUp(s, settings, operation, client) {
     for (let attempt = 1; ; attempt++) {
         const startedMs = Date.now();
         try {
-            const reply = await ngx.fetch(`${settings.lookupUrl}/${operation}/${settings.name}`, {headers});
+            const query = settings.fallback ? "?fallback=" : "";
+            const reply = await ngx.fetch(`${settings.lookupUrl}/${operation}/${settings.name}${query}`, {headers});
             if (reply.ok) return reply.headers.get("X-Affinity-Backend") || "";
             const cause = await reply.text();
             s.error(`the affinity agent has no backend for ${settings.name}: ${cause.trim()}`);

@@ -27,7 +27,29 @@ class ProxyOptions:
     agent: LocalAddress
     wait_s: int = constants.PROXY_WAIT_S
     has_fallback: bool = False
-    """Whether the proxy chooses a backend by the client's address if the agent does not respond."""
+    """Whether the proxy chooses a backend itself if the agent does not respond."""
+    allows_guess: bool = True
+    """Whether that also applies to a service without an issued cookie, which is then routed by the client's address."""
+    cookie_wait_ms: int = constants.FALLBACK_WAIT_MS
+    """Replaces `wait_s` for the first lookup if the proxy can route the cookie itself."""
+    routes_directory: Path | None = None
+    """Set if the agent's `--routes-dir` is known, and so has the addresses of host names."""
+
+    def falls_back(self, service: ServiceConfig) -> bool:
+        return self.has_fallback and (self.allows_guess or service.is_issued)
+
+    def routes_cookie(self, service: ServiceConfig) -> bool:
+        return self.has_fallback and service.is_issued
+
+    def format_routes_path(self, service: ServiceConfig) -> str:
+        """Raises InvalidArgument."""
+        directory = self.routes_directory or Path(constants.DEFAULT_ROUTES_DIRECTORY)
+        return format_local_address(directory / service.name, "", "--routes-dir")
+
+    def add_fallback_query(self, service: ServiceConfig, query: str = "", listener: str = "") -> str:
+        """Extends the query of a request to the agent (agents/affinity/fallback.py)."""
+        value = "" if listener.startswith("unix:") else listener
+        return f"{query}{'&' if query else '?'}fallback={value}" if self.falls_back(service) else query
 
 
 class ConfigTemplate(Template):
@@ -75,11 +97,11 @@ def compute_fingerprint(service: ServiceConfig, queue: QueueTarget | None = None
     return sha256("\n".join(map(str, settings)).encode()).hexdigest()[:12]
 
 
-def format_local_address(address: LocalAddress, unix_prefix: str) -> str:
+def format_local_address(address: LocalAddress, unix_prefix: str, field: str = "socket") -> str:
     """Formats an address for nginx or Caddy. Raises InvalidArgument."""
     if isinstance(address, Path):
         if not re.fullmatch(r"/[-\w./@]+", str(address), re.ASCII):
-            raise InvalidArgument("socket", f"{str(address)!r} must be an absolute path of letters, digits and -_./@")
+            raise InvalidArgument(field, f"{str(address)!r} must be an absolute path of letters, digits and -_./@")
         return f"{unix_prefix}{address}"
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -14,6 +14,7 @@ from rocinante.agents.proxy_sockets import ProxySocketTable
 from rocinante.agents.socket_table import IDLE_UNKNOWN_MS, Connections
 from rocinante.flows import Backend
 from tests.sim.affinity.backends.periods import Periods
+from tests.sim.affinity.backends.plan import PORT
 from tests.sim.affinity.backends.servers import Server
 from tests.sim.scheduler import Scheduler
 
@@ -57,6 +58,9 @@ class SimSocketTable(ProxySocketTable):
 
     def restore(self, *_: object) -> None:
         """Does nothing, because all sockets are the proxy's."""
+
+    def list_destinations(self, _ports: object) -> list[Backend]:
+        return [Backend(item.server.ip, PORT) for item in self._sockets if item.closed_s > self._scheduler.now]
 
     def send_request(self, server: Server, *, is_sending: bool = False) -> Socket:
         """Sends a request on the connection that became idle last, or on a new one. It is in use until `release`."""

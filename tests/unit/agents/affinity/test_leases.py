@@ -91,18 +91,15 @@ def test_signature_covers_every_term(change) -> None:
 
 
 def test_key_is_stable_for_one_agent_of_one_host(tmp_path) -> None:
-    for name in "ab":
-        (tmp_path / name).write_text(name * 32 + "\n")
     key = derive_lease_key(AGENT, tmp_path / "a")
     assert derive_lease_key(AGENT, tmp_path / "a") == key
     assert derive_lease_key(AGENT, tmp_path / "b") != key
     assert derive_lease_key(("127.0.0.1", 8084), tmp_path / "a") != key
+    assert (tmp_path / "a").stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.parametrize("machine_id", [None, "", "uninitialized\n"])
-def test_key_is_random_without_machine_id(tmp_path, machine_id) -> None:
-    if machine_id is not None:
-        (tmp_path / "id").write_text(machine_id)
+def test_key_is_random_if_the_secret_cannot_be_stored(tmp_path) -> None:
+    (tmp_path / "id").mkdir()
     assert derive_lease_key(AGENT, tmp_path / "id") != derive_lease_key(AGENT, tmp_path / "id")
 
 

@@ -1,0 +1,57 @@
+"""Starts proxies that keep sessions by a method of their own, optionally with the handover file."""
+
+from __future__ import annotations
+
+import json
+
+from rocinante.agents.affinity.proxy_config.envoy import TYPES
+from tests.integration.agents.affinity.generated import find_current, generate
+from tests.integration.agents.affinity.harness import load_recipe
+
+COOKIE_METHODS = {"nginx": "sticky cookie own", "caddy": "cookie", "envoy": "cookie"}
+
+
+def start_own(site, kind, method, backends, handover=None):
+    """`handover` is the path of a services file."""
+    directory, port = site.allocate()
+    if kind == "envoy":
+        return site.start_envoy(directory, port, _format_envoy(port, backends))
+    if kind == "caddy":
+        text = load_recipe("Caddyfile.handover", backend_ports=[item.port for item in backends])
+        text = text.replace("www.example.com", f"http://:{port}").replace("lb_policy cookie", f"lb_policy {method}")
+        if handover:
+            (directory / "rocinante.caddy").write_text(generate(handover, "caddy", "--handover"))
+        lines = (line for line in text.splitlines() if handover or "import" not in line)
+        return site.start_caddy(directory, port, "\n".join(lines).replace("/etc/caddy", str(directory)))
+    text = f"upstream app {{ {method}; {''.join(f'server {item.address}; ' for item in backends)}}}\n"
+    text += "set_real_ip_from 127.0.0.1;\n" + load_recipe("site.conf").replace("listen 80", f"listen 127.0.0.1:{port}")
+    if handover:
+        text = generate(handover, "nginx", "--handover", "--upstream=app") + text
+    else:
+        text = text.replace("$rocinante_web", "app").replace("$rocinante_connection", '""')
+    return site.start_nginx(
+        directory, port, http=text, program=find_current("nginx") if "sticky" in method else "nginx"
+    )
+
+
+def _format_envoy(port, backends):
+    def format_address(port):
+        return {"address": {"socket_address": {"address": "127.0.0.1", "port_value": port}}}
+
+    route = {"cluster": "app", "hash_policy": [{"cookie": {"name": "own", "ttl": "3600s"}}]}
+    manager = {
+        "@type": f"{TYPES}.filters.network.http_connection_manager.v3.HttpConnectionManager",
+        "stat_prefix": "app",
+        "route_config": {
+            "virtual_hosts": [{"name": "app", "domains": ["*"], "routes": [{"match": {"prefix": "/"}, "route": route}]}]
+        },
+        "http_filters": [{"name": "router", "typed_config": {"@type": f"{TYPES}.filters.http.router.v3.Router"}}],
+    }
+    listener = format_address(port) | {"filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}]}
+    endpoints = [{"lb_endpoints": [{"endpoint": format_address(item.port)} for item in backends]}]
+    cluster = {
+        "name": "app",
+        "lb_policy": "RING_HASH",
+        "load_assignment": {"cluster_name": "app", "endpoints": endpoints},
+    }
+    return json.dumps({"static_resources": {"listeners": [listener], "clusters": [cluster]}})

@@ -1,0 +1,187 @@
+"""Tests that a site with `--fallback` keeps its users without the agent, and that it can move in and out."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+import pytest
+
+from tests.integration.agents.affinity.browser import Browser
+from tests.integration.agents.affinity.generated import needs_proxies, start_generated
+from tests.integration.agents.affinity.harness import PROXIES, send, web_service
+from tests.integration.agents.affinity.logins import start_php
+from tests.integration.agents.affinity.own_stickiness import COOKIE_METHODS, start_own
+from tests.support.cluster import Cluster
+from tests.support.polling import TIMEOUT_S, wait_until
+from tests.support.tools import requires
+
+pytestmark = [pytest.mark.slow, needs_proxies, requires("php")]
+
+ISSUED = {"cookie": "route", "issued": True}
+NUMBERS = count()
+
+
+class User(Browser):
+    """Has an address of its own."""
+
+    def __init__(self):
+        super().__init__()
+        self._address = f"10.1.{next(NUMBERS) % 256}.1"
+
+    @property
+    def headers(self):
+        return super().headers | {"X-Real-IP": self._address, "User-Agent": self._address}
+
+    def find_backend(self, proxy, body=None):
+        response = self.open(proxy.port, "/", body)
+        assert response.status == 200, proxy.process.log.read_text()
+        return response.headers["X-Served-By"]
+
+
+def log_in(proxy):
+    user = User()
+    user.log_in(proxy.port, proxy.port)
+    return user
+
+
+def test_site_loses_no_more_than_with_the_cookie_of_its_proxy(site, tmp_path):
+    cluster = site.enter_context(Cluster(tmp_path / "cluster", 1))
+    cluster.start()
+    cluster.wait_leader()
+    apps = [start_php(site) for _ in range(3)]
+    services = web_service(apps, **ISSUED)
+    routes = f"--routes-dir={tmp_path}/routes"
+    agent = site.start_agent(
+        cluster.endpoints(), services, routes, "--use-last-valid", "--timeout=0.25", "--wait=1", is_managed=True
+    )
+    ours = [start_generated(site, kind, agent, options=["--fallback", routes], is_patient=False) for kind in PROXIES]
+    controls = [start_own(site, kind, method, apps) for kind, method in COOKIE_METHODS.items()]
+    pool = site.enter_context(ThreadPoolExecutor(64))
+    users = []
+
+    def compare():
+        """A failed request fails the test at once."""
+        users.extend(pool.map(lambda proxy: (proxy, log_in(proxy)), (ours + controls) * 3))
+        for _ in range(2):
+            results = pool.map(lambda pair: (pair[0], pair[1].is_logged_in(pair[0].port)), users)
+            lost = Counter(proxy for proxy, is_logged_in in results if not is_logged_in)
+            assert [lost[proxy] for proxy in ours] == [lost[proxy] for proxy in controls]
+
+    compare()
+    for number in signal.SIGSTOP, signal.SIGCONT:
+        os.kill(agent.process.pid, number)
+        compare()
+    agent.kill()
+    compare()
+    agent.write_services({"web": services["web"] | {"tll": "1h"}})
+    agent.start()
+    wait_until(lambda: "tll" in send(agent.port, "/ready").text)
+    compare()
+    agent.reload(services)
+    agent.wait_status(ready=True)
+    cluster.kill(1)
+    compare()
+    agent.kill()
+    agent.held_sockets[0].close()
+    shutil.rmtree(tmp_path / "routes")
+    compare()
+
+
+@pytest.mark.parametrize("has_routes", [False, True])
+@pytest.mark.parametrize("kind", [*PROXIES, "current-nginx", "current-caddy"])
+def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site, client, tmp_path, kind, has_routes):
+    apps = site.start_apps(4)
+    dead, drained, disabled, other = (app.address for app in apps)
+    routes = [f"--routes-dir={tmp_path}"] * has_routes
+    # With the directory, the proxy also reaches the backends that its file lacks, such as those of a host name.
+    agent = site.start_agent(client.endpoints, web_service(apps[:1] if has_routes else apps, **ISSUED), *routes)
+    proxy = start_generated(site, kind, agent, options=["--fallback", *routes])
+    agent.reload(web_service(apps, **ISSUED, ttl="2h"))
+    agent.wait_status(backends_up=4)
+    users = {user.find_backend(proxy): user for user in (User() for _ in range(60))}
+    if has_routes:
+        for address, state in (drained, "draining"), (disabled, "disabled"):
+            client.backends.set_state(address, state, service="web", force=True)
+        wait_until(lambda: (tmp_path / "web").exists() and not list((tmp_path / "web").glob(f"*@{disabled}@*")))
+    agent.stop()
+    wait_until(lambda: "stopped" in str(client.backends.list("web")[0].unconfirmed))
+    apps[0].stop()
+
+    moved = {dead, disabled} if has_routes else {dead}
+    targets = {other} if has_routes else {drained, disabled, other}
+    expected = {}
+    for address, user in [*users.items(), *((dead, User()) for _ in range(12))]:
+        expected[user] = user.find_backend(proxy, "a=1")
+        assert expected[user] in (targets if address in moved else {address})
+        assert "Set-Cookie" not in user.open(proxy.port).headers
+    apps[0].start()
+    assert {user: user.find_backend(proxy) for user in expected} == expected
+    agent.start()
+    for _ in range(3):
+        assert {user: user.find_backend(proxy) for user in expected} == expected
+    assert len({user.headers["Cookie"] for user in expected}) == len(expected), "each has a personal cookie"
+
+
+def test_agent_withdraws_once_its_proxy_has_gone(site, client):
+    agent = site.start_agent(client.endpoints, web_service(site.start_apps(2), **ISSUED))
+    proxy = start_generated(site, "nginx", agent, options=["--fallback"])
+    User().find_backend(proxy)
+    wait_until(lambda: [item.balancers for item in client.backends.list()] == [1])
+    proxy.kill()
+    agent.stop()
+    assert "stopped" not in str(client.backends.list("web")[0].unconfirmed)
+
+
+@pytest.mark.parametrize("kind", PROXIES)
+def test_no_guess_limits_the_fallback_to_issued_cookies(site, client, kind):
+    apps = site.start_apps(1)
+    agent = site.start_agent(
+        client.endpoints, web_service(apps, **ISSUED) | {"api": web_service(apps, learned=True)["web"]}
+    )
+    options = ["--fallback", "--no-guess", "--agent-timeout=1"]
+    proxies = [start_generated(site, kind, agent, name, options=options) for name in ("web", "api")]
+    agent.kill()
+    assert [send(proxy.port).status for proxy in proxies] == [200, 503]
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"),
+    [
+        ("nginx", "ip_hash"),
+        ("nginx", "hash $http_user_agent"),
+        ("nginx", "sticky cookie own"),
+        ("caddy", "cookie"),
+        ("caddy", "header X-Real-IP"),
+    ],
+)
+def test_users_stay_logged_in_while_a_site_moves_in_and_out(site, client, kind, method):
+    apps = [start_php(site) for _ in range(3)]
+    agent = site.start_agent(client.endpoints, web_service(apps, **ISSUED))
+    old = start_own(site, kind, method, apps)
+    handover = start_own(site, kind, method, apps, agent.directory / "services.yaml")
+    new = start_generated(site, kind, agent, options=["--fallback"])
+    users = []
+    # One proxy changes at a time, so users alternate between two configurations.
+    for fleet in [old], [old, handover], [handover, new], [new], [new, handover], [handover]:
+        if fleet == [handover]:
+            agent.kill()
+        users += [log_in(proxy) for proxy in fleet * 6]
+        assert all(user.is_logged_in(proxy.port) for proxy in fleet * 2 for user in users)
+
+
+def test_agent_feeds_the_watchdog_without_a_cluster(site, monkeypatch):
+    directory, port = site.allocate()
+    systemd = site.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+    systemd.bind(str(directory / "notify"))
+    systemd.settimeout(TIMEOUT_S)
+    monkeypatch.setenv("NOTIFY_SOCKET", str(directory / "notify"))
+    monkeypatch.setenv("WATCHDOG_USEC", "30000000")
+    site.start_agent([f"127.0.0.1:{port}"], web_service(site.start_apps(1)), "--wait=0", "--timeout=0.1")
+    for expected in b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1":
+        wait_until(lambda expected=expected: systemd.recv(4096) == expected)

@@ -1,0 +1,100 @@
+"""Tests `agent affinity check --nginx`."""
+
+from __future__ import annotations
+
+from io import BytesIO
+
+import pytest
+
+from rocinante.agents.affinity.nginx_check import check_site
+from rocinante.agents.affinity.proxy_config.nginx_fallback import render_handover
+from rocinante.backends.settings import ServiceConfig
+from rocinante.errors import ConfigError
+
+WEB = ServiceConfig("web", (), cookie=b"route", is_issued=True)
+VARIABLE, PLAIN = "proxy_pass http://$rocinante_web;", "proxy_pass http://rocinante_web;"
+FORCED = "proxy_cache one; proxy_ignore_headers Expires Set-Cookie;"
+HOST = "proxy_set_header Host $host;"
+STRICT = "proxy_cookie_flags ~ samesite=strict;"
+
+
+def check(location, http="", generated="", newline="\n"):
+    files = {
+        "nginx.conf": f"http {{ include conf.d/*.conf;\n{http}\n}}",
+        "conf.d/rocinante.conf": generated,
+        "conf.d/site.conf": f"server {{ include params; # café\nlocation / {{\n{location}\n}} }}",
+        "params": HOST,
+    }
+    dump = "".join(f"# configuration file /etc/nginx/{name}:\n{text}\n\n" for name, text in files.items())
+    try:
+        check_site(BytesIO(dump.replace("\n", newline).encode("latin-1")), [WEB])
+    except ConfigError as error:
+        return list(error.problems)
+    return []
+
+
+@pytest.mark.parametrize(
+    ("location", "fix"),
+    [
+        ('try_files "" @rocinante_web;', "use `proxy_pass`"),
+        ("proxy_pass http://$rocinante_wbe;", "use one of rocinante_web"),
+        ("proxy_pass http://$rocinante_web/app/;", "omit the $"),
+        ("proxy_pass https://$rocinante_web;", "write http://"),
+        (f"proxy_cache one; {VARIABLE}", "omit the $"),
+        (FORCED + PLAIN, "proxy_hide_header"),
+        (f"expires 1d; {PLAIN}", "proxy_hide_header"),
+        (f'{HOST} proxy_set_header Cookie ""; {PLAIN}', "proxy_hide_header"),
+        (STRICT + VARIABLE, "proxy_cookie_flags ~^route httponly;"),
+        (f"proxy_set_header X-A 1; {VARIABLE}", "proxy_set_header Host"),
+        (f"include params; {HOST} {VARIABLE}", "/etc/nginx/params:1"),
+        (f"{HOST} proxy_set_header X-Cert $ssl_client_cert; {VARIABLE}", "$ssl_client_escaped_cert"),
+        (f"proxy_bind 192.0.2.1; {VARIABLE}", "http block"),
+        (f"proxy_cache_use_stale error; {VARIABLE}", "invalid_header"),
+    ],
+)
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_problem_has_its_file_line_and_fix(location, fix, newline):
+    (problem,) = check(location, newline=newline)
+    assert problem.startswith("/etc/nginx/conf.d/site.conf:3: ")
+    assert fix in problem
+
+
+@pytest.mark.parametrize(
+    "http",
+    [
+        STRICT,
+        "map_hash_bucket_size 128;",
+        "log_format main '$status $upstream_addr'; access_log /dev/null main;",
+        "access_by_lua_block { if a then b() end }",
+    ],
+)
+def test_problem_in_the_http_block_is_reported_there(http):
+    (problem,) = check(VARIABLE, http)
+    assert problem.startswith("/etc/nginx/nginx.conf:2: ")
+
+
+@pytest.mark.parametrize(
+    "location",
+    [
+        VARIABLE,
+        f"{FORCED} proxy_hide_header set-cookie; {PLAIN}",
+        f"proxy_cookie_flags ~^route httponly; {STRICT} {VARIABLE}",
+        f"{FORCED} {STRICT} proxy_pass http://other;",
+        "proxy_pass http://$rocinante_web$request_uri; proxy_cache off;",
+    ],
+)
+def test_correct_site_has_no_problem(location):
+    assert check(location) == []
+
+
+def test_own_header_must_not_hide_that_of_the_handover():
+    generated = render_handover([(WEB, "app")])
+    assert check(VARIABLE, generated=generated) == []
+    assert "$rocinante_marker" in check(f"add_header A 1; {VARIABLE}", generated=generated)[0]
+
+
+def test_other_input_is_rejected():
+    assert "includes itself" in check("include conf.d/site.conf;")[0]
+    assert "site.conf" in check("} } }")[0]
+    with pytest.raises(ConfigError, match="nginx -T"):
+        check_site(BytesIO(b"nginx: [emerg] unknown directive"), [WEB])
