@@ -204,8 +204,10 @@ def main() -> None:
         print_rates(samples)
         print(f"during the load: {agent.status()['claims'] - claims} claims, {agent.status()['renewals']} renewals")
         sessions |= store_sessions(client, ports, arguments.restart_sessions - len(sessions))
-        delays = [f"{measure_restart(proxies['agent'], agent, sessions):.2f} s" for _ in range(arguments.rounds)]
-        print(f"slowest request during a restart with {len(sessions):,} sessions in use: {', '.join(delays)}")
+        with_fallback = start_generated(site, "nginx", agent, options=["--fallback"], is_patient=False)
+        for name, proxy in ("without", proxies["agent"]), ("with", with_fallback):
+            delays = ", ".join(f"{measure_restart(proxy, agent, sessions):.2f} s" for _ in range(arguments.rounds))
+            print(f"slowest request during a restart with {len(sessions):,} sessions, {name} a fallback: {delays}")
 
 
 if __name__ == "__main__":

@@ -18,10 +18,14 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import chdir
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest import mock
 
 from tests.benchmarks.browsers import CHROMIUM, FIREFOX, Browser, load_pages
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
+from tests.integration.agents.affinity import generated
 from tests.integration.agents.affinity.generated import find_current, start_generated
 from tests.integration.agents.affinity.harness import Agent, Proxy, Site
 from tests.support.cluster import Cluster
@@ -138,9 +142,10 @@ def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
     return Setup(row, "sticky cookie", site.start_nginx(directory, port, http=text, program=find_current("nginx")))
 
 
-def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) -> Iterator[Setup]:
+def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends: Sequence[str]) -> Iterator[Setup]:
     def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = ()) -> Setup:
-        return Setup(row, name, start_generated(site, kind, agent, service, options=options), agent)
+        proxy = start_generated(site, kind, agent, service, options=[*options, "--fallback", "--no-guess"])
+        return Setup(row, name, proxy, agent)
 
     yield start_native(site, row, backends)
     if row == "nginx":
@@ -155,6 +160,10 @@ def start_page_row(site: Site, row: str, agent: Agent, backends: Sequence[str]) 
     else:
         yield start("issued cookie", "current-caddy")
         yield start("with --keepalive", "current-caddy", options=["--keepalive"])
+    kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
+    with mock.patch.object(generated, "generate", generated.generate_with_previous_release):
+        proxy = start_generated(site, kind, previous, "learned" if row == "learned" else "issued")
+    yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 
 
 def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> Iterator[Setup]:
@@ -167,8 +176,10 @@ def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> I
     backends = start_backends(site)
     if page_rows := [row for row in rows if row != "new"]:
         agent = start_agent(["issued", "learned"], backends=backends[:PAGE_BACKENDS])
+        with chdir(extract_release(PREVIOUS_RELEASE)):
+            previous = start_agent(["issued", "learned"], backends=backends[:PAGE_BACKENDS])
         for row in page_rows:
-            yield from start_page_row(site, row, agent, backends[:PAGE_BACKENDS])
+            yield from start_page_row(site, row, agent, previous, backends[:PAGE_BACKENDS])
     if "new" in rows:
         # Health checks cost the same per second at any rate of sessions, so they are no part of a session's cost.
         agent = start_agent(list(SERVICES), backends=backends, check=False)
