@@ -42,8 +42,8 @@ def private_response(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchan
 
 
 def varying_response(native: Exchange, ours: Exchange) -> tuple[Exchange, Exchange]:
-    """A response that sets a cookie of ours varies by `Cookie`, so that a cache which ignores `private` does not replace
-    the cookies of other users. It keeps the application's own `Vary`."""
+    """A response that sets a cookie of ours varies by `Cookie`, so that a cache which ignores `private` does not
+    replace the cookies of other users. It keeps the application's own `Vary`."""
     if not sets_sticky_cookie(ours):
         return native, ours
     added = {"Cookie", f"{native.header('Vary')}, Cookie"} - {native.header("Vary")}
