@@ -80,19 +80,22 @@ _AGENT_RETRIES: Final = ConfigTemplate("""\
     lb_try_interval 10ms
 """)
 
-_SERVICE: Final = ConfigTemplate(r"""
-(rocinante_%name:transport) {
-%transport}
-
-(rocinante_%name:backend) {
-    to %upstreams
+_UPSTREAMS: Final = ConfigTemplate("""\
+    to %addresses
     # The agent chooses and checks the backends. To Caddy they are one upstream, which must never count as down.
     lb_policy %policy
     lb_retries 0
     lb_try_duration 0s
     fail_duration 0s
     max_fails 1
-%handle_response}
+""")
+
+_SERVICE: Final = ConfigTemplate(r"""
+(rocinante_%name:transport) {
+%transport}
+
+(rocinante_%name:backend) {
+%upstreams%handle_response}
 
 (rocinante_%name:copy_response) {
     route {
@@ -188,8 +191,7 @@ _SERVICE: Final = ConfigTemplate(r"""
 
 (rocinante_%name:proxy) {
     reverse_proxy {
-%backend_settings        import rocinante_%name:backend
-    }
+%backend_settings%generated_upstreams    }
 }
 
 (rocinante_%name:route) {
@@ -356,7 +358,9 @@ def _render_backend_settings(service: ServiceConfig, reuse: str) -> str:
 
 
 def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepalive: bool) -> str:
-    upstreams = chosen = f"{{http.vars.rocinante.backend.{service.name}}}"
+    chosen = f"{{http.vars.rocinante.backend.{service.name}}}"
+    upstreams = only_chosen = _UPSTREAMS.substitute(addresses=chosen, policy="first")
+    generated_upstreams = f"    import rocinante_{service.name}:backend\n"
     fallback = by_cookie = snippets = ""
     first_agent = "    import rocinante:agent\n"
     backend_settings = _render_backend_settings(service, _REUSE if has_keepalive else _NO_REUSE)
@@ -366,9 +370,11 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepal
             f"rocinante.fallback{number}.{service.name}": backend.address
             for number, backend in enumerate(list_fallback_backends(service))
         }
-        upstreams = " ".join(f"{chosen}{{http.vars.{variable}}}" for variable in addresses)
+        choices = " ".join(f"{chosen}{{http.vars.{variable}}}" for variable in addresses)
+        upstreams = _UPSTREAMS.substitute(addresses=choices, policy="ip_hash")
         lines = "".join(f"{variable} {address}\n" for variable, address in addresses.items())
         if service.is_issued:
+            generated_upstreams = only_chosen  # this fallback has its own reverse_proxy, and a hash costs every request
             snippets = caddy_fallback.render_cookie_snippets(service, backend_settings)
             by_cookie = caddy_fallback.render_fallback(service, options, backend_settings, list(addresses))
             first_agent = _render_agent(options, f"{options.cookie_wait_ms}ms")
@@ -380,7 +386,7 @@ def _render_service(service: ServiceConfig, options: ProxyOptions, *, has_keepal
         fingerprint=compute_fingerprint(service),
         transport=indent((_REUSE if has_keepalive else _NO_REUSE) + _render_protocol(service), " " * 4),
         upstreams=upstreams,
-        policy="ip_hash" if options.falls_back(service) else "first",
+        generated_upstreams=indent(generated_upstreams, " " * 4),
         handle_response=_HANDLE_RESPONSE.substitute(name=service.name) if service.is_learned else "",
         learn=_render_learning(service) if service.is_learned else "",
         cache_headers=indent("".join(f"-{header}\n" for header in SHARED_CACHE_HEADERS), " " * 12),
