@@ -451,6 +451,7 @@ class AsyncLimits(AsyncWrapper):
 class BackendTracker(AsyncContextWrapper):
     """Asynchronous version of `rocinante.client.BackendTracker`. Lookups are local and need no `await`."""
 
+    get_plan = wrap_nonblocking(tracker.BackendTracker.get_plan)
     gets_new_sessions = wrap_nonblocking(tracker.BackendTracker.gets_new_sessions)
     keeps_sessions = wrap_nonblocking(tracker.BackendTracker.keeps_sessions)
     connection = wrap_nonblocking(tracker.BackendTracker.connection)
