@@ -101,10 +101,13 @@ def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
 
 
 @pytest.mark.parametrize("has_mirror", [True, False])
-def test_connection_to_guest_keeps_its_session_after_restart_without_saved_state(has_mirror: bool) -> None:
+@pytest.mark.parametrize("has_own_port", [True, False])
+def test_connection_to_guest_keeps_its_session_after_restart_without_saved_state(has_mirror, has_own_port) -> None:
     async def script(run: Script) -> None:
         world = run.world
         home, other = world.hosts
+        if has_own_port:  # the search on the service's ports then does not find it
+            other.sockets.list_destinations = lambda _ports: []
         user = run.add_user(run.rng)
         user.host = home
         await user.send_request()
