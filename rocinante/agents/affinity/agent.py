@@ -239,6 +239,9 @@ class AffinityAgent(Agent[Client]):
         is_serving = await self._scanner.remove(service.config.name)
         if not is_serving and (router := self._routers.get(service.config.name)):
             is_serving = router.fallback.may_be_serving(self._scanner.table.callers)
+        service.monitor.status.has_cookie_fallback = all(
+            item.fallback.routes_cookies for item in self._routers.values()
+        )
         await self._runtime.close_service(service, is_serving=is_serving)
 
     def collect_metrics(self) -> AffinityMetrics:

@@ -29,6 +29,10 @@ class ProxyFallback:
         self._save = save
         self._ran_s = self._unseen_until_s = -math.inf
 
+    @property
+    def routes_cookies(self) -> bool:
+        return self._listener is not None and self._pool.config.is_issued
+
     def record_request(self, listener: bytes) -> None:
         if listener != self._listener and self._listener != b"":
             self._listener = listener if self._listener is None else b""  # several proxies share the agent

@@ -63,6 +63,8 @@ class SharedStatus:
         rules: KernelRules | None = None,
     ) -> None:
         self._rules = rules
+        self.has_cookie_fallback = False
+        """Whether the proxy routes all requests by itself while the agent exits."""
         self._pool = pool
         self._connections = connections
         self._leases = leases
@@ -104,7 +106,7 @@ class SharedStatus:
         self._workers = self._client = None
         if workers is not None:
             workers[0].close()
-            delays_requests = is_serving and self._rules is None
+            delays_requests = is_serving and self._rules is None and not self.has_cookie_fallback
             wait_s = constants.WITHDRAW_WAIT_S if delays_requests else constants.IDLE_WITHDRAW_WAIT_S
             workers[1].close(wait_s, withdraws=withdraws, is_serving=is_serving)
 

@@ -110,7 +110,10 @@ def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site,
             client.backends.set_state(address, state, service="web", force=True)
         wait_until(lambda: (tmp_path / "web").exists() and not list((tmp_path / "web").glob(f"*@{disabled}@*")))
     agent.stop()
-    wait_until(lambda: "stopped" in str(client.backends.list("web")[0].unconfirmed))
+    wait_until(
+        lambda: "stopped" in str(client.backends.list("web")[0].unconfirmed),
+        lambda: str(client.backends.list("web")[0].unconfirmed),
+    )
     apps[0].stop()
 
     moved = {dead, disabled} if has_routes else {dead}
