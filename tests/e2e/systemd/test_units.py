@@ -417,6 +417,19 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
         host.sh(f"systemctl {restart} {unit}")
         assert host.sh(f"python3 -c '{script.replace('/web', '/shop')}'").endswith("127.0.0.1:25001")
         assert list_socket_inodes() == inodes
+
+    # The watchdog replaces a frozen agent, which starts although its file has a typo.
+    frozen = host.unit_property("MainPID", unit)
+    host.sh(f"echo 'services: [' >/etc/rocinante/services.yaml && kill -STOP {frozen}")
+    host.wait(lambda: host.unit_property("MainPID", unit) not in (frozen, "0"), "the agent has restarted")
+    assert host.sh(f"python3 -c '{script.replace('/web', '/shop')}'").endswith("127.0.0.1:25001")
+    assert "services.yaml" in host.sh("rocinante agent affinity status 2>&1 || true")
+    host.sh(
+        "echo 'services: {shop: {cookie: route, issued: true, backends: [127.0.0.1:25001]}}' "
+        f">/etc/rocinante/services.yaml && systemctl reload {unit}"
+    )
+    list_routes = "setpriv --reuid=nobody ls -R /var/cache/rocinante-routes/"
+    host.wait(lambda: "127.0.0.1:25001" in host.sh(list_routes), "the proxy's user can read the routes")
     host.sh(f"echo AFFINITY_OPTIONS= >/etc/default/{unit} && systemctl restart {unit}")
     assert (list_socket_inodes(), host.unit_property("NFileDescriptorStore", unit)) == ("", "1")
     host.sh(f"systemctl stop {unit}")
