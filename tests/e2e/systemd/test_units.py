@@ -428,8 +428,8 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
         "echo 'services: {shop: {cookie: route, issued: true, backends: [127.0.0.1:25001]}}' "
         f">/etc/rocinante/services.yaml && systemctl reload {unit}"
     )
-    list_routes = "setpriv --reuid=nobody ls -R /var/cache/rocinante-routes/"
-    host.wait(lambda: "127.0.0.1:25001" in host.sh(list_routes), "the proxy's user can read the routes")
+    read_route = "setpriv --reuid=nobody cat /var/cache/rocinante-routes/shop/new-0 || true"
+    host.wait(lambda: "127.0.0.1:25001" in host.sh(read_route), "the proxy's user can read the routes")
     host.sh(f"echo AFFINITY_OPTIONS= >/etc/default/{unit} && systemctl restart {unit}")
     assert (list_socket_inodes(), host.unit_property("NFileDescriptorStore", unit)) == ("", "1")
     host.sh(f"systemctl stop {unit}")
