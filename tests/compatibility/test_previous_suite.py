@@ -21,7 +21,15 @@ SUITES: Final = ("unit/flows", "integration/client", "integration/rest", "integr
 CURRENT_DIRECTORIES: Final = ("rocinante", "www", "proto")
 CURRENT_HELPERS: Final = ("tests/support/local_node.py", "tests/support/local_links.py")
 """The in-process node, which implements internal interfaces."""
-EXCLUDED: Final[dict[str, str]] = {}
+MOVED_MODULES: Final = {
+    "rocinante.formats.backend_records": "rocinante.backends.records",
+    "rocinante.formats.backend_votes": "rocinante.backends.votes",
+}
+"""The internal modules with which those tests build their input. Empty the list after a release."""
+EXCLUDED: Final[dict[str, str]] = {
+    "integration/rest/test_real_node.py::test_node_metrics_match_reference_and_have_help_texts": "rejects new metrics",
+    "integration/cli/test_backend.py::test_wait_shows_what_remains_and_warns_once": "has the wording of the progress",
+}
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
 
@@ -34,6 +42,9 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (root / name).symlink_to(ROOT / name)
     for name in CURRENT_HELPERS:
         shutil.copy(ROOT / name, root / name)
+    for file in (root / "tests").rglob("*.py"):
+        for old, new in MOVED_MODULES.items():
+            file.write_text(file.read_text().replace(old, new))
     return root
 
 
