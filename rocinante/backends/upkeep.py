@@ -48,7 +48,7 @@ def list_obsolete_reports(
 
 
 def _has_successor(service: ServiceIndex, old: Balancer) -> bool:
-    """A stopped agent may return with other listeners. A silent one may instead be running beside the new one."""
+    """A stopped agent may return with other listeners. A silent one may still run next to the new one."""
     return any(old.report.stopped_ms or _is_same_agent(new, old.report) for new in _list_later_reports(service, old))
 
 

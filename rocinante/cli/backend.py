@@ -159,7 +159,7 @@ def drain_backend(
     """Send no new sessions to backends. They keep those that they have. All of them change, or none.
 
     With --wait, the exit status is 0 when all balancers have confirmed the drain, and no session or connection remains.
-    It is also 0 at most 15 s after --deadline. The result then says what was cut, and a warning names silent hosts.
+    It is also 0 at most 15 s after --deadline. The result then lists what was cut, and a warning names silent hosts.
     It is 4 if the wait ends first, or somebody else enables the backend or takes it from its --owner. While the backend
     is the last usable one, --wait retries the drain. Progress is printed on standard error.
 

@@ -97,7 +97,7 @@ class BackendStatus:
     deadline_ends_wait: Annotated[
         bool, "Whether its deadline has passed, and the live balancers have had time to confirm that"
     ] = False
-    deadline_warning: Annotated[str, "Who would have no usable backend after its deadline; empty if nobody"] = ""
+    deadline_warning: Annotated[str, "The balancers without a usable backend after its deadline, if any"] = ""
 
     @property
     def has_passed_deadline(self) -> bool:

@@ -102,7 +102,7 @@ def test_idle_sessions_are_no_load():
 def test_held_session_is_idle_after_a_ttl_without_requests():
     holds, finder = SessionHolds("web", 0), IdleSessionFinder()
     for now_s in range(10, 200, 10):
-        requests = RequestLog(dict.fromkeys([b"active", b"gone"] if now_s == 20 else [b"active"], A), {})
+        requests = RequestLog(dict.fromkeys([b"active", b"idle"] if now_s == 20 else [b"active"], A), {})
         holds.record_scan(Scan({A: {1: 1000 * now_s} if now_s >= 20 else {}}, now_s, now_s), requests, 40)
         idle = finder.update(holds, requests.sessions, now_s, 40)
-        assert idle == ({A: (1, [b"gone"], 1)} if now_s >= 60 else {})
+        assert idle == ({A: (1, [b"idle"], 1)} if now_s >= 60 else {})

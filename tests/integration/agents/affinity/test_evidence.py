@@ -141,7 +141,7 @@ def test_manuals_settings_keep_sessions_through_a_restart_and_a_removal(site, cl
     haproxy_agent, _ = site.start_haproxy_agent(client.endpoints)
     sessions = learn(agents[0], "user", [restarted])
 
-    def ask_for_haproxy(app=restarted):
+    def query_as_haproxy(app=restarted):
         with socket.create_connection(("127.0.0.1", haproxy_agent.port), TIMEOUT_S) as connection:
             connection.sendall(f"web {app.address}\n".encode())
             return connection.recv(100)
@@ -151,7 +151,7 @@ def test_manuals_settings_keep_sessions_through_a_restart_and_a_removal(site, cl
     assert response.status == 503
     assert "keeps its sessions" in response.text
     wait_until(lambda: not tracker.gets_new_sessions(restarted.address))
-    wait_until(lambda: ask_for_haproxy(other) and ask_for_haproxy() == b"drain up\n", poll_s=0.1)
+    wait_until(lambda: query_as_haproxy(other) and query_as_haproxy() == b"drain up\n", poll_s=0.1)
     assert tracker.keeps_sessions(restarted.address)
     assert [route(agent, sessions) for agent in agents] == [sessions] * 2
     restarted.start()
