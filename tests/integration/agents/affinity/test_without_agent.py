@@ -138,7 +138,12 @@ def test_agent_withdraws_once_its_proxy_has_gone(site, client):
     wait_until(lambda: [item.balancers for item in client.backends.list()] == [1])
     proxy.kill()
     agent.stop()
-    assert "stopped" not in str(client.backends.list("web")[0].unconfirmed)
+    address = client.backends.list("web")[0].backends[0].address
+    client.backends.set_state(address, "disabled", service="web", force=True)
+    wait_until(
+        lambda: any(item.safe_to_stop for item in client.backends.list("web")[0].backends),
+        lambda: f"the retired host no longer blocks: {client.backends.list('web')}",
+    )
 
 
 @pytest.mark.parametrize("kind", PROXIES)
