@@ -1,9 +1,10 @@
 """The `rocinante agent` command group, for processes that run outside the cluster and write to it.
 
-This module defines `list` and `sniff`. The other agents have their own modules."""
+This module defines `list`, `check-backends` and `sniff`. The other agents have their own modules."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -12,8 +13,9 @@ from rocinante.cli import constants
 from rocinante.cli.agent import affinity, conntrack, haproxy, ipvs, ratelimit
 from rocinante.cli.agent.control import QuietOption
 from rocinante.cli.agent.listing import print_agents
-from rocinante.cli.common import get_settings, subcommand
-from rocinante.cli.help import CliGroup, auto_named_option, option
+from rocinante.cli.common import OfflineCliCommand, get_settings, print_result, subcommand
+from rocinante.cli.help import CliGroup, argument, auto_named_option, option
+from rocinante.errors import EXIT_CONDITION
 
 app = typer.Typer(
     cls=CliGroup,
@@ -46,6 +48,32 @@ def list_agents(
     with get_settings(ctx).connect() as client:
         agents = client.cluster.agents()
     print_agents(ctx, agents, show_all=show_all)
+
+
+@subcommand(app, "check-backends", "rocinante agent check-backends services.yaml", cls=OfflineCliCommand)
+def check_backends(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
+    """Check each backend of a services file once from this host, before an agent uses the file.
+
+    Exit with status 4 if a service has no reachable backend. If a service's own check does not use the backend's port,
+    that port is tested too: with a TCP connection, or with an empty datagram that the host must not refuse.
+
+    JSON output: `{services: [{name, protocol, listen, reachable, failed}]}`."""
+    import asyncio
+
+    from rocinante.agents.services.backend_survey import survey_services
+    from rocinante.agents.services.config import load_services
+
+    surveys = asyncio.run(survey_services(load_services(file).values()))
+    services = []
+    lines = []
+    for config, reachable, failed in surveys:
+        identity = {"name": config.name, "protocol": str(config.protocol), "listen": list(map(str, config.listen))}
+        services.append({**identity, "reachable": reachable, "failed": failed})
+        lines.append(f"{config.name}: {len(reachable)} of {len(reachable) + len(failed)} backends are reachable")
+        lines += [f"  {backend}: {cause}" for backend, cause in failed.items()]
+    print_result(ctx, {"services": services}, lines)
+    if not all(survey.reachable for survey in surveys):
+        raise typer.Exit(EXIT_CONDITION)
 
 
 InterfacesOption = Annotated[
