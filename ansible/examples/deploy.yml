@@ -3,7 +3,7 @@
 #
 #     ansible-playbook -i ../hosts.yml examples/deploy.yml -e deploy_tasks=$PWD/update-app.yml
 #
-# "Deploy an application" in the collection's README lists the variables.
+# docs/ansible/applications.md lists the variables.
 
 # After a failed run, the backend that it left out of service must come first. Otherwise, the drain of an earlier host
 # could wait for it in vain, as the last usable backend.

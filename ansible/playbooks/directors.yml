@@ -36,3 +36,15 @@
   max_fail_percentage: 0
   roles:
     - director
+
+- name: Verify the result
+  hosts: "{{ agent_group | default(facts_group_prefix ~ 'directors') }}"
+  become: true
+  gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
+  tasks:
+    - name: Verify that the directors get the traffic
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: traffic
+      when: not ansible_check_mode

@@ -273,3 +273,15 @@
         tasks_from: verify_access
         rolespec_validate: false
       when: "'rocinante' in group_names"
+
+    - name: Name the agents that are not in the inventory
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: unlisted
+      when: inventory_hostname == facts_asker | default('')
+
+    - name: Verify that the gateways and directors get the traffic
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: traffic
+      when: agent_roles | intersect(['gateway', 'director']) | length > 0 and not ansible_check_mode

@@ -3,6 +3,7 @@
   ansible.builtin.import_playbook: inventory.yml
   vars:
     summary_catch_up: They keep their version. When they are back, run upgrade.yml with the same package, and then site.yml.
+    summary_next_step: Set rocinante_package in the inventory to this package, and run site.yml, which updates the generated files.
 
 - name: Run the preflight checks
   hosts: rocinante

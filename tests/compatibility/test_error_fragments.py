@@ -166,7 +166,7 @@ def test_etcd_errors_are_unchanged() -> None:
         ("ansible/roles/gate/tasks/main.yml", "is not healthy after"),
         ("ansible/roles/roll/vars/main.yml", "is not healthy after"),
         ("ansible/roles/gateway/templates/keepalived.conf.j2", "# Of the role gateway.\n"),
-        ("ansible/roles/uninstall/tasks/main.yml", "# Of the role gateway."),
+        ("ansible/plugins/module_utils/balancers/ownership.py", r"Of the role gateway\."),
         ("ansible/roles/membership/tasks/main.yml", "is a voter already"),
         ("www/js/login.js", '"ACCESS_EXPIRED"'),
         ("www/js/session.js", '"not asked"'),

@@ -5,15 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
-import yaml
 from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
-from ..plugin_utils.access import ANONYMOUS, explain_refusal, to_strings
+from ..plugin_utils.access import ANONYMOUS, explain_refusal, format_flow_permission, to_strings
+from ..plugin_utils.agent_groups import GROUPS_BY_ROLE, find_group_prefix
+from ..plugin_utils.gateway_routes import GatewayAddresses, list_route_problems
 from ..plugin_utils.services import Inventory, render_services
-from ..plugin_utils.services_file import read_services_file
+from ..plugin_utils.services_file import list_listen_addresses, parse_services, read_services_file
 from ..plugin_utils.variables import UndefinedValue, read_variable
 
 DOCUMENTATION = """
@@ -22,7 +24,8 @@ short_description: Lists the faults of the inventory that would stop the agents 
 version_added: 0.8.0
 author: The Rocinante developers
 description:
-  - Checks the groups in each host's services, and compares its token with C(rocinante_tokens) and C(rocinante_access).
+  - Checks the groups in each host's services, and the return addresses and BGP settings of a gateway.
+  - Compares each host's token with C(rocinante_tokens) and C(rocinante_access).
   - Contacts no host, and reports only what is certain. It ignores a value that depends on gathered facts.
 options:
   _terms:
@@ -41,26 +44,24 @@ _raw:
   elements: dict
 """
 
-_GROUPS: Final = {
-    "affinity": "sticky_sessions",
-    "balancer": "load_balancers",
-    "director": "directors",
-    "gateway": "gateways",
-    "ratelimit": "rate_limits",
-}
+_ZONE_OPTION: Final = re.compile(r"--(group|zone)\b")
 _CREDENTIAL_OPTION: Final = re.compile(r"--(token-file|cert|config)\b")
 
 
 class LookupModule(LookupBase):  # type: ignore[misc]
     def run(self, terms: list[str], variables: Mapping[str, Any], **_: object) -> list[dict[str, str]]:
         inventory = Inventory(variables["groups"], variables["hostvars"])
-        kinds = (*_GROUPS.values(), "sniffers")
-        prefix = "rocinante_" if any(f"rocinante_{kind}" in inventory.groups for kind in kinds) else ""
+        prefix = find_group_prefix(inventory.groups)
+        open_host = partial(_AgentHost, inventory=inventory, loader=self._loader, has_prefixed_groups=bool(prefix))
+        gateways = {}
+        for name in inventory.groups.get(f"{prefix}gateways", ()) if "gateway" in terms else ():
+            with suppress(UndefinedValue):
+                gateways[name] = open_host(name).read_addresses()
         problems = []
         for name in variables["ansible_play_hosts_all"]:
-            if roles := [role for role in terms if name in inventory.groups.get(prefix + _GROUPS[role], ())]:
-                host = _AgentHost(name, inventory, self._loader, has_prefixed_groups=bool(prefix))
-                problems += [{"host": name, "kind": kind, "message": text} for kind, text in host.check(roles)]
+            if roles := [role for role in terms if name in inventory.groups.get(prefix + GROUPS_BY_ROLE[role], ())]:
+                found = open_host(name).check(roles, gateways)
+                problems += [{"host": name, "kind": kind, "message": text} for kind, text in found]
         return problems
 
 
@@ -72,9 +73,9 @@ class _AgentHost:
         self._has_prefixed_groups = has_prefixed_groups
         self._own = inventory.hostvars[name]
 
-    def check(self, roles: list[str]) -> Iterator[tuple[str, str]]:
+    def check(self, roles: list[str], gateways: Mapping[str, GatewayAddresses]) -> Iterator[tuple[str, str]]:
         """Yields the kind and the message of each problem."""
-        services: dict[str, list[str]] = {}
+        services: dict[str, dict[str, Any]] = {}
         for role in roles:
             try:
                 services[role] = self._list_services(role)
@@ -82,11 +83,44 @@ class _AgentHost:
                 continue
             except AnsibleError as error:
                 yield "services", error.message
+        if self._name in gateways:
+            listen = list_listen_addresses(services.get("gateway", {}))
+            with suppress(UndefinedValue):
+                bgp = self._read_option("gateway_bgp")
+                if (bgp or gateways[self._name].returns) and not self._read_any_option("gateway_services"):
+                    yield "services", f"{self._name} needs rocinante_gateway_services for its return addresses and BGP"
+                for message in list_route_problems(gateways[self._name], list(gateways.values()), listen, bgp):
+                    yield "services", message
         if token_roles := list(filter(self._presents_token, roles)):
             names = dict.fromkeys(name for role in token_roles for name in services.get(role, ()))
             with suppress(UndefinedValue):
-                if cause := self._explain_refusal(list(names)):
+                needs = dict.fromkeys(filter(None, map(self._find_needed_permission, token_roles)))
+                if cause := self._explain_refusal(list(names), list(needs)):
                     yield "token", f"rocinante_agent_token of {self._name} {cause}"
+
+    def read_addresses(self) -> GatewayAddresses:
+        """Raises UndefinedValue."""
+        virtual = self._read_any_option("gateway_addresses") or ()
+        return GatewayAddresses(
+            host=self._name,
+            group=str(self._read_any_option("gateway_group") or ""),
+            datacenter=str(read_variable(self._own, "rocinante_datacenter")),
+            virtual=frozenset(str(item.get("address")) for item in virtual if isinstance(item, dict)),
+            returns=to_strings(self._read_option("gateway_return_addresses")),
+        )
+
+    def _find_needed_permission(self, role: str) -> str:
+        """Returns what the agent needs apart from its services, or "" if that is nothing or not certain."""
+        if role in ("balancer", "ratelimit"):
+            return "sticks: write"
+        if role == "affinity" or _ZONE_OPTION.search(str(self._read_any_option(f"{role}_options"))):
+            return ""
+        default = "ipvs" if role == "director" else ""
+        return format_flow_permission(str(self._read_any_option(f"{role}_group") or default))
+
+    def _read_any_option(self, option: str) -> Any:
+        """Returns the value that the role would use."""
+        return read_variable(self._own, f"rocinante_{option}" if f"rocinante_{option}" in self._own else option)
 
     def _read_option(self, option: str) -> Any:
         """If the groups have no prefix, a variable without it may belong to other software."""
@@ -100,26 +134,25 @@ class _AgentHost:
         except UndefinedValue:
             return False
 
-    def _list_services(self, role: str) -> list[str]:
-        """Returns the names of the services that the role's agent balances. The role reports a faulty file."""
+    def _list_services(self, role: str) -> dict[str, Any]:
+        """Returns the services that the role's agent balances. The role reports a faulty file."""
         variable, services = f"rocinante_{role}_services", self._read_option(f"{role}_services")
+        text = ""
         if isinstance(services, dict):
-            render_services(services, self._inventory, variable)
+            text = render_services(services, self._inventory, variable)
         elif services:
-            with suppress(AnsibleError, yaml.YAMLError, LookupError, TypeError):
+            with suppress(AnsibleError):
                 text = read_services_file(str(services), self._own, self._loader, variable)
-                services = yaml.load(text, yaml.BaseLoader)["services"]
-        return [
-            str(name)
-            for name, settings in (services.items() if isinstance(services, dict) else ())
-            if role == "affinity"
-            or (isinstance(settings, dict) and str(settings.get("protocol")).lower() in ("tcp", "udp"))
-        ]
+        return {
+            name: settings
+            for name, settings in parse_services(text).items()
+            if role == "affinity" or str(settings.get("protocol")).lower() in ("tcp", "udp")
+        }
 
-    def _explain_refusal(self, services: list[str]) -> str:
+    def _explain_refusal(self, services: list[str], needs: list[str]) -> str:
         """Without `rocinante_datacenter`, the host may use any datacenter, so all must refuse its token."""
         token = str(self._read_option("agent_token") or "").strip()
-        causes = [self._check_datacenter(node, token, services) for node in self._list_nodes()] if token else []
+        causes = [self._check_datacenter(node, token, services, needs) for node in self._list_nodes()] if token else []
         return causes[0] if causes and all(causes) else ""
 
     def _list_nodes(self) -> Iterator[Mapping[str, Any]]:
@@ -132,10 +165,10 @@ class _AgentHost:
                 seen.add(datacenter)
                 yield node
 
-    def _check_datacenter(self, node: Mapping[str, Any], token: str, services: list[str]) -> str:
+    def _check_datacenter(self, node: Mapping[str, Any], token: str, services: list[str], needs: list[str]) -> str:
         settings = read_variable(node, "rocinante_settings") or {}
         has_own_files = not {"tokenFile", "accessFile"}.isdisjoint(settings.get("auth") or ())
         if has_own_files or "configure_tokens" in node or "configure_access" in node:
             return ""
         node_tokens = to_strings(read_variable(node, "rocinante_tokens", ANONYMOUS))
-        return explain_refusal(token, services, node_tokens, read_variable(node, "rocinante_access", []))
+        return explain_refusal(token, services, node_tokens, read_variable(node, "rocinante_access", []), needs)

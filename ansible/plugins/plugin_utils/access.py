@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from hashlib import blake2b
+from hashlib import blake2b, blake2s
 from typing import Any, Final
 
 from ansible.errors import AnsibleError
@@ -18,6 +18,7 @@ _TOKEN_FORMAT: Final = "16 to 128 letters, digits and -._~+/ (openssl rand -base
 _HASH: Final = re.compile(r"[0-9a-fA-F]{64}")
 _PERMISSION: Final = re.compile(r"\s*([A-Za-z]*)\s*:?\s*(\S*)\s*(.*?)\s*")
 _SESSION_ZONE: Final = "zone 64999"
+_GROUP_ZONES: Final = range(0xC000, 65_000)
 _ABBREVIATED_CHARACTERS: Final = 8
 """A permission may name a long service as it is stored: this many characters, a tilde and a hash."""
 
@@ -56,9 +57,11 @@ def _hash_caller(caller: object, path: str) -> dict[str, Any]:
     return entry | {"token": hashes[0] if len(hashes) == 1 else hashes}
 
 
-def explain_refusal(token: str, services: Iterable[str], node_tokens: Collection[str], callers: object) -> str:
-    """Returns why nodes with these tokens and callers refuse an agent that balances `services`, or "" if they accept
-    it."""
+def explain_refusal(
+    token: str, services: Iterable[str], node_tokens: Collection[str], callers: object, needs: Iterable[str] = ()
+) -> str:
+    """Returns why nodes with these tokens and callers refuse an agent that balances `services` and `needs` these other
+    permissions, or "" if they accept it."""
     if token in node_tokens:
         return ""
     entries = hash_secrets(callers)
@@ -68,9 +71,14 @@ def explain_refusal(token: str, services: Iterable[str], node_tokens: Collection
         return ""
     anonymous = next((entry for entry in entries if entry.get("name") == ANONYMOUS), {})
     permissions = to_strings((caller or anonymous).get("may"))
-    missing = [name for name in services if not any(may_write_sessions(text, name) for text in permissions)]
+    missing = [needed for needed in needs if not any(includes(text, needed) for text in permissions)]
+    missing += [
+        f"sessions: write {name}"
+        for name in services
+        if not any(may_write_sessions(text, name) for text in permissions)
+    ]
     if caller is not None:
-        needed = ", ".join(f'"sessions: write {name}"' for name in missing)
+        needed = ", ".join(f'"{permission}"' for permission in missing)
         return needed and f"belongs to the caller {caller.get('name')} of rocinante_access, which lacks {needed}"
     if not missing and any(_allows_writes(text) for text in permissions):
         return ""
@@ -92,6 +100,21 @@ def _parse_permission(text: str) -> tuple[str, str, str]:
 def _allows_writes(permission: str) -> bool:
     kind, mode, _ = _parse_permission(permission)
     return kind == "admin" or mode == "write"
+
+
+def format_flow_permission(group: str) -> str:
+    """Returns the permission of a gateway or director in this group, or in none."""
+    if not group:
+        return "flows: write"
+    number = int.from_bytes(blake2s(group.encode(), digest_size=8).digest(), "big")
+    return f"flows: write zone {_GROUP_ZONES[number % len(_GROUP_ZONES)]}"
+
+
+def includes(permission: str, needed: str) -> bool:
+    """Returns whether a permission includes one to write flows or stick tables."""
+    kind, mode, scope = _parse_permission(permission)
+    needed_kind, _, needed_scope = _parse_permission(needed)
+    return kind == "admin" or ((kind, mode) == (needed_kind, "write") and scope in ("", needed_scope))
 
 
 def may_write_sessions(permission: str, service: str) -> bool:

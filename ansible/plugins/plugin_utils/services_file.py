@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+import yaml
 from ansible.errors import AnsibleError
+
+from .access import to_strings
+from .variables import to_plain
 
 
 def read_services_file(name: str, variables: Mapping[str, Any], loader: Any, variable: str) -> str:
@@ -26,3 +32,28 @@ def read_services_file(name: str, variables: Mapping[str, Any], loader: Any, var
         raise AnsibleError(f"{variable}: {found} is not UTF-8 text") from None
     finally:
         loader.cleanup_tmp_file(decrypted)
+
+
+def parse_services(text: str) -> dict[str, Any]:
+    """Returns the settings of each service, or none if the file is faulty, which the installed program reports."""
+    with suppress(yaml.YAMLError, AttributeError, LookupError, TypeError, ValueError):
+        services = yaml.load(to_plain(text), _TextLoader)["services"]
+        return {str(name): settings if isinstance(settings, dict) else {} for name, settings in services.items()}
+    return {}
+
+
+def list_listen_addresses(services: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    addresses = set()
+    for settings in services.values():
+        for endpoint in to_strings(settings.get("listen")):
+            with suppress(ValueError):
+                addresses.add(str(ip_address(endpoint.rpartition(":")[0].strip("[]"))))
+    return sorted(addresses)
+
+
+class _TextLoader(yaml.SafeLoader):
+    """Follows merge keys, but keeps a name such as `on` or `010` as it is written."""
+
+
+for _tag in ("bool", "float", "int", "null", "timestamp"):
+    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", yaml.SafeLoader.construct_yaml_str)

@@ -216,7 +216,10 @@ def test_known_variable_list_is_complete() -> None:
     for role in ("agent", "affinity", "balancer", "director", "gateway", "ratelimit"):
         options = load_yaml("roles", role, "meta", "argument_specs.yml")["argument_specs"]["main"]["options"]
         assert {f"rocinante_{name}" for name in options} <= prefixed
-    assert known - set(re.findall(r"`(rocinante_[a-z_]+)`", (COLLECTION / "README.md").read_text())) == set()
+    assert (
+        known - set(re.findall(r"`(rocinante_[a-z_]+)`", (COLLECTION / "../docs/ansible/inventory.md").read_text()))
+        == set()
+    )
 
 
 @pytest.mark.slow

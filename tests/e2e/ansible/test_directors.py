@@ -42,6 +42,7 @@ def host(tmp_path: Path) -> Iterator[OverlayHost]:
         for name in ("sysctl", "ipvsadm"):
             host.write_file(f"/usr/local/bin/{name}", f'#!/bin/sh\necho {name} "$*" >>/run/test/log\n')
         host.sh("ip link add wan0 up type bridge; ip address add 192.0.2.11/24 dev wan0")
+        host.sh("ip address add 192.0.2.1/24 dev wan0; ip address add 2001:db8::1/64 dev wan0")  # as keepalived would
         host.write_file("/etc/rocinante/rocinante.yaml", "")
         host.write_file("/run/test/state", "inactive")
         local = {"ansible_connection": "local", "ansible_become": False}

@@ -1,4 +1,4 @@
-"""Tests the script with which the roles change an affinity agent together with its proxy."""
+"""Tests the procedure with which the roles change an affinity agent together with its proxy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from tests.compatibility.released import extract_release
-from tests.e2e.ansible.proxy_host import AGENT, ProxyHost
+from tests.e2e.ansible.directory_host import HostProblem, import_part
+from tests.e2e.ansible.proxy_host import AGENT, ProxyHost, affinity_agent
 from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.affinity.harness import NGINX_MODULES, send
 from tests.support.cluster import Cluster
@@ -22,6 +23,14 @@ pytestmark = [pytest.mark.slow, requires("nginx")]
 RESTART = f"restart {AGENT}"
 RELOAD = "reload-or-restart nginx"
 PROXY_PASS = "proxy_pass http://$rocinante_web;"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _settings():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(affinity_agent, "DEFAULT_LISTENER", f"127.0.0.1:{free_port()}")
+        patch.setattr(import_part("proxy_probes"), "PROBE_RETRY_S", 1.0)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +56,8 @@ def web(app: App) -> dict[str, Any]:
 def host(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster) -> Iterator[ProxyHost]:
     host = ProxyHost(tmp_path_factory.mktemp("host"), cluster.endpoints())
     host.write_nginx_site(PROXY_PASS)
-    yield host
+    with host.select():
+        yield host
     host.stop()
 
 
@@ -58,28 +68,29 @@ def shared_host(tmp_path_factory: pytest.TempPathFactory, cluster: Cluster, app:
     host.write_nginx_site(PROXY_PASS)
     try:
         request = host.build_request({"web": {"cookie": "route", "issued": True, "backends": [app.address]}})
-        assert host.deploy(request) == []
-        assert host.actions == [RESTART, RELOAD]
-        yield host
+        with host.select():
+            assert host.deploy(request) == []
+            assert host.actions == [RESTART, RELOAD]
+            yield host
     finally:
         host.stop()
 
 
 def test_repeated_run_changes_nothing(shared_host, web):
-    assert not shared_host.script.plan(shared_host.build_request({"web": web}))["changed"]
-    assert not shared_host.script.plan({})["changed"]
+    assert not shared_host.run_step("plan", shared_host.build_request({"web": web}))["is_due"]
+    assert not shared_host.run_step("plan", {})["is_due"]
     assert (shared_host.root / "etc/nginx/conf.d/rocinante.conf").stat().st_mode & 0o777 == 0o600
 
 
 def test_plan_shows_diff_without_lease_key(shared_host, web):
     files = shared_host.read_files()
     request = shared_host.build_request({"web": web}) | {"options": "AFFINITY_OPTIONS=--listen 127.0.0.1:1\n"}
-    plan = shared_host.script.plan(request)
+    plan = shared_host.run_step("plan", request)
     assert plan["interrupts"]
-    assert "+    server 127.0.0.1:1 max_fails=0;" in plan["diff"]
+    assert "+    server 127.0.0.1:1 max_fails=0;" in plan["lines"]
     generated = files[shared_host.root / "etc/nginx/conf.d/rocinante.conf"].decode()
     key = generated.partition("$hostname")[0][-32:]
-    assert key not in "".join(shared_host.script.format_diff({"/etc/nginx/conf.d/rocinante.conf": None}))
+    assert key not in "".join(import_part("files").format_diff({"/etc/nginx/conf.d/rocinante.conf": None}))
     assert shared_host.read_files() == files
 
 
@@ -102,19 +113,52 @@ def test_invalid_change_touches_nothing(shared_host, web, name, settings, option
     request = shared_host.build_request({name: web}, **settings)
     if options:
         request["options"] = f"AFFINITY_OPTIONS={options.format(port=shared_host.port)}\n"
-    with pytest.raises(shared_host.script.ProxyProblem, match=message):
+    with pytest.raises(HostProblem, match=message):
         shared_host.deploy(request)
-    assert shared_host.script.restore({}) == {"changed": False}
+    assert shared_host.run_step("restore", {}) == {"changed": False}
     assert shared_host.actions == []
     assert shared_host.read_files() == files
 
 
+@pytest.mark.parametrize("proxy", ["nginx", ""])
+def test_mistyped_port_is_refused_before_users_get_it(shared_host, web, proxy):
+    files = shared_host.read_files()
+    with pytest.raises(HostProblem, match="the service web works now"):
+        shared_host.deploy(shared_host.build_request({"web": web | {"backends": [f"127.0.0.1:{free_port()}"]}}, proxy))
+    assert shared_host.actions == []
+    assert shared_host.read_files() == files
+
+
+def test_virtual_address_can_be_bound_at_next_boot(shared_host, web):
+    services = {"web": web, "mqtt": {"protocol": "tcp", "listen": "192.0.2.1:1883", "backends": web["backends"]}}
+    assert (
+        "+net.ipv4.ip_nonlocal_bind = 1" in shared_host.run_step("plan", shared_host.build_request(services))["lines"]
+    )
+
+
+def test_nonlocal_bind_that_was_set_by_hand_gets_a_warning(host, web):
+    host.write("/proc/sys/net/ipv4/ip_nonlocal_bind", "1")
+    (warning,) = host.run_step("plan", host.build_request({"web": web}, ""))["notices"]
+    assert "only until the next boot" in warning
+    host.write("/etc/sysctl.d/nginx.conf", "net.ipv4.ip_nonlocal_bind=1")
+    assert host.run_step("plan", host.build_request({"web": web}, ""))["notices"] == []
+
+
+def test_serving_proxy_is_not_retired(shared_host, monkeypatch):
+    for units in ("active", "enabled"):
+        with pytest.raises(HostProblem, match=r"nginx still serves.*/etc/nginx/conf.d/rocinante.conf"):
+            import_part("retirement").check_retirement()
+        monkeypatch.setattr(shared_host, units, set())
+    assert import_part("retirement").check_retirement()["has_run_balancer"]
+
+
 def test_change_that_fails_requests_is_restored(shared_host, web):
+    shared_host.actions.clear()
     files = shared_host.read_files()
     request = shared_host.build_request({"web": web | {"backends": [f"127.0.0.1:{free_port()}"]}})
-    with pytest.raises(shared_host.script.ProxyProblem, match="a request through nginx for the service web failed"):
-        shared_host.deploy(request)
-    assert shared_host.script.restore({}) == {"changed": True}
+    with pytest.raises(HostProblem, match="a request through nginx for the service web failed"):
+        shared_host.run_step("apply", request)
+    assert shared_host.run_step("restore", {}) == {"changed": True}
     assert shared_host.actions == [RELOAD, RELOAD]
     assert shared_host.read_files() == files
     assert send(shared_host.port).status == 200
@@ -122,34 +166,37 @@ def test_change_that_fails_requests_is_restored(shared_host, web):
 
 @pytest.mark.extended
 def test_reload_that_nginx_ignores_fails(shared_host, web, monkeypatch):
-    monkeypatch.setattr(shared_host.script, "RELOAD_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(import_part("proxy_process"), "RELOAD_TIMEOUT_S", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         site = shared_host.root / "etc/nginx/conf.d/other.conf"
         site.write_text(f"server {{ listen 127.0.0.1:{occupied.getsockname()[1]}; }}")
         try:
-            with pytest.raises(shared_host.script.ProxyProblem, match="nginx did not load"):
-                shared_host.script.reload_proxy("nginx")
+            with pytest.raises(HostProblem, match="nginx did not load"):
+                import_part("proxy_process").reload_proxy("nginx")
         finally:
             site.unlink()
             monkeypatch.undo()
-            shared_host.script.reload_proxy("nginx")
+            import_part("proxy_process").reload_proxy("nginx")
 
 
 @pytest.mark.parametrize(
     ("change", "listener", "causes"),
     [
-        ({"ttl": "5m", "backends": ["127.0.0.1:1"]}, "", []),
+        ({"ttl": "5m"}, "", []),
         ({"issued": False, "learned": True}, "", ["services"]),
         ({}, "/run/rocinante-affinity/http", ["listener"]),
     ],
 )
 def test_unmanaged_proxy_gets_commands_if_it_needs_new_files(shared_host, web, change, listener, causes):
     listener = listener or shared_host.listener
-    request = shared_host.build_request({"web": web | change}, proxy="")
-    plan = shared_host.script.plan(request | {"options": f"AFFINITY_OPTIONS=--listen {listener}\n"})
+    request = shared_host.build_request(
+        {"web": web | change | {"backends": [*web["backends"], "127.0.0.1:1"]}}, proxy=""
+    )
+    plan = shared_host.run_step("plan", request | {"options": f"AFFINITY_OPTIONS=--listen {listener}\n"})
     command = f"rocinante agent affinity config nginx --part upstreams --agent {listener}"
-    assert plan["causes"] == causes
-    assert plan["commands"] == [f"{command} > /etc/nginx/conf.d/rocinante.conf", f"systemctl {RELOAD}"] * len(causes)
+    for cause, warning in zip(causes, plan["notices"], strict=True):
+        assert f"changes the agent's {cause}." in warning
+        assert f": {command} > /etc/nginx/conf.d/rocinante.conf && systemctl {RELOAD}." in warning
 
 
 def test_site_works_after_each_step_of_listener_change_and_its_interruption(host, web):
@@ -160,11 +207,11 @@ def test_site_works_after_each_step_of_listener_change_and_its_interruption(host
     host.listener = f"127.0.0.1:{free_port()}"
     request = host.build_request({"web": web}, probe=[f"http://www.example.com:{host.port}/"])
     host.actions.clear()
-    host.script.apply(request)
+    host.run_step("apply", request)
     assert host.actions == [RESTART, RELOAD, RESTART]
-    assert host.script.read_file(host.script.OPTIONS) == request["options"]
-    assert host.script.plan(request)["changed"]
-    host.script.restore({})
+    assert host.read(affinity_agent.OPTIONS) == request["options"]
+    assert host.run_step("plan", request)["is_due"]
+    host.run_step("restore", {})
     assert statuses == [200] * 4
     assert host.read_files() == files
 
@@ -177,7 +224,7 @@ def test_first_deployment_tolerates_dead_backends_but_not_a_site_without_agent(h
     assert len(warnings) == 2
     assert all("check the backends" in warning for warning in warnings)
     host.write_nginx_site("return 200;")
-    with pytest.raises(host.script.ProxyProblem, match="did not call the agent"):
+    with pytest.raises(HostProblem, match="did not call the agent"):
         host.deploy(request | {"settings": request["settings"] | {"options": "--no-leases"}})
 
 
@@ -193,7 +240,7 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
     host.write_nginx_site(PROXY_PASS, "stream { include rocinante-stream.conf; }")
     request = host.build_request(services, options="--no-leases")
     assert host.deploy(request) == []
-    probes = host.script.list_probes(request["settings"])
+    probes = import_part("proxy_probes").list_probes(request["settings"])
     assert [probe.name for probe in probes] == ["the service web", f"tcp {tcp}", f"udp {udp}"]
     host.write_nginx_site(PROXY_PASS)
     assert host.deploy(host.build_request({"web": web})) == []
@@ -213,7 +260,7 @@ def test_rollback_keeps_files_that_the_older_release_cannot_generate(host, web):
     response = send(host.port, "/", {"Cookie": cookie})
     assert response.status == 200
     assert response.headers["Set-Cookie"] is None
-    assert not host.script.plan(host.build_request({"web": web}))["changed"]
+    assert not host.run_step("plan", host.build_request({"web": web}))["is_due"]
 
 
 @pytest.mark.extended
@@ -225,7 +272,7 @@ def test_caddy_is_deployed_and_probed(host, web):
     )
     probe = [f"http://www.example.com:{host.port}/"]
     assert host.deploy(host.build_request({"web": web}, "caddy", probe=probe)) == []
-    with pytest.raises(host.script.ProxyProblem, match="rocinante_web"):
+    with pytest.raises(HostProblem, match="rocinante_web"):
         host.deploy(host.build_request({"shop": web}, "caddy", probe=probe))
 
 
@@ -234,7 +281,9 @@ def test_caddy_is_deployed_and_probed(host, web):
 def test_envoy_is_deployed_and_probed(host, web):
     request = host.build_request({"web": web}, "envoy", options=f"--bind 127.0.0.1:{host.port}")
     assert host.deploy(request) == []
-    assert [probe.address for probe in host.script.list_probes(request["settings"])] == [f"127.0.0.1:{host.port}"]
+    assert [probe.address for probe in import_part("proxy_probes").list_probes(request["settings"])] == [
+        f"127.0.0.1:{host.port}"
+    ]
 
 
 @pytest.mark.extended
@@ -243,5 +292,7 @@ def test_grpc_service_is_probed_over_http2(host, web, request):
     request.addfinalizer(backend.stop)
     orders = {"header": "X-Tenant", "protocol": "grpc", "backends": [backend.address]}
     assert host.deploy(host.build_request({"web": web, "orders": orders})) == []
-    with pytest.raises(host.script.ProxyProblem, match="for the service orders failed"):
-        host.deploy(host.build_request({"web": web, "orders": orders | {"backends": [f"127.0.0.1:{free_port()}"]}}))
+    with pytest.raises(HostProblem, match="for the service orders failed"):
+        host.run_step(
+            "apply", host.build_request({"web": web, "orders": orders | {"backends": [f"127.0.0.1:{free_port()}"]}})
+        )

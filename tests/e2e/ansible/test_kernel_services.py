@@ -36,17 +36,18 @@ def describe_service(**settings: object) -> dict[str, Any]:
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[OverlayHost]:
-    """Returns a host whose agents never start, and whose sysctl, modprobe and ipvsadm do nothing."""
+    """Returns a host whose agents never start, and whose modprobe and ipvsadm do nothing."""
     with overlay_host(tmp_path) as host:
         host.sh(f"dpkg --install {build_package(host.directory, '0.5.0')}")
         for name in ("ipvsadm", "kmod"):  # the host is offline, so apt must find them installed
             status = f"Package: {name}\\nStatus: install ok installed\\nVersion: 1\\nArchitecture: all\\n\\n"
             host.sh(f"dpkg --status {name} >/dev/null 2>&1 || printf '{status}' >>/var/lib/dpkg/status")
-        for name, script in (("sysctl", "printf '1\\n0\\n1\\n1\\n'"), ("modprobe", ""), ("ipvsadm", "")):
-            host.write_file(f"/usr/local/bin/{name}", f"#!/bin/sh\n{script}\n")
+        for name in ("modprobe", "ipvsadm"):
+            host.write_file(f"/usr/local/bin/{name}", "#!/bin/sh\n")
         real = f'PYTHONPATH={ROOT} exec {sys.executable} -m rocinante.cli.main "$@"'
         host.write_file("/usr/local/bin/rocinante", f'#!/bin/sh\n[ "$*" != node ] || exit 0\n{real}\n')
         host.sh("ip link add wan0 up type bridge; ip address add 192.0.2.11/24 dev wan0; mkdir -p /etc/modules-load.d")
+        host.sh("ip address add 192.0.2.1/24 dev wan0")  # as keepalived would
         host.write_file("/etc/rocinante/rocinante.yaml", "")
         local = {"lb1": {"ansible_connection": "local", "ansible_become": False}}
         brokers = {f"broker{number}": {"ansible_host": f"10.1.0.2{number}"} for number in (1, 2)}
@@ -99,6 +100,7 @@ def test_director_gets_generated_virtual_servers(host: OverlayHost) -> None:
     status, output = host.run_playbook("directors.yml", rocinante_director_method="dr", **variables)
     assert "dr cannot change the port" in output
     assert (status, host.existing_paths("/etc/rocinante/director-services.yaml")) == (2, [])
+    variables["rocinante_director_unicast_peers"] = ["192.0.2.11", "192.0.2.12"]
     for options in (["--check"], []):
         status, output = host.run_playbook("directors.yml", *options, **variables)
         assert status == 0, output
@@ -107,7 +109,26 @@ def test_director_gets_generated_virtual_servers(host: OverlayHost) -> None:
     assert host.sh("tail -n 1 /etc/default/rocinante-ipvs") == "IPVS_SERVICES=/etc/rocinante/director-services.yaml"
     generated = host.sh("rocinante agent ipvs config --services /etc/rocinante/director-services.yaml")
     assert "real_server 10.1.0.22 1884" in generated
-    assert generated in host.sh("cat /etc/keepalived/keepalived.conf")
+    config = host.sh("cat /etc/keepalived/keepalived.conf")
+    assert generated in config
+    assert "unicast_src_ip 192.0.2.11 unicast_peer { 192.0.2.12 }" in " ".join(config.split())
+
+
+def test_own_keepalived_is_refused_kept_or_replaced_as_the_inventory_says(host: OverlayHost) -> None:
+    path = "/etc/keepalived/keepalived.conf"
+    assign_group(host, "rocinante_gateways")
+    host.write_file(path, "vrrp_instance database {}")
+    for variables, expected, kept in (
+        ({}, 2, path),
+        ({"rocinante_gateway_manage_keepalived": False}, 0, path),
+        ({"rocinante_agent_replace_files": [path]}, 0, f"{path}.before-rocinante"),
+    ):
+        status, output = host.run_playbook(
+            "gateways.yml", gateway_interface="wan0", gateway_addresses=ADDRESSES, **variables
+        )
+        assert status == expected, output
+        assert host.sh(f"cat {kept}") == "vrrp_instance database {}"
+    assert "vrrp_instance gateway" in host.sh(f"cat {path}")
 
 
 def test_token_is_not_compared_for_a_host_of_another_cluster(host: OverlayHost) -> None:

@@ -31,9 +31,9 @@ def test_first_deployment_inventory_configures_three_nodes(tmp_path: Path) -> No
 
 
 def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:
-    """Uses the example settings from the README."""
-    readme = (COLLECTION / "README.md").read_text()
-    settings = yaml.safe_load(readme[readme.index("    rocinante_settings:\n") :].split("\n\n")[0])
+    """Uses the example settings from the manual."""
+    page = (COLLECTION.parent / "docs/ansible/inventory.md").read_text()
+    settings = yaml.safe_load(page[page.index("    rocinante_settings:\n") :].split("\n\n")[0])
     result = render_configs(tmp_path, "--extra-vars", json.dumps(settings))
     assert result.returncode == 0, result.stdout + result.stderr
     link_options = {host: load_config(tmp_path / f"{host}.yaml")[0].links for host in ("dc1a", "dc2a")}

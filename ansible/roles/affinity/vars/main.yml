@@ -1,12 +1,12 @@
 ---
 affinity_services_text: "{{ lookup('rocinante.cluster.services', 'affinity_services') | string }}"
-# The input of the agent role's files/host_proxy.py.
+# The input of the module balancer_host.
 affinity_request:
+  kind: "{{ 'proxy' if affinity_proxy else 'affinity' }}"
   services: "{{ affinity_services_text | string }}"
   options: |
     # Written by the affinity role. Read by rocinante-affinity.service.
     AFFINITY_OPTIONS=--listen {{ affinity_listen }}{{ ' ' ~ affinity_options if affinity_options else '' }}
-  is_dry_run: "{{ ansible_check_mode }}"
   settings:
     proxy: "{{ affinity_proxy }}"
     files: "{{ affinity_proxy_files }}"

@@ -5,3 +5,4 @@ agent_update_token: true
 agent_removed_host: ""
 agent_before_tasks: ""
 agent_after_tasks: ""
+agent_replace_files: []

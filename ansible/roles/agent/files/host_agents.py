@@ -30,7 +30,7 @@ TOKEN: Final = "etc/rocinante/agents.env"
 PACKAGE: Final = "var/lib/dpkg/info/rocinante.list"
 PROXY_RECORD: Final = "etc/rocinante/proxy.json"
 PROXY_JOURNAL: Final = "etc/rocinante/proxy.previous.json"
-"""host_proxy.py writes these two."""
+"""The module balancer_host writes these two."""
 PAUSED: Final = "etc/rocinante/agents.paused"
 """Exists from the operator's tasks before a restart until those after it."""
 MARKERS: Final = "run/rocinante-ansible"
@@ -40,6 +40,8 @@ RELOAD_DELAY_S: Final = 1.0
 """Time after SIGHUP in which an agent may still report through its previous connection."""
 _BOOT_TIME_S: Final = -time.monotonic() + time.time()
 _AGENT_UNIT: Final = re.compile(r"rocinante-(affinity|conntrack|haproxy|ipvs|ratelimit|sniffer@.+)")
+_HELPER_UNITS: Final = {"conntrack": "rocinante-announce", "ipvs": "rocinante-ipvs-guard"}
+"""They do not report, and restart with their agent, so that they too run the installed version."""
 _BACKEND_PROBLEM: Final = re.compile(r"no backend |no host name |cannot resolve ")
 """The problems that an agent reports if only its application has failed."""
 _CREDENTIAL_OPTION: Final = re.compile(r"\0(--(?:config|token-file|cacert|cert|key))[=\0]([^\0]+)")
@@ -171,6 +173,7 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
     is_proxy_outdated = has_proxy and changed_at_s(PACKAGE, PROXY_JOURNAL) > changed_at_s(PROXY_RECORD)
     return {
         "time_s": time.monotonic(),
+        "hostname": socket.gethostname(),
         "units": [unit.name for unit in units],
         "outdated": is_unverified or is_proxy_outdated or any(map(required_action, units)),
         "unverified": is_unverified,
@@ -196,6 +199,9 @@ def apply() -> None:
             run("systemctl", action, unit.name)
             if action == "reload":
                 unit.marker("reloaded").touch()
+            elif (helper := _HELPER_UNITS.get(unit.kind, "")) in list_services():
+                is_installed = (ROOT / f"lib/systemd/system/{helper}.service").exists()  # a rollback can remove it
+                run("systemctl", "try-restart" if is_installed else "stop", helper)
             print(action, unit.name)
 
 

@@ -22,6 +22,11 @@ argument_specs:
         type: str
         default: ""
         description: A task file that runs afterwards, once the host works again.
+      agent_replace_files:
+        type: list
+        elements: str
+        default: []
+        description: The handwritten files of keepalived, BIRD or a proxy that the roles may replace. They keep a copy of each.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

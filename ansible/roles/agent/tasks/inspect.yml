@@ -6,15 +6,11 @@
 
 - name: Inspect the agents
   ansible.builtin.command:
-    argv: "{{ ['python3', '-I', '-', 'inspect'] + agent_addresses | selectattr('address', 'defined') | map(attribute='address') | list }}"
+    argv: "{{ ['python3', '-I', '-', 'inspect'] + agent_virtual_addresses }}"
     stdin: "{{ agent_script }}"
   register: agent_inspection
   changed_when: false
   check_mode: false
-  vars:
-    agent_addresses: >-
-      {{ (gateway_addresses | default([]) if facts_group_prefix ~ 'gateways' in group_names else [])
-         + (director_addresses | default([]) if facts_group_prefix ~ 'directors' in group_names else []) }}
 
 - name: Record the state of the agents
   ansible.builtin.set_fact:

@@ -18,13 +18,10 @@
         agent_upgrade_due: false
 
 - name: Update the agents and their proxy
+  ansible.builtin.include_tasks: balancer.yml
+  vars:
+    agent_request: {}
   when: agent_state.has_proxy and not ansible_check_mode
-  block:
-    - name: Compare the proxy's files with the installed version
-      ansible.builtin.import_tasks: proxy_plan.yml
-
-    - name: Update and verify the agents and the proxy
-      ansible.builtin.import_tasks: proxy.yml
 
 - name: Update the agents
   when: not agent_state.has_proxy

@@ -3,7 +3,7 @@
   ansible.builtin.fail:
     msg: >-
       The agents of {{ inventory_hostname }} failed their check: {{ agent_verified.stderr | default(agent_verified.msg, true) }}.
-      {{ '' if agent_in_proxy_change | default(false) else agent_stopped_advice }}
+      {{ '' if agent_in_change | default(false) else agent_stopped_advice }}
   when: agent_verified.rc | default(1) != 0
 
 - name: Warn about dead backends
@@ -13,4 +13,4 @@
 
 - name: Return the host to service
   ansible.builtin.include_tasks: after.yml
-  when: agent_is_paused and not agent_in_proxy_change | default(false)
+  when: agent_is_paused and not agent_in_change | default(false)

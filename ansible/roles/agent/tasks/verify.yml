@@ -1,7 +1,7 @@
 ---
 - name: Wait until the agents are connected and ready
   ansible.builtin.command:
-    argv: [python3, -I, "-", verify, "{{ agent_state.time_s }}", "{{ agent_timeout_s }}"]
+    argv: [python3, -I, "-", verify, "{{ [agent_state.time_s, agent_activated.time_s | default(0)] | max }}", "{{ agent_timeout_s }}"]
     stdin: "{{ agent_script }}"
   register: agent_verified
   changed_when: false

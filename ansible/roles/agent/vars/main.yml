@@ -2,10 +2,11 @@
 agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
-agent_proxy_call: |
-  {{ lookup('ansible.builtin.file', 'host_proxy.py') }}
-  main("{{ agent_proxy_command }}", {{ agent_proxy_request | default({}) | to_json | to_json }})
-agent_proxy_plan: "{{ agent_proxy_planned.stdout | from_json }}"
+agent_virtual_addresses: >-
+  {{ ((gateway_addresses | default([]) if facts_group_prefix ~ 'gateways' in group_names else [])
+      + (director_addresses | default([]) if facts_group_prefix ~ 'directors' in group_names else []))
+     | selectattr('address', 'defined') | map(attribute='address') | list }}
+agent_holder_problems: "{{ query('rocinante.cluster.holder_problems') }}"
 # Exists while the unit is running.
 agent_affinity_invocation: /run/systemd/units/invocation:rocinante-affinity.service
 agent_has_hooks: "{{ (agent_before_tasks ~ agent_after_tasks) | length > 0 }}"

@@ -7,6 +7,7 @@
   ansible.builtin.template:
     src: agent.default.j2
     dest: /etc/default/rocinante-haproxy
+    backup: true
     owner: root
     group: root
     mode: "0644"

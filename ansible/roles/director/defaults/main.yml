@@ -1,5 +1,6 @@
 ---
 director_addresses: []
+director_unicast_peers: []
 director_services: ""
 director_method: nat
 director_virtual_servers: ""

@@ -4,14 +4,14 @@ argument_specs:
     short_description: Configures a host as an IPVS director with connection failover
     description:
       - Configures the kernel and the IPVS agent, and keepalived if director_addresses is set. See docs/ipvs.md.
-      - Fails unless the host's agents are connected and ready afterwards.
+      - Refuses a change that leaves a working service without a backend, and restores a host that fails its checks.
     options:
       director_addresses:
         type: list
         elements: dict
         default: []
         description: >-
-          The virtual addresses that fail over between the directors. If empty, you manage keepalived, the services and
+          The virtual addresses that fail over between the directors. If empty, you manage keepalived and
           IP forwarding.
         options:
           address:
@@ -28,7 +28,7 @@ argument_specs:
         description: >-
           The TCP and UDP services whose drains and health the director follows: a mapping from their names to their
           settings, or the path of a services file on the control machine. The role generates their virtual servers.
-          Requires director_addresses.
+          Without director_addresses, your own keepalived includes them from /etc/keepalived/rocinante.conf.
       director_method:
         type: str
         choices: [nat, dr, tun]
@@ -38,6 +38,11 @@ argument_specs:
         type: str
         default: ""
         description: Your own virtual_server blocks for keepalived. director_addresses requires these or director_services.
+      director_unicast_peers:
+        type: list
+        elements: str
+        default: []
+        description: The own addresses of all directors on the VRRP interface, for a network without multicast.
       director_interface:
         type: str
         default: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"

@@ -6,9 +6,9 @@
 
 - name: Verify that the addresses and the virtual servers are set together
   ansible.builtin.assert:
-    that: (director_addresses | length > 0) == (director_virtual_servers | length > 0 or director_services is truthy)
+    that: (director_virtual_servers or director_services) is truthy if director_addresses else director_virtual_servers is falsy
     fail_msg: >-
-      set both director_addresses and director_services or director_virtual_servers, or none of them if you manage keepalived yourself
+      set both director_addresses and director_services or director_virtual_servers. If you manage keepalived yourself, set at most director_services
     quiet: true
 
 - name: Verify that only one role writes keepalived's configuration
@@ -30,51 +30,14 @@
   vars:
     install_apt_names: "{{ ['ipvsadm', 'iproute2', 'nftables', 'kmod'] + (['keepalived', 'curl'] if director_addresses | length > 0 else []) }}"
 
-- name: Install the services, and generate their virtual servers
-  ansible.builtin.include_role:
-    name: agent
-    tasks_from: services
-  vars:
-    agent_services_option: director_services
-    agent_services_command: [rocinante, agent, ipvs, config, --method, "{{ director_method }}", --services]
-    agent_services_file: "{{ director_services_file }}"
-  when: director_services is truthy
-
-- name: Write the sysctl settings
-  ansible.builtin.template:
-    src: sysctl.conf.j2
-    dest: /etc/sysctl.d/60-rocinante-director.conf
-    owner: root
-    group: root
-    mode: "0644"
-  register: director_sysctl
-
-# Runs every time, because an earlier run may have aborted after it wrote the file.
-- name: Apply the sysctl settings
-  ansible.builtin.command:
-    cmd: sysctl --load=/etc/sysctl.d/60-rocinante-director.conf
-  changed_when: director_sysctl is changed
-
-- name: Write the agent's options
-  ansible.builtin.template:
-    src: agent.default.j2
-    dest: /etc/default/rocinante-ipvs
-    owner: root
-    group: root
-    mode: "0644"
-
-- name: Enable and start the agent
-  ansible.builtin.import_role:
-    name: agent
-    tasks_from: start
-  vars:
-    agent_unit: rocinante-ipvs
-
-- name: Configure keepalived
-  ansible.builtin.import_tasks: keepalived.yml
+- name: Gather network facts
+  ansible.builtin.setup:
+    gather_subset: ["!all", "!min", network]
   when: director_addresses | length > 0
 
-- name: Verify the agents
+- name: Change and verify the director
   ansible.builtin.import_role:
     name: agent
-    tasks_from: verify
+    tasks_from: balancer
+  vars:
+    agent_request: "{{ director_request }}"

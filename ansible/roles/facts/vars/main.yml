@@ -42,6 +42,7 @@ facts_prefixed:
   - rocinante_affinity_services
   - rocinante_agent_after_tasks
   - rocinante_agent_before_tasks
+  - rocinante_agent_replace_files
   - rocinante_agent_timeout_s
   - rocinante_agent_token
   - rocinante_balancer_listen
@@ -55,16 +56,21 @@ facts_prefixed:
   - rocinante_director_priority
   - rocinante_director_router_id
   - rocinante_director_services
+  - rocinante_director_unicast_peers
   - rocinante_director_virtual_servers
   - rocinante_gateway_addresses
   - rocinante_gateway_advert_seconds
+  - rocinante_gateway_bgp
   - rocinante_gateway_group
   - rocinante_gateway_install
   - rocinante_gateway_interface
+  - rocinante_gateway_manage_keepalived
   - rocinante_gateway_options
   - rocinante_gateway_priority
+  - rocinante_gateway_return_addresses
   - rocinante_gateway_router_id
   - rocinante_gateway_services
+  - rocinante_gateway_unicast_peers
   - rocinante_ratelimit_limits
   - rocinante_ratelimit_listen
   - rocinante_ratelimit_options

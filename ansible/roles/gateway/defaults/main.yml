@@ -1,4 +1,9 @@
 ---
+gateway_addresses: []
+gateway_manage_keepalived: true
+gateway_unicast_peers: []
+gateway_return_addresses: []
+gateway_bgp: {}
 gateway_interface: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"
 gateway_priority: 100
 gateway_router_id: 51

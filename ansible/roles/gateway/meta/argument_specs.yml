@@ -3,15 +3,15 @@ argument_specs:
   main:
     short_description: Configures a host as a gateway with connection failover
     description:
-      - Configures the kernel, the conntrack agent and keepalived. Does not manage the firewall rules; see
+      - Configures the kernel, the conntrack agent, keepalived and BIRD. Does not manage the firewall rules; see
         docs/conntrack.md for the requirements.
-      - Fails unless the host's agents are connected and ready afterwards.
+      - Refuses a change that leaves a working service without a backend, and restores a host that fails its checks.
     options:
       gateway_addresses:
         type: list
         elements: dict
-        required: true
-        description: The virtual IPv4 addresses that fail over between the gateways.
+        default: []
+        description: The virtual IPv4 addresses that fail over between the gateways. Required without gateway_return_addresses.
         options:
           address:
             type: str
@@ -21,6 +21,26 @@ argument_specs:
             type: str
             required: true
             description: The interface that carries the address.
+      gateway_manage_keepalived:
+        type: bool
+        default: true
+        description: Whether the role installs and configures keepalived. Otherwise you move gateway_addresses yourself.
+      gateway_unicast_peers:
+        type: list
+        elements: str
+        default: []
+        description: The own addresses of all gateways on the VRRP interface, for a network without multicast.
+      gateway_return_addresses:
+        type: list
+        elements: str
+        default: []
+        description: The source addresses of the flows that this gateway balances, at most one for IPv4 and one for IPv6.
+      gateway_bgp:
+        type: dict
+        default: {}
+        description: >-
+          Makes the role install and configure BIRD. The keys are C(as), C(neighbors) with the C(address) and C(as) of each router,
+          the C(networks) of all listen and return addresses, and optionally C(router_id).
       gateway_interface:
         type: str
         default: "{{ ansible_facts.default_ipv4.interface | default('eth0') }}"

@@ -23,5 +23,8 @@ check() {
 check rocinante.yaml config
 check access.yaml access
 check services.yaml agent affinity
+# shellcheck disable=SC2046  # the options are split as by systemd, because an older agent lacks --return-address
+check gateway-services.yaml agent conntrack $(sed -n 's/^CONNTRACK_OPTIONS=//p' /etc/default/rocinante-conntrack 2>/dev/null)
+check director-services.yaml agent affinity
 check limits.yaml agent ratelimit
 exit $status

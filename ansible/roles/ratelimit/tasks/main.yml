@@ -25,6 +25,7 @@
   ansible.builtin.copy:
     src: "{{ facts_located }}"
     dest: /etc/rocinante/limits.yaml
+    backup: true
     owner: root
     group: root
     mode: "0644"
@@ -34,6 +35,7 @@
   ansible.builtin.template:
     src: agent.default.j2
     dest: /etc/default/rocinante-ratelimit
+    backup: true
     owner: root
     group: root
     mode: "0644"

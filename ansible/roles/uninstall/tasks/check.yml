@@ -54,3 +54,8 @@
       {% else %}If that datacenter no longer exists, disable the node first:
       systemctl disable --now {{ uninstall_stored.units | map('regex_replace', '^', 'rocinante@') | join(' ') }}{% endif %}
     quiet: true
+
+- name: Verify that no program of the operator would keep attracting clients
+  rocinante.cluster.balancer_host:
+    step: check_retirement
+  register: uninstall_retirement

@@ -7,30 +7,16 @@
     name: install
     tasks_from: lock
 
-- name: Check whether the gateway or director role wrote keepalived's configuration
-  ansible.builtin.command:
-    argv:
-      - grep
-      - --quiet
-      - --line-regexp
-      - --fixed-strings
-      - "--regexp=# Of the role gateway."
-      - "--regexp=# Written by the director role."
-      - /etc/keepalived/keepalived.conf
-  register: uninstall_gateway
-  changed_when: false
-  failed_when: false
-  check_mode: false
+# Before the agent stops, so that other hosts take over the connections.
+- name: Give up the virtual addresses and the routes
+  rocinante.cluster.balancer_host:
+    step: withdraw
+  register: uninstall_withdrawn
 
-# Before the agent stops, so that another gateway takes over the addresses and the connections.
-- name: Stop and disable keepalived
-  ansible.builtin.systemd_service:
-    name: keepalived
-    state: stopped
-    enabled: false
-  register: uninstall_keepalived
-  failed_when: uninstall_keepalived is failed and 'Could not find the requested service' not in uninstall_keepalived.msg
-  when: uninstall_gateway.rc == 0
+- name: Warn about connections that cannot move
+  ansible.builtin.debug:
+    msg: "WARNING: {{ inventory_hostname }}: {{ uninstall_withdrawn.notices | join('; ') }}"
+  when: uninstall_withdrawn.notices | length > 0
 
 - name: Remove the package
   ansible.builtin.import_tasks: package.yml
@@ -74,8 +60,7 @@
     state: absent
   loop: >-
     {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
-       + ['/etc/sysctl.d/60-rocinante-director.conf']
-       + (['/etc/keepalived/keepalived.conf'] if uninstall_gateway.rc == 0 else []) }}
+       + ['/etc/sysctl.d/60-rocinante-director.conf'] }}
 
 - name: Reload systemd and reset the failed units # noqa: command-instead-of-module  (the module has no reset-failed)
   ansible.builtin.shell:
@@ -101,6 +86,10 @@
       done
   register: uninstall_deleted
   changed_when: uninstall_deleted.stdout | length > 0
+
+- name: End the wait of drains for the host
+  ansible.builtin.include_tasks: forget.yml
+  when: uninstall_was_balancer and uninstall_informed | length > 0 and not ansible_check_mode
 
 - name: Print the remaining steps
   ansible.builtin.debug:

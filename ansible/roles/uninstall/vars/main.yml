@@ -31,6 +31,15 @@ uninstall_memberships: >-
      + uninstall_member_lists | flatten
        | selectattr('name', 'in', [rocinante_name | default(inventory_hostname)] if inventory_hostname in uninstall_nodes else []) | list }}
 
+uninstall_was_balancer: >-
+  {{ uninstall_retirement.has_run_balancer
+     or group_names | select('match', '(rocinante_)?(gateways|directors|load_balancers|sticky_sessions)$') | list | length > 0 }}
+uninstall_other_nodes: "{{ uninstall_nodes | dict2items | rejectattr('key', 'in', uninstall_hosts) | list }}"
+# The nodes that can forget the host: those of its datacenter, whose links pass that on, or else all that remain.
+uninstall_informed: >-
+  {{ (uninstall_other_nodes | selectattr('value', 'equalto', rocinante_datacenter | default('') | string) | list or uninstall_other_nodes)
+     | map(attribute='key') | list }}
+
 uninstall_units:
   - rocinante-backup.timer
   - rocinante-backup.service

@@ -1,0 +1,4 @@
+---
+# ../../application shows how to add TLS and tokens.
+rocinante_cluster: example
+rocinante_package: rocinante.deb

@@ -1,0 +1,41 @@
+---
+# Two routed datacenters, each with its own cluster, gateways and MQTT brokers. Connections survive a move between them.
+# The addresses are reserved for documentation: the playbooks refuse to run until you replace them.
+rocinante:
+  hosts:
+    dc1-node1: {ansible_host: 192.0.2.11}
+    dc1-node2: {ansible_host: 192.0.2.12}
+    dc1-node3: {ansible_host: 192.0.2.13}
+    dc2-node1: {ansible_host: 198.51.100.11}
+    dc2-node2: {ansible_host: 198.51.100.12}
+    dc2-node3: {ansible_host: 198.51.100.13}
+rocinante_gateways:
+  hosts:
+    # A return address is on no interface. BGP routes it to its gateway.
+    dc1-gateway1: {ansible_host: 192.0.2.21, rocinante_gateway_return_addresses: [10.255.1.1]}
+    dc1-gateway2: {ansible_host: 192.0.2.22, rocinante_gateway_return_addresses: [10.255.1.2]}
+    dc2-gateway1: {ansible_host: 198.51.100.21, rocinante_gateway_return_addresses: [10.255.2.1]}
+    dc2-gateway2: {ansible_host: 198.51.100.22, rocinante_gateway_return_addresses: [10.255.2.2]}
+dc1:
+  vars:
+    rocinante_datacenter: dc1
+    routers: [{address: 192.0.2.1, as: 65001}]
+  hosts:
+    dc1-node[1:3]: {}
+    dc1-gateway[1:2]: {}
+dc2:
+  vars:
+    rocinante_datacenter: dc2
+    routers: [{address: 198.51.100.1, as: 65002}]
+  hosts:
+    dc2-node[1:3]: {}
+    dc2-gateway[1:2]: {}
+# The backends. The collection reads their addresses, and never connects to them.
+dc1_brokers:
+  hosts:
+    dc1-broker1: {ansible_host: 192.0.2.131}
+    dc1-broker2: {ansible_host: 192.0.2.132}
+dc2_brokers:
+  hosts:
+    dc2-broker1: {ansible_host: 198.51.100.131}
+    dc2-broker2: {ansible_host: 198.51.100.132}
