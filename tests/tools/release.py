@@ -50,6 +50,9 @@ GATE: Final = {
     "molecule-sessions": Suite(
         "make molecule SCENARIO=sessions", "the affinity agent behind real proxies, across upgrades"
     ),
+    "molecule-routed": Suite(
+        "make molecule SCENARIO=routed", "gateways in two routed datacenters: mistakes, reboots and a retirement"
+    ),
     "package": Suite(
         """make systemd-test ARGS="-k 'test_units or offline_host or expected_files'" """,
         "the Debian package; the units of the node, the sniffer and all agents but IPVS",
@@ -85,6 +88,7 @@ OPTIONAL: Final = {
     "previous-tests": Suite("make previous-tests", "the behavior of the client, the REST API or the CLI"),
     "collection-test": Suite("make collection-test", "any role or playbook"),
     "molecule-default": Suite("make molecule SCENARIO=default", "the first deployment of linked datacenters"),
+    "molecule-vrrp": Suite("make molecule SCENARIO=vrrp", "the gateway role or its keepalived configuration"),
     "molecule-incident": Suite("make molecule SCENARIO=incident", "inventories, revocation or unreachable hosts"),
     "molecule-security": Suite("make molecule SCENARIO=security", "the roles for TLS, tokens or agents"),
     "molecule-recovery": Suite("make molecule SCENARIO=recovery", "the playbooks for backups or membership"),

@@ -16,7 +16,7 @@
         chdir: "{{ lab_source }}"
       changed_when: true
       vars:
-        # A host's name is its datacenter and a letter.
+        # A host's name is that of its subnet, such as its datacenter, and a letter.
         lab_layout: >-
           {%- set layout = {} -%}
           {%- for host in groups['all'] | select('match', 'dc') | sort -%}

@@ -70,6 +70,8 @@ def _set_power(arguments: argparse.Namespace) -> None:
     if arguments.subcommand == "off":
         running_lab.disconnect()
         machine.stop()
+    elif arguments.subcommand == "reboot":
+        running_lab.reboot(arguments.host)
     else:
         machine.start()
         machine.wait_for_boot()
@@ -95,6 +97,9 @@ def main() -> int:
     packages_parser.add_argument("--bad", action="store_true", help="also build a package whose node cannot start")
     packages_parser.add_argument("--next", action="store_true", help="also build a package with a higher version")
     packages_parser.set_defaults(do=_build_packages)
+    collection_parser = subparsers.add_parser("previous-collection", help="extract the previous release's ansible/")
+    collection_parser.add_argument("directory", type=Path)
+    collection_parser.set_defaults(do=lambda arguments: packages.extract_collection(arguments.directory))
     up_parser = subparsers.add_parser("up", help="create a lab and wait until all hosts have booted")
     up_parser.add_argument(
         "--layout", metavar="JSON", help='{"dc1": ["host", ...], ...}; default: two datacenters of three hosts'
@@ -107,6 +112,7 @@ def main() -> int:
     power_parsers = [
         subparsers.add_parser("off", help="power off a host without a shutdown"),
         subparsers.add_parser("on", help="power on a host"),
+        subparsers.add_parser("reboot", help="reboot a host, and reset its network state"),
     ]
     for subparser in (up_parser, down_parser, run_parser, *power_parsers):
         subparser.add_argument("lab")

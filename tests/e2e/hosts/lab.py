@@ -117,6 +117,17 @@ class Lab:
             with suppress(LabError):  # the connection has already closed
                 run_command(self.ssh, "-S", control, "-O", "exit", "host")
 
+    def reboot(self, host: str) -> None:
+        """Reboots a host with a new network namespace, which has no rules, connections or sysctls."""
+        machine = self.machine(host)
+        self.disconnect()
+        machine.shut_down()
+        self._run_ip(host, "link", "delete", "eth0")
+        run_command("ip", "netns", "delete", resource_name(self.name, host))
+        self._attach(host, machine.address, self.datacenter(host))
+        machine.start()
+        machine.wait_for_boot()
+
     def _create_network(self) -> None:
         self._create_namespace(ROUTER)
         run_command(*_netns_exec_prefix(self.name, ROUTER), "sysctl", "-qw", "net.ipv4.ip_forward=1")
@@ -130,29 +141,23 @@ class Lab:
         bridge, gateway = f"br-{name}"[:15], f"{NETWORK}.{number}.1"
         self._run_ip(ROUTER, "link", "add", bridge, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
         self._run_ip(ROUTER, "address", "add", f"{gateway}/24", "dev", bridge)
-        self._run_ip(ROUTER, "link", "set", bridge, "up")
+        # Otherwise the bridge takes the MAC address of a port, and changes it when that port is removed.
+        self._run_ip(ROUTER, "link", "set", bridge, "address", f"02:81:00:00:{number:02x}:01", "up")
         for host, address in hosts.items():
-            self._create_namespace(host)
-            port = f"p-{host}"[:15]
-            self._run_ip(
-                ROUTER,
-                "link",
-                "add",
-                port,
-                "type",
-                "veth",
-                "peer",
-                "name",
-                "eth0",
-                "netns",
-                resource_name(self.name, host),
-            )
-            self._run_ip(ROUTER, "link", "set", port, "master", bridge, "up")
-            self._run_ip(host, "address", "add", f"{address}/24", "dev", "eth0")
-            ipv6_address = f"fd81:0:0:{number}::{address.rpartition('.')[2]}/64"
-            self._run_ip(host, "address", "add", ipv6_address, "dev", "eth0", "nodad")
-            self._run_ip(host, "link", "set", "eth0", "up")
-            self._run_ip(host, "route", "add", "default", "via", gateway)
+            self._attach(host, address, name)
+
+    def _attach(self, host: str, address: str, segment: str) -> None:
+        """Creates a host's namespace, and connects it to the segment's bridge."""
+        number, position = map(int, address.split(".")[2:])
+        self._create_namespace(host)
+        port = f"p-{host}"[:15]
+        peer = ("peer", "name", "eth0", "netns", resource_name(self.name, host))
+        self._run_ip(ROUTER, "link", "add", port, "type", "veth", *peer)
+        self._run_ip(ROUTER, "link", "set", port, "master", f"br-{segment}"[:15], "up")
+        self._run_ip(host, "address", "add", f"{address}/24", "dev", "eth0")
+        self._run_ip(host, "address", "add", f"fd81:0:0:{number}::{position}/64", "dev", "eth0", "nodad")
+        self._run_ip(host, "link", "set", "eth0", "address", f"02:81:00:00:{number:02x}:{position:02x}", "up")
+        self._run_ip(host, "route", "add", "default", "via", f"{NETWORK}.{number}.1")
 
     def _create_namespace(self, part: str) -> None:
         run_command("ip", "netns", "add", resource_name(self.name, part))

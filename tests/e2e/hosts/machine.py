@@ -167,6 +167,17 @@ class Machine:
             raise LabError(f"{self.name} is powered off")
         return run_command("nsenter", "--all", f"--target={init_pid}", "--", *command, stdin=stdin, timeout_s=timeout_s)
 
+    def shut_down(self) -> None:
+        """Powers off the host in an orderly way."""
+        if (init_pid := self.init_pid()) is not None:
+            os.kill(init_pid, signal.SIGRTMIN + 4)  # systemd's request for poweroff.target
+        deadline = time.monotonic() + BOOT_TIMEOUT_S
+        while self.init_pid() is not None:
+            if time.monotonic() > deadline:
+                raise LabError(f"{self.name} did not shut down")
+            time.sleep(0.2)
+        self.stop()
+
     def stop(self) -> None:
         """Kills all processes of the host to simulate a power loss. Its files are kept."""
         cgroups.remove(resource_name(self.lab, self.name) + ".")

@@ -65,6 +65,15 @@ def build_previous() -> None:
             link.symlink_to(cached.name)
 
 
+def extract_collection(directory: Path) -> None:
+    """Writes the latest release's ansible/ to a directory."""
+    from tests.compatibility.released import COMMITS
+
+    with tempfile.NamedTemporaryFile() as archive:
+        run_command("git", "-C", ROOT, "archive", f"--output={archive.name}", list(COMMITS.values())[-1], "ansible")
+        run_command("tar", "-C", directory, "-xf", archive.name)
+
+
 def list_raised_versions() -> list[str]:
     """Returns "cluster" if the cluster version is newer than the previous release's, and "data" if the format is."""
     from tests.compatibility.released import HELD_RELEASE, PREVIOUS_RELEASE, extract_release

@@ -1,6 +1,6 @@
 """Runs users of the scenarios' shop (ansible/extensions/molecule/files/shop.py), who change proxies with each request.
 
-    python -m tests.e2e.hosts.shoppers MARKER HOST HOST [--no-arrivals]
+    python -m tests.e2e.hosts.shoppers MARKER HOST HOST
 
 Each host has a proxy and a backend, and the first has a node. The program creates the marker file once each backend has
 users and a WebSocket, and runs until the file is deleted. New users keep arriving, and those of a drained backend leave
@@ -46,7 +46,7 @@ class Shoppers:
         self.requests = 0
         self.failures: list[str] = []
 
-    async def run(self, *, has_arrivals: bool) -> dict[str, object]:
+    async def run(self) -> dict[str, object]:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow_drains())
             while not self.failures and min(map(self._backends.count, self._hosts)) < USERS_PER_BACKEND:
@@ -54,8 +54,7 @@ class Shoppers:
                 await asyncio.sleep(THINK_TIME_S / 4)
             self._marker.touch()
             while self._marker.exists():
-                if has_arrivals:
-                    tasks.create_task(self._visit())
+                tasks.create_task(self._visit())
                 await asyncio.sleep(ARRIVAL_INTERVAL_S)
             self._is_done = True
         drained = sorted(self.drained_websockets)
@@ -126,10 +125,9 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("marker", type=Path)
     parser.add_argument("hosts", nargs="+")
-    parser.add_argument("--no-arrivals", action="store_true")
     arguments = parser.parse_args()
     shoppers = Shoppers(arguments.marker, arguments.hosts)
-    print(json.dumps(asyncio.run(shoppers.run(has_arrivals=not arguments.no_arrivals))))
+    print(json.dumps(asyncio.run(shoppers.run())))
     if shoppers.failures:
         sys.exit("\n".join([f"{len(shoppers.failures)} users failed", *shoppers.failures[:FAILURES_SHOWN]]))
 

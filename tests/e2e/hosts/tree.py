@@ -65,7 +65,7 @@ PACKAGES: Final = (
 )
 EXTRA_PACKAGES: Final = {
     "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
-    "agents": ("curl", "haproxy", "keepalived", "kmod", "nftables"),
+    "agents": ("bird2", "curl", "haproxy", "keepalived", "kmod", "nftables"),
     "proxies": ("libnginx-mod-http-lua", "nginx"),
 }
 """Additional packages, by system."""

@@ -70,13 +70,19 @@
   tasks:
     - name: Log users in
       ansible.builtin.import_tasks: ../tasks/start_shoppers.yml
-      vars:
-        shoppers_options: [--no-arrivals] # the first host has no backend for new users until it is restored
 
     - name: Give the backends a wrong port
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_vars: {sessions_port: 8001}
+        run_fails: true
+        run_prints: ["dc1a was not changed: the service shop works now"]
+        run_hooked: []
+
+    - name: Change the files with a probe that fails
+      ansible.builtin.include_tasks: ../tasks/run_hooked.yml
+      vars:
+        run_vars: {rocinante_affinity_proxy_options: --no-leases, rocinante_affinity_probe: ["http://shop.example.com:81/"]}
         run_fails: true
         run_prints: ["The change of dc1a failed: a request through nginx", The host has its previous services]
         run_hooked: [dc1a]

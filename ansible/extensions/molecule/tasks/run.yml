@@ -3,11 +3,14 @@
 - name: "Run {{ run_playbook }}"
   ansible.builtin.command:
     argv: >-
-      {{ ['ansible-playbook', 'playbooks/' ~ run_playbook] + run_options | default([])
+      {{ ['ansible-playbook', run_directory ~ '/playbooks/' ~ run_playbook] + run_options | default([])
          + run_inventories | default(lab_inventories) | map('regex_replace', '^(.+)$', '--inventory=extensions/molecule/inventory/\1.yml') | list
          + ['--extra-vars', run_play_vars | default({}) | combine(run_vars | default({})) | to_json] }}
     chdir: "{{ lab_source }}/ansible"
+  vars:
+    run_directory: "{{ run_collection | default(lab_source ~ '/ansible') }}"
   environment:
+    ANSIBLE_ROLES_PATH: "{{ run_directory }}/roles"
     ANSIBLE_LOG_PATH: "{{ lab_source }}/.molecule/{{ lab_scenario }}-playbooks.log"
     ANSIBLE_DISPLAY_SKIPPED_HOSTS: "false"
   register: run_result

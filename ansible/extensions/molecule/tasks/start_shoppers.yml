@@ -2,7 +2,7 @@
 - name: Start the users of the shop
   ansible.builtin.command:
     argv: >-
-      {{ [lab_tool_python, '-m', 'tests.e2e.hosts.shoppers', lab_directory ~ '/shopping', '10.81.1.11', '10.81.1.12'] + shoppers_options | default([]) }}
+      {{ [lab_tool_python, '-m', 'tests.e2e.hosts.shoppers', lab_directory ~ '/shopping', '10.81.1.11', '10.81.1.12'] }}
     chdir: "{{ lab_source }}"
   async: 2400
   poll: 0

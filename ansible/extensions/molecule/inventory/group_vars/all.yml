@@ -7,11 +7,12 @@ lab_source: "{{ lookup('ansible.builtin.env', 'MOLECULE_PROJECT_DIRECTORY') | di
 lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
 # A scenario that needs the previous release starts on it.
-lab_package_options: "{{ {'smoke': ['--previous'], 'sessions': ['--previous', '--next'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}"
+lab_package_options: >-
+  {{ {'smoke': ['--previous'], 'vrrp': ['--previous'], 'sessions': ['--previous', '--next'], 'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}
 # Only an upgrade that raises the cluster version can be held, and only a newer data format prevents a downgrade.
 lab_raised_versions: "{{ lookup('ansible.builtin.pipe', 'cd ' ~ lab_source | quote ~ ' && .venv/bin/python -m tests.e2e.hosts raised').split() }}"
 lab_hold_messages: "{{ ['The upgrade of dc1 is held'] if 'cluster' in lab_raised_versions else [] }}"
-lab_inventories: "{{ ['one', 'recovery'] if lab_scenario == 'recovery' else [lab_scenario] }}"
+lab_inventories: "{{ {'recovery': ['one', 'recovery'], 'vrrp': ['vrrp', 'vrrp_active']}.get(lab_scenario, [lab_scenario]) }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
 lab_namespace: /run/netns/rocl-{{ lab_name }}-operator
 # Every connection needs the user, so outside the lab Ansible fails before it sends a packet.

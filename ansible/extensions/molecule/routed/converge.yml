@@ -1,0 +1,44 @@
+---
+- name: Install the user's application
+  hosts: dc1_app:dc2_app
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Install the echo server
+      ansible.builtin.import_tasks: ../tasks/install_echo.yml
+
+- name: Prepare the user's part of the gateways
+  hosts: rocinante_gateways
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Install the firewall
+      ansible.builtin.import_tasks: ../tasks/firewall.yml
+
+    - name: Shorten the time for which a UDP flow counts for a drain
+      ansible.builtin.command:
+        cmd: sysctl net.netfilter.nf_conntrack_udp_timeout_stream=20 net.netfilter.nf_conntrack_udp_timeout=20
+      changed_when: true
+
+- name: Deploy both datacenters
+  hosts: localhost
+  gather_facts: false
+  tasks:
+    - name: Start BGP on the router
+      ansible.builtin.command:
+        cmd: nsenter --net=/run/netns/rocl-{{ lab_name }}-router {{ item }}
+      loop:
+        - sysctl net.ipv4.fib_multipath_hash_policy=1
+        - nice -n -10 bird -c {{ lab_source }}/ansible/extensions/molecule/files/router.conf -s {{ lab_directory }}/router.ctl
+      changed_when: true
+
+    - name: Deploy the nodes and the gateways in one run
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+        run_prints: ["Next: nothing to do"]
+
+    - name: Wait for the routes
+      ansible.builtin.import_tasks: ../tasks/route.yml
+      vars:
+        route_hops: [10.81.1.12, 10.81.1.13]

@@ -1,0 +1,68 @@
+---
+- name: Break, reboot and retire gateways while the same clients stay connected
+  hosts: localhost
+  gather_facts: false
+  tasks:
+    - name: Connect the clients
+      ansible.builtin.import_tasks: ../tasks/start_clients.yml
+
+    - name: Mistype the router's AS number, which shows only after the change
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: gateways.yml
+        run_vars: {routed_as: 65009}
+        run_fails: true
+        run_prints: [The change of dc1b failed, Bad peer AS, The host has its previous services]
+
+    - name: Reboot each gateway
+      ansible.builtin.include_tasks: ../tasks/reboot_gateway.yml
+      loop: [dc2a, dc1b, dc1c]
+      loop_control:
+        loop_var: reboot_host
+
+    - name: Wait for the routes
+      ansible.builtin.import_tasks: ../tasks/route.yml
+      vars:
+        route_hops: [10.81.1.12, 10.81.1.13]
+
+    - name: Verify that the hosts match the inventory
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+        run_changes: false
+        run_prints: ["Next: nothing to do"]
+
+    - name: Retire a gateway
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: uninstall.yml
+        run_vars: {uninstall_confirm: dc1b}
+        run_prints: ["- Tell the cluster that the host is retired"]
+
+    - name: Verify that it attracts no traffic
+      ansible.builtin.import_tasks: ../tasks/route.yml
+      vars:
+        route_hops: [10.81.1.13]
+
+    - name: Verify that it blocks no drain, also in the other datacenter
+      rocinante.cluster.backend:
+        endpoints: [http://10.81.3.11:7401]
+        token: deploy-0123456789abcdef
+        host: 10.81.4.12
+        state: draining
+        wait: true
+        wait_timeout: 60
+
+    - name: Cut the power of the last gateway of dc1
+      ansible.builtin.import_tasks: ../tasks/power.yml
+      vars:
+        power_state: "off"
+        power_hosts: [dc1c]
+
+    - name: Verify that the connections move to dc2
+      ansible.builtin.import_tasks: ../tasks/route.yml
+      vars:
+        route_hops: [10.81.3.11]
+
+    - name: Check the clients
+      ansible.builtin.import_tasks: ../tasks/stop_clients.yml

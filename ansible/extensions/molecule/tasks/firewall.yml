@@ -1,0 +1,12 @@
+---
+- name: Write the firewall of the collection's README
+  ansible.builtin.copy:
+    src: "{{ lab_source }}/ansible/examples/nftables.conf"
+    dest: /etc/nftables.conf
+    mode: "0644"
+
+- name: Enable and restart nftables
+  ansible.builtin.systemd_service:
+    name: nftables
+    enabled: true
+    state: restarted

@@ -1,0 +1,10 @@
+---
+- name: Restart the echo server, which loses its clients
+  ansible.builtin.systemd_service:
+    name: echo
+    state: restarted
+  become: true
+
+- name: Wait until it listens
+  ansible.builtin.wait_for:
+    port: 7000
