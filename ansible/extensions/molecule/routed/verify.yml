@@ -53,11 +53,10 @@
         wait: true
         wait_timeout: 60
 
-    - name: Cut the power of the last gateway of dc1
-      ansible.builtin.import_tasks: ../tasks/power.yml
-      vars:
-        power_state: "off"
-        power_hosts: [dc1c]
+    - name: Disconnect the last gateway of dc1, so that only BFD notices its loss
+      ansible.builtin.command:
+        cmd: ip -netns rocl-{{ lab_name }}-router link set p-dc1c down
+      changed_when: true
 
     - name: Verify that the connections move to dc2
       ansible.builtin.import_tasks: ../tasks/route.yml
