@@ -15,7 +15,7 @@
   vars:
     ansible_become: false # an inventory's variable would override the keyword
 
-- name: Name the services that did not respond
+- name: Name the services that did not respond # noqa: var-naming[no-role-prefix]  (the summary reads it)
   ansible.builtin.set_fact:
     facts_next_step: >-
       Test {{ agent_silent | join(', ') }} from a client, because the control machine cannot connect. If that fails too, check the

@@ -8,7 +8,7 @@
   failed_when: agent_reports.rc != 0 and not ansible_check_mode
   check_mode: false
 
-- name: Name the agents that are not in the inventory
+- name: Name the agents that are not in the inventory # noqa: var-naming[no-role-prefix]  (the summary reads it)
   ansible.builtin.set_fact:
     facts_next_step: >-
       These agents report to {{ rocinante_datacenter }}, but are not in the inventory{{ ' or in this run' if ansible_limit is defined else '' }}:

@@ -6,7 +6,7 @@
 
 - name: Verify that the addresses and the virtual servers are set together
   ansible.builtin.assert:
-    that: (director_virtual_servers or director_services) is truthy if director_addresses else director_virtual_servers is falsy
+    that: ((director_virtual_servers or director_services) is truthy) if director_addresses else (director_virtual_servers is falsy)
     fail_msg: >-
       set both director_addresses and director_services or director_virtual_servers. If you manage keepalived yourself, set at most director_services
     quiet: true
