@@ -40,6 +40,11 @@ class Agent(Protocol[ClusterT_contra]):
         return True
 
     @property
+    def reports_own_health(self) -> bool:
+        """Whether the cluster learns of a fault without the driver, which then collects the metrics less often."""
+        return False
+
+    @property
     def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
         """Handlers for the control socket requests that are specific to this agent, such as `POST /takeover`."""
         return {}
@@ -177,8 +182,11 @@ class AgentDriver(Generic[ClusterT]):
             self._systemd.notify("READY=1")
         if (cluster := self._poll_new_cluster()) is not None:
             self.agent.replace_cluster(cluster)
+        is_progress_due = self._progress.is_update_due(now_s)
+        if self._was_ready and self.agent.reports_own_health and not is_progress_due and now_s < self._status_due_at:
+            return
         metrics = self.collect_metrics()
-        if self._progress.is_update_due(now_s):
+        if is_progress_due:
             self._progress.print_progress(metrics, now_s)
         health = metrics.reported_health()
         if now_s >= self._status_due_at or health.ready != self._was_ready:

@@ -89,6 +89,19 @@ class TaskAwareCondition:
             waiter.set_result(None)
 
 
+class WorkerCondition(TaskAwareCondition):
+    """The condition on which one worker waits. An idle worker may set `restart` under the lock, and end its thread."""
+
+    restart: Callable[[], None] | None = None
+
+    def notify(self) -> None:
+        if self.restart is None:
+            super().notify()
+        else:
+            self.restart()
+            self.restart = None
+
+
 class TaskAwareEvent:
     """An event like `threading.Event` that asyncio tasks can also wait on. It cannot be cleared."""
 

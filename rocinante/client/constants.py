@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from rocinante.backends.votes import REPORT_INTERVAL_MS
-from rocinante.limits import MIB
+from rocinante.limits import KIB, MIB
 
 # --- flows
 FLOW_DELETE_KEYS_MAX: Final = 10_000
@@ -137,6 +137,12 @@ REBALANCE_STABLE_S: Final = 300.0
 REBALANCE_BACKOFF_S: Final = 30.0
 """Time for which a stream avoids a node after the first move that was not."""
 REBALANCE_BACKOFF_DOUBLINGS_MAX: Final = 5
+SHARED_WATCH_BYTES_MAX: Final = 64 * KIB
+"""A service with more changes in one response, about 500 sessions, gets a watch of its own."""
+SHARED_WATCH_BUSY_S: Final = 60.0
+"""Time for which it keeps that watch."""
+SHARED_WATCH_REJOIN_S: Final = 5.0
+"""The same for a service that has left the shared watch for any other reason."""
 MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""
 MIRROR_UPDATE_PAUSE_S_MAX: Final = 0.1

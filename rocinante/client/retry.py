@@ -174,7 +174,7 @@ class AttemptParams(NamedTuple):
     ref: WriteRequestId | None
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class ClientCallContext:
     """The state that all calls of a client share: the endpoint selector, the default timeouts and the closed flag."""
 

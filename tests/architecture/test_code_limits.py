@@ -16,6 +16,7 @@ TEST_FUNCTION_LINES_MAX = 120
 
 BROAD_EXCEPTS: dict[str, str] = {
     # Maps each function that catches `Exception` or more without re-raising to the reason why that is allowed.
+    "rocinante/client/shared_loop.py: SharedLoop._run": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._run_worker_loop": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._report_conflicts": "application callback: logged",
     "rocinante/client/aio/bridge.py: drive_greenlet": "re-raised in the waiting caller",

@@ -29,7 +29,7 @@ def find_thread_names(source: SourceFile) -> set[str]:
             assert name is not None, f"{source.relative_path}:{node.lineno}: thread has no name"
         elif function.endswith(".create_task"):
             name = keywords.get("name")
-        if name is not None and not isinstance(name, ast.Attribute):  # an attribute is named where it is set
+        if name is not None and not isinstance(name, ast.Attribute | ast.Name):  # a variable is named where it is set
             names.add(_to_name_pattern(name))
     return names
 

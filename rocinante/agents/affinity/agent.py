@@ -1,7 +1,6 @@
 """Options and lifecycle of the affinity agent, which `agents/runner.py` runs.
 
-One event loop serves the requests and checks the backends. The threads of each service's affinity talk to the
-cluster.
+One event loop serves the requests and checks the backends. The client's threads talk to the cluster.
 
 Requests wait while no agent runs, so a restart does as little as possible in that interval. The old process sends its
 last writes before it stops serving. The new one serves from the saved state before it has loaded anything."""
@@ -80,6 +79,7 @@ class AffinityAgent(Agent[Client]):
             options.services, load_services, watcher, options.state_directory if options.uses_last_valid else None
         )
         self._routes = RouteDirectory(options.routes_directory) if options.routes_directory else None
+        self._routed_revisions: list[tuple[SessionService, int]] = []
         self._warnings: list[str] = []
         runtime_options = RuntimeOptions(
             constants.PROGRAM, options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
@@ -102,6 +102,10 @@ class AffinityAgent(Agent[Client]):
     @property
     def configs(self) -> dict[str, ServiceConfig]:
         return self._file.configs
+
+    @property
+    def reports_own_health(self) -> bool:
+        return True
 
     def request_reload(self) -> None:
         """Requests a reload of the file, even if it appears unchanged. Intended for signal handlers."""
@@ -161,7 +165,11 @@ class AffinityAgent(Agent[Client]):
         return True
 
     async def _publish_routes(self) -> None:
-        if self._routes is not None:
+        if self._routes is None:
+            return
+        revisions = [(service, service.monitor.status.revision) for service in self._services]
+        if revisions != self._routed_revisions:
+            self._routed_revisions = revisions
             now_s = time.monotonic()
             routes = {
                 item.config.name: plan_routes(item.pool, now_s) for item in self._services if item.config.is_issued

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from rocinante.agents.services.backend_tls import TrustLoader
 from rocinante.agents.services.health_check import CheckPacer, check_backend
-from rocinante.backends.backend_record import PASSED, BackendRecord, CheckResult
+from rocinante.backends.backend_record import PASSED, BackendRecord, CheckResult, Health
 from rocinante.backends.pool import BackendPool, CheckKind, Instant
 from rocinante.backends.settings import TCP_CHECK, HealthCheckConfig, Protocol
 from rocinante.flows import Backend
@@ -43,6 +43,8 @@ class BackendChecker:
         trust = await self.trust.load(config.check or TCP_CHECK)
         self._pool.record_ca(trust.ca_digest if trust else "")
         if config.check is None:
+            if records and all(map(_is_settled, self._pool.records.values())):
+                return
             # Only a connection attempt shows when a failure ends, and `moveAfter` counts from its beginning.
             can_probe = config.move_after_s and self._connection_check
             assumed = {record.backend: PASSED for record in records if not (can_probe and record.failure)}
@@ -95,6 +97,11 @@ class BackendChecker:
         host = str(record.config.address) if record and record.config else ""
         trust = await self.trust.get(check) if check.protocol.uses_tls else None
         return await check_backend(backend, check, host, trust.context if trust else None)
+
+
+def _is_settled(record: BackendRecord) -> bool:
+    """Returns whether another assumed pass would change nothing."""
+    return record.health is Health.UP and not (record.failure or record.is_newly_enabled or record.drains_itself)
 
 
 def _read_clocks() -> Instant:

@@ -60,7 +60,7 @@ COUNT_RETRY_S_MAX: Final = 60.0
 COUNT_IDLE_AFTER_S: Final = 600.0
 """Time without a new session after which an agent without a mirror stops polling the counts."""
 SERVICES_MAX: Final = 64
-"""Each service has two watches and eleven threads, for its affinity and for the status of its backends."""
+"""While it loads, each service has two watches and eight threads. Afterwards it shares them with the others."""
 NETWORKS_MAX: Final = 64
 WEIGHT_MAX: Final = 1000
 LISTEN_ADDRESSES_MAX: Final = 16

@@ -43,13 +43,15 @@ class ServiceListings:
         withdrawn = list(pool.withdrawn)
         own = {record.backend for record in pool.list_own()}
         unclaimed = [backend for backend in own if self._store.affinity.get(self._get_flow(backend)) is None]
-        await asyncio.gather(
-            *(self._store.release(self._get_flow(backend)) for backend in withdrawn),
-            *(self._store.claim(self._get_flow(backend), backend) for backend in unclaimed),
-        )
+        if withdrawn or unclaimed:
+            await asyncio.gather(
+                *(self._store.release(self._get_flow(backend)) for backend in withdrawn),
+                *(self._store.claim(self._get_flow(backend), backend) for backend in unclaimed),
+            )
         pool.confirm_withdrawals(withdrawn)
         self.published = own
-        await asyncio.gather(*map(self._update_guest, pool.list_records(Membership.GUEST)))
+        if guests := pool.list_records(Membership.GUEST):
+            await asyncio.gather(*map(self._update_guest, guests))
         self.update_index()
 
     async def _update_guest(self, guest: BackendRecord) -> None:

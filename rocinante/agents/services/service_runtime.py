@@ -94,11 +94,14 @@ class ServiceRuntime:
 
     async def maintain(self, services: Collection[Service]) -> None:
         """Moves the services to new settings and clients, and raises the error of a failed task. Call it each tick."""
+        handovers = []
         for service in services:
             service.monitor.raise_if_failed()
             service.monitor.status.service_count = len(services)
             service.store.prune_saved_records()
-        await asyncio.gather(*(service.store.hand_over(self._get_settings(service.config)) for service in services))
+            if service.store.needs_handover(settings := self._get_settings(service.config)):
+                handovers.append((service.store, settings))
+        await asyncio.gather(*(store.hand_over(settings) for store, settings in handovers))
         for client in list(self._previous_clients):
             if not any(service.store.uses_client(client) for service in services):
                 for service in services:  # otherwise a stop could not be reported until the next round

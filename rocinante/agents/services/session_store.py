@@ -232,6 +232,9 @@ class SessionStore:
     def uses_client(self, client: Client) -> bool:
         return client in (self._settings.client, self._newest_settings.client)
 
+    def needs_handover(self, settings: AffinitySettings) -> bool:
+        return self._successor is not None or settings != self._newest_settings
+
     async def hand_over(self, settings: AffinitySettings) -> None:
         """Advances the replacement of an affinity with outdated settings. It serves until its successor is ready, so a
         reload during an outage loses no session."""

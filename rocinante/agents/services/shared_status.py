@@ -72,6 +72,8 @@ class SharedStatus:
         self._instance = identity.instance
         self.service_count = 0
         """The number of the agent's services, once all have started."""
+        self.revision = 0
+        """Increases when the pool may have changed, and at least once a second."""
         self._check = check
         self._on_states = on_states
         self._client: Client | None = None
@@ -113,7 +115,7 @@ class SharedStatus:
     @property
     def denial(self) -> str:
         """The permission for which the states cannot be read or confirmed, or ""."""
-        return next((worker.denial for worker in self._workers or () if worker.denial), "")
+        return (workers[0].denial or workers[1].denial) if (workers := self._workers) else ""
 
     @property
     def idle_sessions(self) -> Mapping[Backend, int]:
@@ -149,8 +151,9 @@ class SharedStatus:
 
     def publish(self) -> None:
         """Updates this host's report from the pool, and wakes the requests that wait. Only a change is written."""
+        self.revision += 1
         self._changed.set()
-        self._changed = asyncio.Event()
+        self._changed.clear()
         self.cookie_scopes.set_name(self._pool.config.cookie)
         if self._rules is not None:
             self._rules.follow(self._pool, time.monotonic(), has_loaded_states=self._view.is_loaded)
@@ -161,9 +164,10 @@ class SharedStatus:
         group = self._find_group_to_rely_on(group_id)
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
-        leased = self._leases.select_leased(self._connections.list_backends(), time.time())
+        backends = self._connections.list_backends()
+        leased = self._leases.select_leased(backends, time.time())
         if self._rules is not None:
-            leased |= self._rules.select_targeted(self._connections.list_backends())
+            leased |= self._rules.select_targeted(backends)
         self._connections.add_counts(entries, now_s, leased)
         is_verifying = group is None and bool(self._pool.list_unverified())
         is_in_effect = self._rules is None or self._rules.is_in_effect

@@ -91,6 +91,7 @@ class FlowAffinity(ClosingContext):
       parent knew."""
 
     _state_store: AffinityStateStore | None = None
+    _service_address = b""
     _counts_sessions = False
 
     def __init__(
@@ -169,6 +170,7 @@ class FlowAffinity(ClosingContext):
                     is_mirroring=self._wants_mirror,
                     counts_sessions=self._counts_sessions,
                     holder=holder,
+                    service_address=self._service_address,
                 )
                 workers = AffinityWorkers(
                     AffinityRequests(self._connection, self._table, self._now_s, holder.tracker if holder else None),
@@ -177,7 +179,7 @@ class FlowAffinity(ClosingContext):
                     timeout_s=self._timeout_s,
                     on_conflict=self._on_conflict,
                 )
-                workers.start()
+                workers.start(may_rest=lambda: mirror.has_siblings)
                 self._mirror_and_workers = mirror, workers
                 self._reporter = self._start_reporter()
                 if self._env is SYSTEM_ENV:  # a simulated process does not exit with the interpreter

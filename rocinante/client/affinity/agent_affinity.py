@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from rocinante.client import constants
@@ -54,6 +55,7 @@ class AgentAffinity(FlowAffinity):
         env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
         self._program = program
+        self._service_address = ip_address(address).packed
         self._status_instance = status_instance
         self._get_problem = get_problem
         self._state_store = state_store

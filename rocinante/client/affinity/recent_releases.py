@@ -53,6 +53,9 @@ class RecentReleases:
     def on_data_lost(self, now_s: float) -> None:
         self._enforced_until_s = now_s + constants.AFFINITY_REPAIR_S
 
+    def is_enforced(self, now_s: float) -> bool:
+        return now_s < self._enforced_until_s
+
     def covers(self, stored: StoredAssignment, now_s: float) -> bool:
         """Returns whether a record is a released one that a loss of data has brought back."""
         return now_s < self._enforced_until_s and self.includes(stored)

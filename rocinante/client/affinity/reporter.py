@@ -1,7 +1,7 @@
 """Reports an affinity's state to the cluster, for `rocinante agent list`, the metrics and the web UI.
 
-A report goes to one node, on the connection that the claims use, and that node relays it to the others
-(server/monitoring/balancers.py). A failed report never affects the affinity."""
+A report goes to one node, which relays it to the others (server/monitoring/balancers.py). The thread `affinity-report`
+sends those of all affinities of a client together. A failed report never affects the affinity."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import AffinityStats
 from rocinante.client.cluster import build_agent_report
 from rocinante.client.connection import Connection
 from rocinante.client.methods import REPORT_AGENT
+from rocinante.client.shared_loop import SharedLoops
 from rocinante.errors import InvalidArgument, PermissionDenied, RocinanteError
 from rocinante.formats.agents import BALANCER_KIND, AgentView
 from rocinante.formats.balancers import DEFAULT_NAME, RECENT_CONFLICTS_S
@@ -54,7 +55,7 @@ def seconds_until_report(instance: int, skipped: int = 0) -> float:
 
 
 class AffinityReporter:
-    """Runs the thread `affinity-report` until `finish` is called or the process exits."""
+    """Reports until `finish` is called or the process exits."""
 
     def __init__(self, connection: Connection, affinity: ReportedAffinity) -> None:
         self._connection = connection
@@ -72,9 +73,12 @@ class AffinityReporter:
         self._old_conflicts = 0
         self._endpoint = ""
         """The node that accepted the last report."""
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run_report_loop, name="affinity-report", daemon=True)
-        self._thread.start()
+        self._due_s = self._started_s + constants.AFFINITY_FIRST_REPORT_S
+        self._may_be_listed = False
+        self._is_stopped = False
+        self._finished = threading.Event()
+        self._loop = _LOOPS.get(connection.caller)
+        self._loop.add(self)
 
     def describe_program(self, name: str, status_instance: int, get_problem: Callable[[], str]) -> None:
         """Names the program that owns the affinity. It must report on its backends as `status_instance`, and close
@@ -88,22 +92,26 @@ class AffinityReporter:
     def finish(self, timeout_s: float) -> None:
         """Tells the cluster that this balancer has closed, and waits for that. Idempotent."""
         if self._is_own_process:
-            self._stopped.set()
-            self._thread.join(timeout_s)
+            self._is_stopped = True
+            self._loop.wake()
+            self._finished.wait(timeout_s)
 
     @property
     def _is_own_process(self) -> bool:
         """False in a forked child, which with gevent inherits the thread."""
         return os.getpid() == self._pid
 
-    def _run_report_loop(self) -> None:
-        delay_s = constants.AFFINITY_FIRST_REPORT_S
-        may_be_listed = False
-        while not self._stopped.wait(delay_s) and self._is_own_process and not self._connection.caller.closed:
-            may_be_listed = self._send_report()
-            delay_s = seconds_until_report(self._instance) if may_be_listed else constants.AFFINITY_REPORT_REJECTED_S
-        if may_be_listed and self._is_own_process:
-            self._send_report(ends=True)
+    def _report_if_due(self, slot: int) -> None:
+        if self._is_stopped or self._connection.caller.closed:
+            self._loop.remove(self)
+            self._due_s = math.inf
+            if self._may_be_listed and self._is_own_process:
+                self._send_report(ends=True)
+            self._finished.set()
+        elif time.monotonic() >= self._due_s:
+            self._may_be_listed = self._send_report()
+            delay_s = seconds_until_report(slot) if self._may_be_listed else constants.AFFINITY_REPORT_REJECTED_S
+            self._due_s = time.monotonic() + delay_s
 
     def _send_report(self, *, ends: bool = False) -> bool:
         """Tries each node until one accepts the report. Returns False if all reject it, because they run 0.5.0 or the
@@ -169,3 +177,16 @@ class AffinityReporter:
         while now_s - self._conflict_samples[0][0] > RECENT_CONFLICTS_S:
             _, self._old_conflicts = self._conflict_samples.popleft()
         return conflicts - self._old_conflicts
+
+
+def _report_all(reporters: Sequence[AffinityReporter]) -> float:
+    """All use the slot and the node of the first, so that a node that hangs delays the round only once."""
+    first = reporters[0]
+    for reporter in reporters:
+        reporter._endpoint = first._endpoint
+        reporter._report_if_due(first._instance)
+        first._endpoint = reporter._endpoint
+    return min(reporter._due_s for reporter in reporters) - time.monotonic()
+
+
+_LOOPS: Final = SharedLoops(_report_all, thread_name="affinity-report")

@@ -50,7 +50,7 @@ from rocinante.client.affinity.states import (
 from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.affinity.transitions import can_occur, step
 from rocinante.client.affinity.write_queue import WriteQueue
-from rocinante.client.blocking_primitives import TaskAwareCondition
+from rocinante.client.blocking_primitives import TaskAwareCondition, WorkerCondition
 from rocinante.flows import Backend, FlowTuple
 from rocinante.runtime_env import RuntimeEnv
 
@@ -71,8 +71,8 @@ class AssignmentTable:
         self.store = store
         self._saved_writes = None if store is None else SavedWrites(store, self.lifetimes, env)
         self.lock = threading.Lock()
-        self._write_queued = TaskAwareCondition(self.lock)
-        self._maintenance_requested = TaskAwareCondition(self.lock)
+        self._write_queued = WorkerCondition(self.lock)
+        self._maintenance_requested = WorkerCondition(self.lock)
         self._state_changed = TaskAwareCondition(self.lock)
         self._is_maintenance_requested = False
         self.mirror_lookup: MirrorLookup | None = None
@@ -346,6 +346,36 @@ class AssignmentTable:
             self._queue.on_table_full(self._now_s())
 
     # --- called by the renewal loop
+
+    def rest_writer(self, restart: Callable[[], None]) -> bool:
+        """Returns True if the write loop has nothing to do. The next write then calls `restart`."""
+        with self.lock:
+            self._write_queued.restart = None if self._needs_writer else restart
+            return not self._needs_writer
+
+    def rest_maintenance(self, restart: Callable[[], None]) -> bool:
+        """The same for the loop that renews flows, until its next sweep."""
+        with self.lock:
+            may_rest = not self._needs_maintenance
+            self._maintenance_requested.restart = restart if may_rest else None
+            return may_rest
+
+    def wake_resting_loops(self, *, is_sweep_due: bool) -> None:
+        """Restarts a loop for the work that it would have found at its next tick."""
+        with self.lock:
+            if self._write_queued.restart and self._needs_writer:
+                self._write_queued.notify()
+            if self._maintenance_requested.restart and (is_sweep_due or self._needs_maintenance):
+                self._request_maintenance()
+
+    @property
+    def _needs_writer(self) -> bool:
+        return bool(self._in_flight or self.is_degraded or len(self._queue))
+
+    @property
+    def _needs_maintenance(self) -> bool:
+        is_requested = self._is_maintenance_requested or bool(self._urgent_assignments)
+        return is_requested or self.recent_releases.is_enforced(self._now_s())
 
     def wait_for_maintenance(self, timeout_s: float) -> None:
         """Waits until there is work that must not wait for the next tick."""

@@ -17,7 +17,7 @@ from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WAIT_APPLIED, FlowSelection
 from rocinante.client.key_types import EventKind
-from rocinante.client.mirror.flow_mirror import LocalFlowMirror
+from rocinante.client.mirror.service_mirror import ServiceMirror
 from rocinante.client.mirror.table import MirrorTable
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
@@ -38,7 +38,7 @@ class _PositionOnlyTable(MirrorTable):
         return []
 
 
-class AffinityMirror(LocalFlowMirror):
+class AffinityMirror(ServiceMirror):
     """Follows the cluster in the background, and reports changes to an `AssignmentReconciler`."""
 
     def __init__(
@@ -51,6 +51,7 @@ class AffinityMirror(LocalFlowMirror):
         is_mirroring: bool,
         counts_sessions: bool = False,
         holder: HolderSessions | None = None,
+        service_address: bytes = b"",
     ) -> None:
         self._holder = holder
         self._counts_sessions = counts_sessions
@@ -65,11 +66,9 @@ class AffinityMirror(LocalFlowMirror):
         super().__init__(
             connection,
             selection,
-            columns_only=False,
+            service_address,
             bytes_max=bytes_max,
             on_change=self._report_change,
-            timeout_s=0,
-            merges_changes=True,
             reassignments_only=not is_mirroring,
         )
         if holder is not None:
@@ -103,10 +102,9 @@ class AffinityMirror(LocalFlowMirror):
         if (saver := self._saver) is not None:
             saver.wait(timeout_s)
 
-    def end_without_waiting(self) -> None:
-        """Ends the stream. The thread exits by itself, which takes a while if it is connecting to a dead host."""
-        self._thread = None
-        self.end()
+    def on_shared_stream_opened(self) -> None:
+        self._reconciler.response_history.on_stream_opened()
+        super().on_shared_stream_opened()
 
     def _suspend_until_first_read(self) -> None:
         """Keeps the table of a forked child frozen, because the child's affinity starts a stream of its own."""

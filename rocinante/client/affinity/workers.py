@@ -3,18 +3,22 @@
 `affinity-write` sends pending writes. It keeps one batch in flight, which preserves the write order of each flow;
 claims that arrive in that time form the next batch. `affinity-renew` reads and renews flows and calls `on_conflict`, so
 that these neither delay a claim nor wait behind one. A thread whose write is the only one sends it itself, in place of
-a batch. Errors are logged once and retried with backoff, and never propagate to the application's calls."""
+a batch. Errors are logged once and retried with backoff, and never propagate to the application's calls.
+
+In an agent with several services, a loop without work *rests*: its thread ends, and the next work starts another. One
+thread, `affinity-timer`, keeps the time for all resting loops."""
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, starmap
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from rocinante.client import blocking_primitives, constants
 from rocinante.client.affinity.assignment import AffinityConflict, FlowAssignment
@@ -33,6 +37,7 @@ from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.flow_write_stream import FlowWrite
 from rocinante.client.retry import ClientCallContext
+from rocinante.client.shared_loop import SharedLoops
 from rocinante.errors import Internal, OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 
@@ -76,20 +81,35 @@ class AffinityWorkers:
         self._handed_over: deque[_PreparedRequest] = deque()
         """The request of a caller that has stopped waiting for it. Whoever removes it must finish or abandon it."""
         self._caller_started_s = 0.0
-        self._threads: list[threading.Thread] = []
+        self._threads: dict[str, threading.Thread] = {}
+        self._may_rest: Callable[[], bool] = bool
+        self._had_batch = False
+        self._timer = _TIMERS.get(caller)
 
     @property
     def last_error(self) -> RocinanteError | None:
         return self._last_errors.get("write") or self._last_errors.get("renew") or self._table_full_error
 
-    def start(self) -> None:
-        run = self._run_worker_loop
-        self._threads = [
-            threading.Thread(target=run, args=(self._write_batch,), name="affinity-write", daemon=True),
-            threading.Thread(target=run, args=(self._run_maintenance,), name="affinity-renew", daemon=True),
-        ]
-        for thread in self._threads:
+    def start(self, may_rest: Callable[[], bool] = bool) -> None:
+        self._may_rest = may_rest
+        self._start_writer()
+        self._start_maintenance()
+
+    def _start_writer(self) -> None:
+        def rest() -> bool:
+            return not (self._had_batch or self._table_full_error) and self._table.rest_writer(self._start_writer)
+
+        self._start_loop(self._write_batch, rest, thread_name="affinity-write")
+
+    def _start_maintenance(self) -> None:
+        rest = partial(self._table.rest_maintenance, self._start_maintenance)
+        self._start_loop(self._run_maintenance, rest, thread_name="affinity-renew")
+
+    def _start_loop(self, step: Callable[[], None], rest: Callable[[], bool], *, thread_name: str) -> None:
+        if not self._table.is_closed:
+            thread = threading.Thread(target=self._run_worker_loop, args=(step, rest), name=thread_name, daemon=True)
             thread.start()
+            self._threads[thread_name] = thread
 
     def flush(self, timeout_s: float) -> None:
         """Waits for the pending writes, and then sends the renewals that are still owed."""
@@ -112,13 +132,13 @@ class AffinityWorkers:
         request completes."""
         self._stopped.set()
         deadline_s = self._now_s() + timeout_s
-        for thread in self._threads:
+        for thread in list(self._threads.values()):
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline_s - self._now_s()))
         self._abandon(self._pop_handed_over())
         self._requests.stream.close()
 
-    def _run_worker_loop(self, step: Callable[[], None]) -> None:
+    def _run_worker_loop(self, step: Callable[[], None], rest: Callable[[], bool]) -> None:
         while not self._table.is_closed and not self._caller.closed:
             try:
                 step()
@@ -127,6 +147,18 @@ class AffinityWorkers:
                 self._last_errors["write"] = Internal(f"{type(error).__name__}: {error}")
                 self._table.enter_degraded_mode()
                 self._stopped.wait(constants.CLIENT_BACKOFF_S_MAX)
+            if self._may_rest() and rest():
+                self._timer.add(self)
+                return
+
+    def _tick(self) -> float:
+        """Wakes the resting loops that have work. Returns the time until the next call."""
+        if self._table.is_closed or self._caller.closed:
+            self._timer.remove(self)
+            return math.inf
+        until_sweep_s = self._next_sweep_s - self._now_s()
+        self._table.wake_resting_loops(is_sweep_due=until_sweep_s <= 0)
+        return min(self._table.lifetimes.sweep_interval_s / 2, until_sweep_s if until_sweep_s > 0 else math.inf)
 
     def _send_requests(self, operation: str, requests: Iterable[Callable[[], object]]) -> bool:
         """Sends the requests and returns whether all of them succeeded. A rejected request does not block the
@@ -235,6 +267,7 @@ class AffinityWorkers:
         batch = table.dequeue_writes(
             constants.AFFINITY_PROBE_INTERVAL_S if table.is_degraded else constants.AFFINITY_TICK_S
         )
+        self._had_batch = bool(batch)
         started_s = self._caller_started_s if batch and self._handed_over else self._now_s()
         if batch:
             try:
@@ -467,3 +500,11 @@ def _group_by_family(assignments: Iterable[FlowAssignment]) -> Iterable[list[Flo
     for assignment in assignments:
         families[len(assignment.key)].append(assignment)
     return families.values()
+
+
+def _tick_all(workers: Sequence[AffinityWorkers]) -> float:
+    workers[0]._requests.stream.keep_alive()  # they share it
+    return min(constants.AFFINITY_TICK_S, *(item._tick() for item in workers))
+
+
+_TIMERS: Final = SharedLoops(_tick_all, thread_name="affinity-timer")

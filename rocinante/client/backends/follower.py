@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import threading
+import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from rocinante.backends.records import decode_report
@@ -14,8 +14,9 @@ from rocinante.client import constants
 from rocinante.client.connection import Connection
 from rocinante.client.denials import describe_service_denial
 from rocinante.client.flow_messages import FlowSelection
-from rocinante.client.mirror.flow_mirror import LocalFlowMirror
+from rocinante.client.mirror.service_mirror import ServiceMirror
 from rocinante.client.mirror.table import MirrorTable
+from rocinante.client.shared_loop import SharedLoops
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
@@ -41,7 +42,7 @@ def _is_empty_vote(record: StatusRecord) -> bool:
     return part is not None and part.check_timeout_ms > 0 and not part.entries
 
 
-class _StatusMirror(LocalFlowMirror):
+class _StatusMirror(ServiceMirror):
     """Receives the votes only on request, because their traffic grows with the number of observers."""
 
     _datacenter = ""
@@ -63,10 +64,6 @@ class _StatusMirror(LocalFlowMirror):
         if wants_votes != self._streams_votes and (stream := self._stream) is not None:
             stream.move_to_preferred_node()
 
-    def end_without_waiting(self) -> None:
-        self._thread = None
-        self.end()
-
     def _open_stream(self, endpoint: str) -> ClientResponseStream[flow_pb2.WatchFlowsResponse]:
         self._request.await_links = True  # a wiped datacenter would show every backend as enabled
         if self._streams_votes != self._wants_votes:
@@ -85,58 +82,76 @@ class _StatusMirror(LocalFlowMirror):
 
 
 class StatusFollower:
-    """Keeps `view` current. `on_change` runs on the thread `backend-status`. `instance` identifies the own votes."""
+    """Keeps `view` current. `on_change` runs on the thread `backend-status`. `instance` identifies the own votes.
 
-    def __init__(self, connection: Connection, service: str, instance: int, on_change: Callable[[], object]) -> None:
-        address = format_address(status_flow(service, StatusKind.INTENT, service).destination)
+    With `is_shared`, the client's other services use the same thread and watch, so `on_change` must not block."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        service: str,
+        instance: int,
+        on_change: Callable[[], object],
+        *,
+        is_shared: bool = True,
+    ) -> None:
+        address = status_flow(service, StatusKind.INTENT, service).destination
         self.view = ServiceView()
         self.denial = ""
         """The permission for which the states cannot be read, or ""."""
         self._service = service
         self._builder = ViewBuilder(service, instance)
         self._on_change = on_change
-        self._changed = threading.Event()
+        self._loop = _LOOPS.get(connection.caller if is_shared else self)
+        self._has_changed = False
+        self._paused_until_s = 0.0
         self._history_changes = 0
         self._mirror = _StatusMirror(
             connection,
-            FlowSelection(address=address, port=_KINDS_WITH_VOTES, zone=SESSION_ZONE),
-            columns_only=False,
+            FlowSelection(address=format_address(address), port=_KINDS_WITH_VOTES, zone=SESSION_ZONE),
+            address if is_shared else b"",
             bytes_max=constants.MIRROR_BYTES_MAX,
             on_change=self._note_change,
-            timeout_s=0,
-            merges_changes=True,
         )
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="backend-status", daemon=True).start()
+        self._loop.add(self)
 
     def close(self) -> None:
         self._mirror.end_without_waiting()
-        self._changed.set()
+        self._loop.wake()
 
     def _note_change(self, change: FlowChange) -> None:
         """Skips observers that merely announce themselves, which a starting fleet does hundreds of times."""
         records = (record for _, record in _unpack_entries(change.flows))
         if not (self._builder.is_quiet and change.batch and all(map(_is_empty_vote, records))):
-            self._changed.set()
+            self._has_changed = True
+            if time.monotonic() >= self._paused_until_s:
+                self._loop.wake()
 
-    def _run(self) -> None:
+    def _follow(self) -> float:
+        """Updates the view if that is due, and returns the time at which it is due again."""
+        if self._mirror.closed:
+            self._loop.remove(self)
+            return math.inf
+        if (started_s := time.monotonic()) < self._paused_until_s:
+            return self._paused_until_s
         builder = self._builder
-        while not self._mirror.closed:
-            due_in_s = max(0.0, builder.due_s - time.monotonic())
-            has_changed = self._changed.wait(min(constants.BACKEND_STATUS_POLL_S, due_in_s))
-            if has_changed:  # otherwise this could erase a change that arrived just after the timeout
-                self._changed.clear()
-            started_s = time.monotonic()
-            is_current = self._mirror.age_s < constants.BACKEND_STATUS_AGE_S_MAX
-            if has_changed or started_s >= builder.due_s or is_current != builder.view.is_current:
-                self._update_view(started_s, is_current)
-            self._mirror.request_votes(builder.needs_votes)
-            self._update_denial()
-            if builder.view != self.view:
-                self.view = builder.view
-                self._on_change()
-            time.sleep(constants.BACKEND_STATUS_PAUSE_FACTOR * min(time.monotonic() - started_s, 0.05))
+        is_current = self._mirror.age_s < constants.BACKEND_STATUS_AGE_S_MAX
+        is_due = self._has_changed or started_s >= builder.due_s or is_current != builder.view.is_current
+        if is_due:
+            self._has_changed = False
+            self._update_view(started_s, is_current)
+        self._mirror.request_votes(builder.needs_votes)
+        self._update_denial()
+        if not is_due:
+            return builder.due_s
+        if builder.view != self.view:
+            self.view = builder.view
+            self._on_change()
+        now_s = time.monotonic()
+        self._paused_until_s = now_s + constants.BACKEND_STATUS_PAUSE_FACTOR * min(now_s - started_s, 0.05)
+        return self._paused_until_s
 
     def _update_denial(self) -> None:
         denial = describe_service_denial(self._service, self._mirror.problem)
@@ -154,3 +169,11 @@ class StatusFollower:
             self._history_changes = self._mirror.history_changes
             self._builder.record_loss(now_s)
         self._builder.update(records, now_s, is_current=is_current)
+
+
+def _follow_all(followers: Sequence[StatusFollower]) -> float:
+    due_s = min(follower._follow() for follower in followers)
+    return min(constants.BACKEND_STATUS_POLL_S, due_s - time.monotonic())
+
+
+_LOOPS: Final = SharedLoops(_follow_all, thread_name="backend-status")

@@ -1,4 +1,6 @@
-"""Writes a balancer's report on one service when it changes, and repeats it as a sign of life."""
+"""Writes a balancer's report on one service when it changes, and repeats it as a sign of life.
+
+The thread `backend-report` serves all services of a client, and combines the records that are due into one write."""
 
 from __future__ import annotations
 
@@ -8,9 +10,9 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.backends.records import (
     ABSENCE_MS_MAX,
@@ -27,6 +29,7 @@ from rocinante.client.affinity.reporter import seconds_until_report
 from rocinante.client.connection import Connection
 from rocinante.client.denials import describe_service_denial
 from rocinante.client.flows import FlowTableClient
+from rocinante.client.shared_loop import SharedLoops
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
@@ -36,9 +39,20 @@ _HOST_CHARACTERS_MAX: Final = 64
 _PROBLEM_CHARACTERS_MAX: Final = 120
 
 
+class _Write(NamedTuple):
+    records: list[FlowRecord]
+    lifetime_s: float
+    is_alone: bool
+    """Whether it is likely to be refused, and must not take the records of other services with it."""
+
+
+_Writes = Generator[_Write, None, None]
+"""Continues after each write has been committed, or gets its error."""
+
+
 class StatusPublisher:
-    """Runs the thread `backend-report`. An agent's next process has the same `instance`, so the report bridges a
-    restart. After a crash it stays for days, because the proxy may still have users."""
+    """An agent's next process has the same `instance`, so the report bridges a restart. After a crash it stays for
+    days, because the proxy may still have users."""
 
     def __init__(self, connection: Connection, service: str, kind: str, identity: BalancerIdentity) -> None:
         self._connection = connection
@@ -53,16 +67,20 @@ class StatusPublisher:
         """The votes that the cluster has, and the number of disruptions before they were written."""
         self._votes_written_s = -math.inf
         self._records: dict[StatusKind, list[FlowRecord]] = {StatusKind.VOTES: [], StatusKind.REPORT: []}
-        self._changed = threading.Event()
-        self._stopped = threading.Event()
+        self._has_changed = False
+        self._repeat_s = 0.0
+        self._paused_until_s = 0.0
+        self._skipped = 0
+        self._is_stopped = False
+        self._finished = threading.Event()
         self._withdraws = False
         self._is_serving = False
         self.problem = ""
         """Why the last write failed, or ""."""
         self.denial = ""
         """The permission for which it failed, or ""."""
-        self._thread = threading.Thread(target=self._run, name="backend-report", daemon=True)
-        self._thread.start()
+        self._loop = _LOOPS.get(connection.caller)
+        self._loop.add(self)
 
     def publish(
         self,
@@ -103,50 +121,62 @@ class StatusPublisher:
             self._due_s = due_s
             self._report = report
             self._disruptions = disruptions
-            self._changed.set()
+            self._has_changed = True
+            self._loop.wake()
 
     def close(self, wait_s: float, *, withdraws: bool = True, is_serving: bool = False) -> None:
-        """Stops the thread. With `withdraws`, waits up to `wait_s` until the cluster knows of the exit. `is_serving`
+        """Ends the reports. With `withdraws`, waits up to `wait_s` until the cluster knows of the exit. `is_serving`
         says that the proxy may still have users, so that drains must wait for the next process."""
         self._withdraws = withdraws
         self._is_serving = is_serving
-        self._stopped.set()
-        self._changed.set()
+        self._is_stopped = True
+        self._loop.wake()
         if withdraws and not self.problem:
-            self._thread.join(wait_s)
+            self._finished.wait(wait_s)
 
-    def _run(self) -> None:
+    @property
+    def _next_turn_s(self) -> float:
+        if self._finished.is_set():
+            return math.inf
+        if self._is_stopped or self._connection.caller.closed:
+            return 0.0
+        if self._report is None:
+            return math.inf
+        return max(self._paused_until_s, 0.0 if self._has_changed else self._repeat_s)
+
+    def _take_turn(self) -> _Writes:
+        self._has_changed = False
+        if self._is_stopped or self._connection.caller.closed or (report := self._report) is None:
+            self._loop.remove(self)
+            if self._withdraws and self._report is not None:
+                with suppress(RocinanteError):
+                    yield from self._withdraw(self._report)
+            self._finished.set()
+            return
         lifetime_s = ABSENCE_MS_MAX / 1000 if self._is_persistent else constants.BACKEND_REPORT_S
-        repeat_s = 0.0
-        skipped = 0
-        while True:
-            self._changed.wait(None if self._report is None else max(0.0, repeat_s - time.monotonic()))
-            self._changed.clear()
-            if self._stopped.is_set() or self._connection.caller.closed or (report := self._report) is None:
-                break
-            is_repetition = time.monotonic() >= repeat_s
-            try:
-                self._write(report, lifetime_s, is_repetition=is_repetition)
-            except RocinanteError as error:
-                if not (self.problem or self._stopped.is_set()):
-                    logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
-                self.problem = error.message
-                self.denial = describe_service_denial(self._header.service, error)
-                self._written_votes = None
-                repeat_s = 0.0
-                is_outage = isinstance(error, Unavailable | OutcomeUnknown)
-                self._stopped.wait(constants.BACKEND_RETRY_S if is_outage else constants.AFFINITY_REPORT_INTERVAL_S)
-            else:
-                self.problem = self.denial = ""
-                if is_repetition or skipped != report.skipped_repetitions:
-                    skipped = report.skipped_repetitions
-                    repeat_s = time.monotonic() + seconds_until_report(report.instance, skipped)
-                self._stopped.wait(constants.BACKEND_REPORT_PAUSE_S)
-        if self._withdraws and self._report is not None:
-            with suppress(RocinanteError):
-                self._withdraw(self._report)
+        is_repetition = time.monotonic() >= self._repeat_s
+        try:
+            yield from self._write(report, lifetime_s, is_repetition=is_repetition)
+        except RocinanteError as error:
+            self._record_failure(error)
+        else:
+            self.problem = self.denial = ""
+            if is_repetition or self._skipped != report.skipped_repetitions:
+                self._skipped = report.skipped_repetitions
+                self._repeat_s = time.monotonic() + seconds_until_report(report.instance, self._skipped)
+            self._paused_until_s = time.monotonic() + constants.BACKEND_REPORT_PAUSE_S
 
-    def _write(self, report: BalancerReport, lifetime_s: float, *, is_repetition: bool = False) -> None:
+    def _record_failure(self, error: RocinanteError) -> None:
+        if not (self.problem or self._is_stopped):
+            logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
+        self.problem = error.message
+        self.denial = describe_service_denial(self._header.service, error)
+        self._written_votes = None
+        self._repeat_s = 0.0
+        pause_s = constants.BACKEND_RETRY_S if _is_outage(error) else constants.AFFINITY_REPORT_INTERVAL_S
+        self._paused_until_s = time.monotonic() + pause_s
+
+    def _write(self, report: BalancerReport, lifetime_s: float, *, is_repetition: bool = False) -> _Writes:
         """Votes go to every balancer without a verdict, so empty ones are repeated only before they expire."""
         votes = extract_votes(report)
         version = votes, self._disruptions
@@ -155,23 +185,23 @@ class StatusPublisher:
         is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > votes_lifetime_s / 3)
         if (due_ms := 1000 * (self._due_s - now_s)) < report.silent_after_ms:
             report = report._replace(next_report_ms=max(1, math.ceil(due_ms)))
-        self._put(StatusKind.REPORT, report, lifetime_s)
+        yield self._encode(StatusKind.REPORT, report, lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
-            self._put(StatusKind.VOTES, votes, votes_lifetime_s)
+            yield self._encode(StatusKind.VOTES, votes, votes_lifetime_s)
         self._written_votes = version
 
-    def _put(self, kind: StatusKind, report: BalancerReport, lifetime_s: float) -> None:
+    def _encode(self, kind: StatusKind, report: BalancerReport, lifetime_s: float) -> _Write:
         self._records[kind] = encode_report(self._header.service, kind, report, len(self._records[kind]))
-        self._flows.put(self._records[kind], ttl=lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
+        return _Write(self._records[kind], lifetime_s, is_alone=bool(self.denial))
 
-    def _withdraw(self, report: BalancerReport) -> None:
+    def _withdraw(self, report: BalancerReport) -> _Writes:
         if self._is_persistent:
             self._written_votes = None  # they get the shorter lifetime too
             self._due_s = math.inf
             stopped_ms = int(1000 * time.time()) if self._is_serving else 0
             lifetime_ms = ABSENCE_MS_MAX if self._is_serving else RESTART_MS
-            self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), lifetime_ms / 1000)
+            yield from self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), lifetime_ms / 1000)
         elif flows := [record.original for records in self._records.values() for record in records]:
             self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)
 
@@ -184,3 +214,35 @@ def _describe_stopped(report: BalancerReport) -> BalancerReport:
         for address, entry in report.entries.items()
     }
     return report._replace(entries=entries, check_group=0)
+
+
+def _is_outage(error: RocinanteError) -> bool:
+    return isinstance(error, Unavailable | OutcomeUnknown)
+
+
+def _publish_all(publishers: Sequence[StatusPublisher]) -> float:
+    turns = [publisher._take_turn() for publisher in publishers if publisher._next_turn_s <= time.monotonic()]
+    while writes := [(turn, write) for turn in turns if (write := next(turn, None))]:
+        groups: dict[object, list[tuple[_Writes, _Write]]] = {}
+        for turn, write in writes:
+            groups.setdefault(turn if write.is_alone else write.lifetime_s, []).append((turn, write))
+        for group in groups.values():
+            _put_together(publishers[0]._flows, group)
+    return min(publisher._next_turn_s for publisher in publishers) - time.monotonic()
+
+
+def _put_together(flows: FlowTableClient, group: Sequence[tuple[_Writes, _Write]]) -> None:
+    """Repeats the writes separately after a refusal, which may concern only one of them."""
+    records = [record for _, write in group for record in write.records]
+    try:
+        flows.put(records, ttl=group[0][1].lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
+    except RocinanteError as error:
+        for turn, write in group:
+            if len(group) == 1 or _is_outage(error):
+                with suppress(StopIteration):
+                    turn.throw(error)
+            else:
+                _put_together(flows, [(turn, write)])
+
+
+_LOOPS: Final = SharedLoops(_publish_all, thread_name="backend-report")

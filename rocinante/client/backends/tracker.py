@@ -67,7 +67,7 @@ class BackendTracker(ClosingContext):
         with self._lock:
             if self._workers is None and not self._is_closed:
                 instance = secrets.randbits(64) or 1
-                follower = StatusFollower(self._connection, self._service, instance, self._apply_view)
+                follower = StatusFollower(self._connection, self._service, instance, self._apply_view, is_shared=False)
                 publisher = StatusPublisher(
                     self._connection, self._service, PYTHON_BALANCER, BalancerIdentity(instance)
                 )

@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from types import NoneType
-from typing import Any, Final, Generic, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, TypeVar, cast
 
 from rocinante.client import atfork, constants
 from rocinante.client.blocking_primitives import TaskAwareCondition, run_blocking
@@ -39,6 +39,9 @@ from rocinante.errors import (
     Unavailable,
 )
 
+if TYPE_CHECKING:
+    from rocinante.client.mirror.shared_watch import WatchMember
+
 M = TypeVar("M")
 T = TypeVar("T")
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfRange, NoneType)
@@ -55,6 +58,10 @@ def get_write_position(written: object, name: str) -> int:
         return position
     hint = ": with a flow writer, pass the value that `flush` returns" if written is None else ""
     raise InvalidArgument("written", f"must be the {name} or the result of a write, not {type(written).__name__}{hint}")
+
+
+class StreamHandedOver(Exception):
+    """Ends a mirror's threads, because a shared watch now updates it."""
 
 
 class UnavailableTable:
@@ -214,7 +221,7 @@ class StreamingMirror(BaseMirror, Generic[T]):
         """The error from the last failed poll of the cluster's position."""
         self._poll_due_s = 0.0
         """The time before which a recent heartbeat makes polls unnecessary."""
-        self._stream: ResumableStream[Any] | None = None
+        self._stream: ResumableStream[Any] | WatchMember | None = None
         self._thread: threading.Thread | None = None
 
     # --- implemented by subclasses
@@ -251,9 +258,14 @@ class StreamingMirror(BaseMirror, Generic[T]):
     def _start_threads(self) -> None:
         with self._changed:
             if self._thread is None and not self.closed:
-                self._thread = threading.Thread(target=self._run_stream_loop, name="mirror", daemon=True)
-                self._thread.start()
-                threading.Thread(target=self._run_staleness_poller, name="mirror-age", daemon=True).start()
+                handed_over = threading.Event()
+                self._thread = thread = threading.Thread(
+                    target=self._run_stream_loop, args=(handed_over,), name="mirror", daemon=True
+                )
+                thread.start()
+                threading.Thread(
+                    target=self._run_staleness_poller, args=(handed_over,), name="mirror-age", daemon=True
+                ).start()
 
     def after_fork(self) -> None:
         """Resets the thread and stream state in a forked child."""
@@ -426,13 +438,16 @@ class StreamingMirror(BaseMirror, Generic[T]):
         except Exception:
             logger.exception("mirror on_change callback raised an exception; mirroring continues")
 
-    def _run_stream_loop(self) -> None:
+    def _run_stream_loop(self, handed_over: threading.Event) -> None:
         pause_s, closed_event = constants.MIRROR_RETRY_DELAY_S, self._closed_event
         while not self.closed:
             started_s = time.monotonic()
             try:
                 with self._connection.following_members():  # also while it has no stream, after an overflow
                     self._consume_stream()
+            except StreamHandedOver:
+                handed_over.set()
+                return
             except RocinanteError as error:
                 self._stream_error = error
             except Exception as error:
@@ -451,9 +466,9 @@ class StreamingMirror(BaseMirror, Generic[T]):
 
     # --- `mirror-age` thread
 
-    def _run_staleness_poller(self) -> None:
+    def _run_staleness_poller(self, handed_over: threading.Event) -> None:
         closed_event, pause_s = self._closed_event, 0.0
-        while not closed_event.wait(pause_s) and not self.closed:
+        while not closed_event.wait(pause_s) and not self.closed and not handed_over.is_set():
             requested_s, pause_s = time.monotonic(), constants.MIRROR_POLL_INTERVAL_S
             if requested_s < self._poll_due_s:
                 continue

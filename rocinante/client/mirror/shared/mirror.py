@@ -270,8 +270,8 @@ class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
             self._drop_table()
             self._raise_memory_exhausted(error.message)
 
-    def _run_stream_loop(self) -> None:
-        super()._run_stream_loop()
+    def _run_stream_loop(self, handed_over: threading.Event) -> None:
+        super()._run_stream_loop(handed_over)
         self._on_stop()
         self._files.release_updater_lock()  # another process may now become the updater
 
