@@ -27,6 +27,10 @@ options:
     type: list
     elements: str
     default: []
+  allow_outage:
+    description: Whether a service that works may stop working.
+    type: bool
+    default: false
 """
 EXAMPLES = """
 - name: Compare the proxy's files with the installed version
@@ -58,13 +62,15 @@ OPTIONS = {
     "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, *RETIREMENT_STEPS]},
     "request": {"type": "dict", "default": {}},
     "replace": {"type": "list", "elements": "str", "default": []},
+    "allow_outage": {"type": "bool", "default": False},
 }
 
 
 def main() -> None:
     module = AnsibleModule(OPTIONS, supports_check_mode=True)
     step = module.params["step"]
-    request = {**module.params["request"], "replace": module.params["replace"], "is_dry_run": module.check_mode}
+    request = {**module.params["request"], "is_dry_run": module.check_mode}
+    request |= {name: module.params[name] for name in ("replace", "allow_outage")}
     result: dict[str, object] = {"changed": False, "notices": []}
     try:
         if module.check_mode and step not in ("plan", "check_retirement"):

@@ -101,6 +101,13 @@ def test_mistyped_port_is_refused_before_any_change(host, name):
     assert host.actions == []
 
 
+def test_intended_outage_is_allowed(host):
+    host.deploy(host.build_request())
+    request = host.build_request(port=free_port()) | {"allow_outage": True}
+    host.deploy(request)
+    assert host.read(SERVICES) == request["services"]
+
+
 def test_dead_backends_block_neither_first_deployment_nor_change(host):
     for _ in range(2):
         request = host.build_request(port=free_port())

@@ -41,7 +41,8 @@ def check_backends(new: str, previous: str | None, *, is_kernel_balancer: bool) 
                 failures = [f"{name}: {cause}" for name, cause in service["failed"].items()][:_NAMED_BACKENDS_MAX]
                 raise HostProblem(
                     f"the service {service['name']} works now, but this host reaches none of its new backends "
-                    f"({'; '.join(failures)}). Correct them, or start one first"
+                    f"({'; '.join(failures)}). Correct them, or start one first. If the outage is intended, pass "
+                    "-e rocinante_agent_allow_outage=true"
                 )
     return [service for service in services if service["reachable"]]
 

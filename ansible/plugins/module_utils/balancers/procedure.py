@@ -45,7 +45,7 @@ def plan(balancer: Balancer, request: Json) -> Json:
         read_json(balancer.journal_path).get("files", {}).get(balancer.services_path, read_file(balancer.services_path))
     )
     reachable = None
-    if services and services != previous and "settings" in request:
+    if services and services != previous and "settings" in request and not request.get("allow_outage"):
         reachable = check_backends(services, previous, is_kernel_balancer=balancer.is_kernel_balancer)
         if reachable is None and previous:
             notices.append("the installed release cannot test the backends before they are activated")
@@ -82,6 +82,7 @@ def apply(balancer: Balancer, request: Json) -> Json:
         "units": sorted({*journal.get("units", ()), *units}),
         "active": sorted({*journal.get("active", ()), *filter(is_active, units)}),
         "enabled": sorted({*journal.get("enabled", ()), *filter(is_enabled, units)}),
+        "worked": [] if request.get("allow_outage") else journal["worked"],
         "record": change.record,
     }
     balancer.save_journal(journal)

@@ -6,3 +6,4 @@ agent_removed_host: ""
 agent_before_tasks: ""
 agent_after_tasks: ""
 agent_replace_files: []
+agent_allow_outage: false

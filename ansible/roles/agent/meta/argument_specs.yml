@@ -27,6 +27,10 @@ argument_specs:
         elements: str
         default: []
         description: The handwritten files of keepalived, BIRD or a proxy that the roles may replace. They keep a copy of each.
+      agent_allow_outage:
+        type: bool
+        default: false
+        description: Whether a change may leave a working service without a backend, for example one that starts later.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

@@ -5,6 +5,7 @@
     step: plan
     request: "{{ agent_request }}"
     replace: "{{ agent_replace_files }}"
+    allow_outage: "{{ agent_allow_outage }}"
   register: agent_plan
   failed_when: false
 

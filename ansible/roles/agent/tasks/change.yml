@@ -30,6 +30,7 @@
         step: apply
         request: "{{ agent_request }}"
         replace: "{{ agent_replace_files }}"
+        allow_outage: "{{ agent_allow_outage }}"
       register: agent_activated
 
     - name: Update the other agents

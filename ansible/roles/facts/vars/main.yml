@@ -41,6 +41,7 @@ facts_prefixed:
   - rocinante_affinity_proxy_options
   - rocinante_affinity_services
   - rocinante_agent_after_tasks
+  - rocinante_agent_allow_outage
   - rocinante_agent_before_tasks
   - rocinante_agent_replace_files
   - rocinante_agent_timeout_s
