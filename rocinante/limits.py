@@ -44,8 +44,6 @@ FLOW_STREAMS_MAX: Final = 2_048
 """Maximum number of `Flow.Write` streams on a node. Idle streams must leave capacity for other calls."""
 FLOW_STREAM_REQUESTS_MAX: Final = 64
 """Maximum number of requests that a node queues for one `Flow.Write` stream."""
-FLOW_STREAM_BYTES_MAX: Final = 4 * MIB
-"""Size of the queued requests of one stream above which a node takes no further large one."""
 FLOW_UPDATE_RECORDS_MAX: Final = 4_096
 """Maximum records in one conditional or partial write. The session stores the response for retries, so it must be
 small."""

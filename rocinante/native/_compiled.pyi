@@ -167,9 +167,6 @@ def decode_direct_frames(data: bytes | memoryview, bytes_max: int, /) -> list[tu
 
     Returns None unless `data` consists of complete and valid direct frames, as most reads do."""
 
-def encode_direct_frames(stream: int, messages: list[bytes], bytes_max: int, /) -> bytes | None:
-    """Return one direct frame per message, or None if a message is larger than `bytes_max`."""
-
 def fill_times(
     batch: bytes | memoryview, now_ms: int, updated_ms: int, timeouts: Buffer, zone_offsets: Buffer, /
 ) -> bytes | memoryview | None:

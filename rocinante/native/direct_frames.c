@@ -1,10 +1,10 @@
-/* Encodes and decodes the direct frames of `net/http2_extension_frames.py`. `fallback/direct_frames.py` is the
+/* Decodes the direct frames of `net/http2_extension_frames.py`. `fallback/direct_frames.py` is the
    equivalent in Python. */
 #include "glue.h"
 
 #include "bytes.h"
 
-enum { FRAME_HEADER_BYTES = 9, FRAME_TYPE = 0xF7, FRAME_BYTES_MAX = 0xFFFFFF };
+enum { FRAME_HEADER_BYTES = 9, FRAME_TYPE = 0xF7 };
 
 /* Returns the number of frames in `data`, or -1 unless all are complete and valid. */
 static Py_ssize_t count_frames(const uint8_t *data, size_t size, size_t bytes_max) {
@@ -42,37 +42,7 @@ static PyObject *decode_direct_frames(PyObject *module, PyObject *const *args, P
     return release_buffers(&bufs, frames);
 }
 
-static PyObject *encode_direct_frames(PyObject *module, PyObject *args) {
-    (void)module;
-    unsigned int stream;
-    PyObject *messages;
-    Py_ssize_t bytes_max;
-    if (!PyArg_ParseTuple(args, "IO!n", &stream, &PyList_Type, &messages, &bytes_max)) return NULL;
-    Py_ssize_t count = PyList_Size(messages);
-    Py_ssize_t total = 0;
-    for (Py_ssize_t i = 0; i < count; i++) {
-        Py_ssize_t length = PyBytes_Size(PyList_GetItem(messages, i));
-        if (length < 0) return NULL;
-        if (length > bytes_max || length > FRAME_BYTES_MAX) return Py_NewRef(Py_None);
-        total += FRAME_HEADER_BYTES + length;
-    }
-    PyObject *frames = PyBytes_FromStringAndSize(NULL, total);
-    if (!frames) return NULL;
-    uint8_t *dst = (uint8_t *)PyBytes_AsString(frames);
-    for (Py_ssize_t i = 0; i < count; i++) {
-        PyObject *message = PyList_GetItem(messages, i);
-        size_t length = (size_t)PyBytes_Size(message);
-        store_be32(dst, (uint32_t)length << 8 | FRAME_TYPE);
-        dst[4] = 0;
-        store_be32(dst + 5, stream);
-        memcpy(dst + FRAME_HEADER_BYTES, PyBytes_AsString(message), length);
-        dst += FRAME_HEADER_BYTES + length;
-    }
-    return frames;
-}
-
 PyMethodDef direct_frame_methods[] = {
     {"decode_direct_frames", (PyCFunction)(void (*)(void))decode_direct_frames, METH_FASTCALL, NULL},
-    {"encode_direct_frames", encode_direct_frames, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

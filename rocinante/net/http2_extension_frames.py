@@ -12,9 +12,7 @@ control:
   each message immediately, so data that is exempt from flow control is never queued.
 - The client sends a small message as a direct frame only while its socket is writable and no other message of the call
   is queued. This preserves message order, and a slow server causes the usual backpressure on the client.
-- The Python client of version 0.7.0 requests them on `Flow.Write` by sending `ALLOWED_METADATA` itself. The server may
-  then also respond with direct frames of up to `MESSAGE_BYTES_MAX`. It queues a limited number of requests, and ends a
-  call that sends more. Later clients use DATA frames (`bypass.py`).
+- Only nodes use them. The Python client of 0.7.0 requests them on `Flow.Write`, and continues with DATA frames.
 
 A message is limited to `MESSAGE_BYTES_MAX`, or to `LARGE_MESSAGE_BYTES_MAX` if the server also sends
 `LARGE_FRAMES_METADATA`. If either side does not support direct frames, all messages use DATA frames."""

@@ -21,7 +21,6 @@ from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.http2_extension_frames import (
     FRAME_TYPE,
     LARGE_MESSAGE_BYTES_MAX,
-    MESSAGE_BYTES_MAX,
     Http2FrameSplitter,
     decode_frame,
 )
@@ -138,18 +137,6 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
         call.requests.deliver_direct(message)
 
-    def try_send_direct_frames(self, stream: int, messages: list[bytes]) -> bool:
-        """Writes small messages as direct frames, unless they could overtake other data. Returns whether it did."""
-        if self.is_write_paused or self._is_flush_scheduled or self.connection.backlog_bytes:
-            return False
-        if self.transport is None or self.transport.is_closing() or stream not in self.calls:
-            return False
-        if (frames := native.compiled.encode_direct_frames(stream, messages, MESSAGE_BYTES_MAX)) is None:
-            return False
-        self.transport.write(frames)
-        self.connection.record_direct_frame_sent()
-        return True
-
     def try_send_bypassing(
         self, requests: RequestStream, consumer: MessageConsumer, messages: list[bytes], message_credit: int
     ) -> bool:
@@ -162,13 +149,21 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             return False
         stream = requests.stream
         if (frame := self._codec.encode(stream, messages, message_credit)) is None:
-            if not (requests.is_reader_waiting and self.connection.start_bypass(stream)):
+            if not (
+                requests.is_reader_waiting and self._try_remove_splitter() and self.connection.start_bypass(stream)
+            ):
                 return False
             self._on_bypassed = consumer
             if (frame := self._codec.encode(stream, messages, message_credit)) is None:
                 return False
         transport.write(frame)
         return True
+
+    def _try_remove_splitter(self) -> bool:
+        """The client of 0.7.0 offers direct frames for its write stream, and a splitter hides bytes from a bypass."""
+        if (splitter := self.frame_splitter) is not None and len(self.calls) == 1 and not splitter.buffered:
+            self.frame_splitter = None
+        return self.frame_splitter is None
 
     def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)

@@ -84,10 +84,6 @@ class ServerConnection(GrpcConnection):
     def send(self, stream: int, message: bytes) -> None:
         self._send_data(stream, *frame_message(message))
 
-    def record_direct_frame_sent(self) -> None:
-        self._has_sent = True
-        self._keepalive.record_data_sent()
-
     def check_keepalive(self, now_s: float) -> None:
         has_received, has_sent = self.codec.take_activity()
         if has_received:

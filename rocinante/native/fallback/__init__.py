@@ -34,7 +34,7 @@ from rocinante.native.fallback.checksums_and_stubs import (
     supports_crc32,
 )
 from rocinante.native.fallback.data_frames import DataFrameCodec
-from rocinante.native.fallback.direct_frames import decode_direct_frames, encode_direct_frames
+from rocinante.native.fallback.direct_frames import decode_direct_frames
 from rocinante.native.fallback.flow_requests import parse_flow_request, wrap_flow_response
 from rocinante.native.fallback.flow_rounds import append_flow_responses, take_flow_requests
 from rocinante.native.fallback.index import Index
@@ -75,7 +75,6 @@ __all__ = [
     "decode_newest_versions",
     "decode_stick_updates",
     "encode_changes",
-    "encode_direct_frames",
     "encode_flow_objects",
     "encode_frame",
     "encode_headers",

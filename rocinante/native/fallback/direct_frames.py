@@ -19,9 +19,3 @@ def decode_direct_frames(data: bytes | memoryview, bytes_max: int) -> list[tuple
         offset = start + (word >> 8)
         frames.append((stream, bytes(data[start:offset])))
     return frames if offset == end else None
-
-
-def encode_direct_frames(stream: int, messages: list[bytes], bytes_max: int) -> bytes | None:
-    if any(len(message) > bytes_max for message in messages):
-        return None
-    return b"".join([_HEADER.pack(len(message) << 8 | _FRAME_TYPE, 0, stream) + message for message in messages])

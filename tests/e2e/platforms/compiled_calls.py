@@ -23,6 +23,7 @@ import numpy as np
 from rocinante import native
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import payload, split_payload
+from rocinante.net.http2_extension_frames import FRAME_TYPE
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, MessageType, RaftEntry
@@ -115,9 +116,8 @@ def call_write_stream_functions() -> None:
         assert record_call(EXTENSION, "parse_flow_request", request)
     assert record_call(EXTENSION, "parse_flow_request", b"") is None
     record_call(EXTENSION, "wrap_flow_response", 1, 0x12, b"response", b"suffix")
-    frames = record_call(EXTENSION, "encode_direct_frames", 1, requests, 1024)
+    frames = b"".join(len(item).to_bytes(3) + bytes([FRAME_TYPE, 0, 0, 0, 0, 1]) + item for item in requests)
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1024) == [(1, request) for request in requests]
-    assert record_call(EXTENSION, "encode_direct_frames", 1, requests, 1) is None
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1) is None
 
 

@@ -73,8 +73,6 @@ def check_direct_frames(data: bytes) -> None:
     frames = native.compiled.decode_direct_frames(data, 200)
     assert frames == fallback.decode_direct_frames(data, 200)
     assert frames is None or b"".join(encode_frame(*frame) for frame in frames) == data
-    parts = data.split(b"\xf7")
-    assert native.compiled.encode_direct_frames(3, parts, 100) == fallback.encode_direct_frames(3, parts, 100)
 
 
 def frame_seeds() -> list[bytes]:

@@ -17,7 +17,6 @@ from rocinante.errors import Unavailable
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import record_to_message
-from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
 from rocinante.net.http2_extension_frames import ALLOWED_METADATA
@@ -210,25 +209,22 @@ def test_flooding_client_that_never_reads_is_stopped_alone(server, grpc_client):
 
 
 @pytest.mark.parametrize("lean", [True], indirect=True)
-@pytest.mark.parametrize(("count", "padding_bytes"), [(1000, 0), (5, 3 * limits.MIB)])
-def test_flood_ends_stream_with_direct_frames(server, grpc_client, node, count, padding_bytes):
+def test_client_that_offers_direct_frames_gets_standard_ones(server, grpc_client):
+    """The client of 0.7.0 makes that offer."""
     other = RawWriteStream(grpc_client)
 
-    async def flood():
+    async def exchange():
         connection = await dial(f"127.0.0.1:{server.port}")
         call = connection.call(WRITE, [ALLOWED_METADATA])
-        for request in (claim(A), *[claim(A, origin="x" * padding_bytes)] * count):
-            call.write_nowait(other.wrap(request, timeout_ms=30_000).SerializeToString())
         try:
             async with asyncio.timeout(30):
-                await call.read()
+                for request in [claim(A), release(A)] * 20:
+                    call.write_nowait(other.wrap(request).SerializeToString())
+                    assert summarize(pb.WriteFlowsResponse.FromString(await call.read())) == 1
         finally:
             connection.abort()
 
-    node.be_slow()
-    with pytest.raises(CallFailed, match="at most 64 unanswered requests"):
-        asyncio.run(flood())
-    node.be_normal()
+    asyncio.run(exchange())
     assert other.exchange(claim(B)) == [1]
 
 

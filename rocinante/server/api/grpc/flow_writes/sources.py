@@ -12,10 +12,8 @@ from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple
 
 from rocinante import limits, native
-from rocinante.errors import ResourceExhausted
 from rocinante.net.bypass import FRAME_BYTES_MAX
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.net.metadata import Metadata, reason_from_metadata
 from rocinante.net.server_call import RequestStream
 from rocinante.pb.v1 import flow_pb2 as pb
@@ -145,11 +143,6 @@ class WriteStream(WriteSource):
     async def _receive(self, messages: AsyncIterator[bytes]) -> None:
         if isinstance(messages, RequestStream):
             self._requests = messages
-            if ALLOWED_METADATA in self.call.metadata:
-                messages.allow_direct_frames()
-            if messages.has_direct_frames:
-                await messages.for_each(self._enqueue)
-                return
         self.call.send_initial_metadata()
         self._has_space = has_space = asyncio.Event()
         queue = self.queue
@@ -162,9 +155,7 @@ class WriteStream(WriteSource):
 
     def _enqueue(self, message: bytes) -> None:
         parsed = native.compiled.parse_flow_request(message)
-        if self._is_busy or self._unsent:
-            self._check_queue_limits(is_small=parsed is not None)
-        else:
+        if not (self._is_busy or self._unsent):
             self._is_busy = True
             self._schedule(self)
         self.queue.append((parsed, message, self._now_s()))
@@ -181,16 +172,6 @@ class WriteStream(WriteSource):
         if not (self._is_busy or self._unsent):
             self._is_busy = True
             self._schedule(self)
-
-    def _check_queue_limits(self, *, is_small: bool) -> None:
-        """Ends a stream that floods the node with direct frames, which are exempt from flow control."""
-        if len(self.queue) >= limits.FLOW_STREAM_REQUESTS_MAX or (
-            not is_small and sum(len(message) for _, message, _ in self.queue) > limits.FLOW_STREAM_BYTES_MAX
-        ):
-            raise ResourceExhausted(
-                f"a stream with direct frames may have at most {limits.FLOW_STREAM_REQUESTS_MAX} unanswered requests, "
-                f"of {limits.FLOW_STREAM_BYTES_MAX} bytes in total"
-            )
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
         message = native.compiled.wrap_flow_response(seq, RESPONSE_TAGS[path], response, trailer.leader_field)
@@ -214,8 +195,6 @@ class WriteStream(WriteSource):
         """Writes the responses past the HTTP/2 library, if possible. Returns whether it did."""
         if (requests := self._requests) is None:
             return False
-        if requests.has_direct_frames:
-            return requests.protocol.try_send_direct_frames(requests.stream, responses)
         credit = limits.FLOW_STREAM_REQUESTS_MAX - len(self.queue) - 1  # `_receive` is waiting for one more
         return requests.protocol.try_send_bypassing(requests, self._enqueue_bypassed, responses, credit)
 
