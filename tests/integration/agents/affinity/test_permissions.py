@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 import yaml
 
@@ -151,3 +152,20 @@ def test_agent_follows_stolen_sessions_only_into_its_networks(site, connect, tmp
             thief.flows.put([FlowRecord(flow, backend=backend) for flow in flows], ttl="1h")
             response = send(port, "/route/web", {"Cookie": f"sid={key}"})
             assert response.headers["X-Affinity-Backend"] == (inside if key == "inside" else app.address)
+
+
+def test_revoked_service_leaves_the_others_following_drains(cluster, site, connect):
+    addresses = [app.address for app in site.start_apps(2)]
+    operator = connect("operator")
+    connect("proxy")
+    services = {name: {"cookie": "sid", "backends": addresses} for name in ("web", "api")}
+    agent = site.start_agent(cluster.endpoints(), services)
+    headers = bearer_header(get_token("operator"))
+    wait_until(
+        lambda: re.search(r"watch_watchers\S* 2\b", httpx.get(f"{cluster.url(1)}/metrics", headers=headers).text),
+        poll_s=0.2,
+    )
+    grant(cluster, proxy=["sessions: write web"])
+    wait_problem(agent, "api: a balancer needs the permission `sessions: write api`")
+    operator.backends.change_states(addresses[0], "draining", service="web")
+    wait_until(lambda: operator.backends.list("web", addresses[0])[0].backends[0].safe_to_stop, poll_s=0.2)

@@ -20,6 +20,7 @@ from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client.backends import publisher
 from rocinante.client.backends.follower import StatusFollower
 from rocinante.client.mirror.flow_mirror import LocalFlowMirror
+from rocinante.errors import PermissionDenied
 from rocinante.flows.session import StatusKind
 from tests.support.polling import TIMEOUT_S
 
@@ -102,3 +103,22 @@ def test_wiped_datacenter_serves_no_states_before_its_links_have_caught_up():
 def test_votes_are_watched_only_on_request():
     assert StatusKind.VOTES not in open_stream(wants_votes=False).filter.port
     assert StatusKind.VOTES in open_stream(wants_votes=True).filter.port
+
+
+def test_reports_share_a_write_and_a_refused_one_fails_alone(monkeypatch):
+    writes = []
+
+    def put(records, **_):
+        writes.append(services := [decode_report(record.application_data).service for record in records])
+        if "secret" in services:
+            raise PermissionDenied("no")
+
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: mock.Mock(put=put))
+    monkeypatch.setattr(publisher, "_LOOPS", mock.Mock())
+    connection = mock.Mock(**{"caller.closed": False})
+    writers = [publisher.StatusPublisher(connection, name, "agent", BalancerIdentity(1)) for name in ("web", "secret")]
+    for writer in writers:
+        writer.publish({}, 0, disruptions=0)
+    publisher._publish_all(writers)
+    assert writes == [["web", "secret"], ["web"], ["secret"]]
+    assert [writer.problem for writer in writers] == ["", "no"]
