@@ -71,7 +71,10 @@ class RocinanteClaimTarget(RocinanteTarget):
 
 
 class RedisClaimTarget(RedisTarget):
-    reply = b"$-1\r\n"
+    """Redis has no command for several independent claims: MSETNX fails as a whole, and returns no values."""
+
+    def format_reply(self, batch: int) -> bytes:
+        return b"$-1\r\n" * batch
 
     def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         command_args = (b"SET", KEY_PLACEHOLDER, VALUE_PLACEHOLDER, b"NX", b"GET")

@@ -231,26 +231,28 @@ class _RedisPipeline:
 
 
 class RedisTarget(WriteTarget):
-    """Writes flow records to Redis as a pipeline of SET commands followed by `WAIT 1`.
+    """Writes flow records to Redis with one MSET for each batch, followed by `WAIT 1`.
 
     An acknowledged batch is therefore synced to disk on the primary and on one replica."""
 
-    reply = b"+OK\r\n"
+    def format_reply(self, batch: int) -> bytes:
+        return b"+OK\r\n"
 
     async def connect(self) -> Any:
         return _RedisPipeline(*await asyncio.open_connection(HOST, self.system.ports[0], limit=_REDIS_BUFFER_BYTES))
 
     def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         fill_rows = template_filler(
-            b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
+            b"$%d\r\n%b\r\n$%d\r\n%b\r\n"
             % (len(KEY_PLACEHOLDER), KEY_PLACEHOLDER, len(VALUE_PLACEHOLDER), VALUE_PLACEHOLDER),
             batch,
         )
-        return lambda first: [fill_rows(first).tobytes() + REDIS_WAIT_COMMAND]
+        command = b"*%d\r\n$4\r\nMSET\r\n" % (1 + 2 * batch)
+        return lambda first: [command + fill_rows(first).tobytes() + REDIS_WAIT_COMMAND]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
         channel.writer.write(requests[0])
-        expected = self.reply * batch
+        expected = self.format_reply(batch)
         async with channel.read_lock:  # An asyncio lock wakes its waiters in FIFO order.
             replies = await channel.reader.readexactly(len(expected))
             replicas = await channel.reader.readline()

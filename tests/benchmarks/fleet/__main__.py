@@ -1,17 +1,23 @@
 """Measures a fleet of load balancers on Rocinante, Redis and etcd: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
 
+`latency` stands for these scenarios, which measure claims and CPU time at a fixed load. Every flow is released.
+
+    light               1,000 balancers with `mirror=False`, at 1,000 flows/s
+    busy                the same at 4,000 flows/s
+    mirrored            200 balancers with mirrors, at 6,000 flows/s
+
 `costs` stands for these scenarios, in which the systems keep running and take short turns:
 
     release-cpu         leader CPU per claim and release, against Redis
     tls-cpu             the same with TLS
-    claim-cpu           leader CPU per claim: the same system again, direct frames, protobuf objects, the audit log
+    claim-cpu           leader CPU per claim: the same system again, protobuf objects, the audit log
     stock-cpu           leader CPU per claim from a real grpcio client
     bystander           bytes and CPU of a real balancer without a mirror, per foreign claim and release
     mirror-bytes        bytes and CPU of a real mirror, per IPv4 flow
     session-bytes       the same per session
     lone-claim          the latency of one claim at a time, with the real client; compared with --baseline
 
-`rates` stands for these searches for the highest rate of new flows. The default is `costs rates`.
+`rates` stands for these searches for the highest rate that holds for 30 s. The default is `latency costs rates`.
 
     no-mirror-release   1,000 balancers with `mirror=False`; every flow is released
     mirror-release      200 balancers with mirrors; every flow is released
@@ -30,10 +36,10 @@ The others run only if they are named:
     idle                node CPU for 1,000 idle mirroring balancers
     start               200 balancers start together with 1,000,000 flows, during claims
 
---systems replaces the systems of a scenario. Each is compared with the first. A system is `etcd`, `redis`, `redis+tls`
-or `rocinante`, whose balancers send what the Python client sends. `rocinante` takes these suffixes:
+--systems replaces the systems of a scenario. Each is compared with the first. A system is `etcd`, `redis`, `redis+tls`,
+`redis+merge` (with merged events for mirrors) or `rocinante`, whose balancers send what the Python client sends.
+`rocinante` takes these suffixes:
 
-    +direct             direct frames on the write stream instead of DATA frames, as from the client of 0.7.0
     +unary              one call per request
     +grpcio             a real grpcio client instead of the generator (only claims, at a fixed rate)
     +flows              protobuf objects instead of batches, as in the manual's example
@@ -77,8 +83,10 @@ from tests.benchmarks.fleet.results import (
 )
 from tests.benchmarks.fleet.scenarios import (
     PROBE_S,
+    SUSTAINED_S,
     RunPlan,
     measure_idle_cpu,
+    measure_latency,
     measure_overload,
     measure_rate,
     measure_start,
@@ -105,6 +113,7 @@ class RunScenario(NamedTuple):
     measure: Callable[[RunPlan], Metrics]
     shape: FleetShape
     seconds: float = PROBE_S
+    rate: int | None = None
 
 
 def _plan_cpu(shape: FleetShape, *rates: int) -> CostPlan:
@@ -119,12 +128,16 @@ _CLAIMS: Final = FleetShape(200, Watches.NONE)
 _RELEASES: Final = replace(_CLAIMS, has_releases=True)
 _MIRROR_RELEASE: Final = FleetShape(200, has_releases=True)
 _NO_MIRROR_RELEASE: Final = FleetShape(1_000, Watches.REASSIGNMENTS, has_releases=True)
+_REPORT_ROUND_S: Final = 9.0
+_LATENCY: Final = {
+    "light": RunScenario("redis,rocinante", measure_latency, _NO_MIRROR_RELEASE, _REPORT_ROUND_S, 1_000),
+    "busy": RunScenario("redis,rocinante", measure_latency, _NO_MIRROR_RELEASE, _REPORT_ROUND_S, 4_000),
+    "mirrored": RunScenario("redis+merge,rocinante", measure_latency, _MIRROR_RELEASE, _REPORT_ROUND_S, 6_000),
+}
 _COSTS: Final = {
     "release-cpu": CostScenario("redis,rocinante", _plan_cpu(_RELEASES)),
     "tls-cpu": CostScenario("redis+tls,rocinante+tls", _plan_cpu(_RELEASES)),
-    "claim-cpu": CostScenario(
-        "rocinante,rocinante,rocinante+direct,rocinante+flows,rocinante+audit", _plan_cpu(_CLAIMS)
-    ),
+    "claim-cpu": CostScenario("rocinante,rocinante,rocinante+flows,rocinante+audit", _plan_cpu(_CLAIMS)),
     "stock-cpu": CostScenario(
         "rocinante,rocinante+grpcio,rocinante+grpcio+flows", _plan_cpu(FleetShape(32, Watches.NONE), 1_000)
     ),
@@ -135,18 +148,19 @@ _COSTS: Final = {
 }
 _RATES: Final = {
     "no-mirror-release": RunScenario("redis,rocinante", measure_rate, _NO_MIRROR_RELEASE),
-    "mirror-release": RunScenario("redis,rocinante", measure_rate, _MIRROR_RELEASE),
+    "mirror-release": RunScenario("redis+merge,rocinante", measure_rate, _MIRROR_RELEASE),
 }
-_GROUPS: Final = {"costs": list(_COSTS), "rates": list(_RATES)}
+_GROUPS: Final = {"latency": list(_LATENCY), "costs": list(_COSTS), "rates": list(_RATES)}
 SCENARIOS: Final[dict[str, CostScenario | RunScenario]] = {
+    **_LATENCY,
     **_COSTS,
     **_RATES,
-    "mirror": RunScenario("redis,rocinante", measure_rate, FleetShape(200)),
+    "mirror": RunScenario("redis+merge,rocinante", measure_rate, FleetShape(200)),
     "no-mirror": RunScenario("redis,rocinante", measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS)),
-    "tls": RunScenario("redis+tls,rocinante+tls", measure_rate, _MIRROR_RELEASE),
+    "tls": RunScenario("rocinante,rocinante+tls", measure_rate, _MIRROR_RELEASE),
     "filter": RunScenario("rocinante", measure_rate, FleetShape(200, filters=1)),
     "filters": RunScenario("rocinante", measure_rate, FleetShape(200, filters=20)),
-    "mirror-cpu": CostScenario("redis,rocinante", _plan_cpu(_MIRROR_RELEASE, _FIXED_RATE)),
+    "mirror-cpu": CostScenario("redis+merge,rocinante", _plan_cpu(_MIRROR_RELEASE, _FIXED_RATE)),
     "no-mirror-cpu": CostScenario("redis,rocinante", _plan_cpu(_NO_MIRROR_RELEASE, _FIXED_RATE)),
     "token-cpu": CostScenario(
         "rocinante+tls,rocinante+tls+scoped", _plan_cpu(replace(_CLAIMS, has_sessions=True), CLOSED_LOOP)
@@ -171,7 +185,7 @@ def select_setups(name: str, options: argparse.Namespace) -> list[Setup]:
         rates = scenario.plan.rates if options.rate is None else [options.rate]
         allows_grpcio = is_generic and shape == FleetShape(shape.balancers, Watches.NONE) and CLOSED_LOOP not in rates
     else:
-        shape, is_generic, allows_grpcio = scenario.shape, scenario.measure is measure_rate, False
+        shape, is_generic, allows_grpcio = scenario.shape, scenario.measure in (measure_rate, measure_latency), False
         if options.rate == CLOSED_LOOP:
             raise ValueError(f"{name} needs a positive --rate")
     for setup in setups:
@@ -201,6 +215,12 @@ def parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--probes", type=int, default=PROBES_MAX, help="limit for a search (default: %(default)s)")
     parser.add_argument("--seconds", type=float, help="duration of a turn or probe")
+    parser.add_argument(
+        "--sustain",
+        type=float,
+        default=SUSTAINED_S,
+        help="seconds for which a highest rate must hold (default: %(default)s)",
+    )
     parser.add_argument("--flows", type=int, default=1_000_000, help="size of the table in `start`")
     options = parser.parse_args()
     options.scenarios = [name for given in options.scenarios for name in _GROUPS.get(given, [given])]
@@ -208,7 +228,7 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"{min(unknown)!r} is not one of {', '.join([*_GROUPS, *SCENARIOS])}")
     if not options.precision >= 1.02:
         parser.error("--precision must be at least 1.02")
-    for name in ("runs", "rounds", "probes", "seconds", "flows"):
+    for name in ("runs", "rounds", "probes", "seconds", "sustain", "flows"):
         if (value := getattr(options, name)) is not None and not value > 0:
             parser.error(f"--{name} must be positive")
     if (options.rate or 0) < 0:
@@ -254,7 +274,8 @@ def run_in_sequence(
                 shape=replace(scenario.shape, balancers=options.balancers or scenario.shape.balancers),
                 seconds=options.seconds or scenario.seconds,
                 flows=options.flows,
-                rate=options.rate,
+                rate=options.rate or scenario.rate,
+                sustained_s=options.sustain,
                 previous_rate=rates.get((setup.name, scenario.shape), 0),
                 precision=options.precision,
                 probes_max=options.probes,

@@ -47,7 +47,7 @@ class CpuMeter:
     """Measures CPU use from its creation, in percent of a core. The generator runs on the calling thread."""
 
     def __init__(self, target: Target) -> None:
-        self._pids = target.system.pids()
+        self._pids = target.list_pids()
         self._leader_pid = target.leader_pid
         self._started_s = time.monotonic()
         self._before_s = self._read_clocks()
@@ -127,8 +127,8 @@ class Fleet:
             )
         if self._has_affinities:
             assert isinstance(target, RocinanteTarget)
-            for balancer in self._balancers:
-                target.start_periodic_calls(self.generator, balancer.connection)
+            for _ in self._balancers:
+                target.start_periodic_calls(self.generator, target.connect_reporter())
             options: dict[str, Any] = {"port": FIRST_PORT} if filters else {}
             if not self._is_mirror:
                 options["mirror"] = False

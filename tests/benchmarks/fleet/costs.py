@@ -177,9 +177,15 @@ class LoneClaims(Workload):
         self._confirmed = 0
 
     def take_turn(self, rate: int, seconds: float) -> Metrics:
+        meter = CpuMeter(self._target)
         times_us = self._affinity.call("time", seconds)
         self._confirmed += len(times_us)
-        return {"claim_p50_us": median(times_us), "claim_max_us": max(times_us), "claims": len(times_us)}
+        return {
+            "claim_p50_us": median(times_us),
+            "claim_max_us": max(times_us),
+            "claims": len(times_us),
+            **meter.read_per_flow(len(times_us)),
+        }
 
     def verify(self) -> None:
         if (stored := self._target.client.flows.count().flows) != self._confirmed:

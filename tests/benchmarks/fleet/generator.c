@@ -187,7 +187,7 @@ static void enqueue(Fleet *fleet, Queue *queue, uint32_t flow) {
 }
 
 static bool has_write_streams(Fleet *fleet) {
-    return fleet->protocol == DIRECT_FRAMES || fleet->protocol == DATA_FRAMES;
+    return fleet->protocol == DATA_FRAMES;
 }
 
 static bool has_batch(Connection *balancer) {
@@ -309,9 +309,7 @@ static void send_stream_requests(Fleet *fleet, Connection *balancer) {
         balancer->sequence++;
         uint64_t fields[] = {htole64(balancer->session), htole64(balancer->sequence), htole64(balancer->answered + 1)};
         for (int at = 0; at < 3; at++) memcpy(message + at * FIXED_FIELD_BYTES + 1, &fields[at], sizeof *fields);
-        if (fleet->protocol == DIRECT_FRAMES && size <= FRAME_BYTES_MAX)
-            end = write_frame(end, DIRECT_FRAME, 0, balancer->stream, message, size);
-        else end = write_data_frames(end, balancer->stream, (Bytes){fleet->message, MESSAGE_HEADER_BYTES + size}, false);
+        end = write_data_frames(end, balancer->stream, (Bytes){fleet->message, MESSAGE_HEADER_BYTES + size}, false);
     }
     send_bytes(fleet, balancer, fleet->output, end - fleet->output);
 }
@@ -579,8 +577,6 @@ static void receive_frame(Fleet *fleet, Connection *connection, const uint8_t *f
         if (connection->is_watch) receive_events(fleet, connection, body, size);
         else if (is_main_stream && has_write_streams(fleet)) receive_stream_data(fleet, connection, body, size);
         else if (is_main_stream) connection->has_response = true;
-    } else if (type == DIRECT_FRAME) {
-        receive_stream_response(fleet, connection, body, size);
     } else if (type == HEADERS && flags & END_STREAM) {
         /* A failed call has no response message, and a stream must never end. */
         if (!is_main_stream) connection->open_calls--;

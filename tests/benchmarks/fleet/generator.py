@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from rocinante.net.constants import STREAM_WINDOW_BYTES
-from rocinante.net.http2_extension_frames import FRAME_TYPE
 from tests.benchmarks.fleet import flows
 from tests.benchmarks.fleet.flows import Layout
 from tests.benchmarks.fleet.tls import LIBRARY_NAME
@@ -104,7 +103,6 @@ def _load_library() -> ctypes.CDLL:
         "HISTOGRAM_BINS": _HISTOGRAM_BINS,
         "BINS_PER_S": _BINS_PER_S,
         "WINDOW_UPDATE_BYTES": STREAM_WINDOW_BYTES // 2,
-        "DIRECT_FRAME": FRAME_TYPE,
         "FAILURE_BYTES": _FAILURE_BYTES,
         "FLOW_DURATION_S": FLOW_DURATION_S,
         **{member.name: member.value for member in (*Protocol, *Layout)},

@@ -22,11 +22,12 @@ from tests.benchmarks.fleet.balancers import (
 from tests.benchmarks.fleet.flows import FIRST_PORT
 from tests.benchmarks.fleet.generator import FleetFailure, percentile_ms
 from tests.benchmarks.fleet.results import Metrics, format_metrics
-from tests.benchmarks.fleet.search import PRECISION, PROBES_MAX, find_highest_rate
+from tests.benchmarks.fleet.search import PRECISION, PROBES_MAX, RATE_MIN, find_highest_rate
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
 from tests.benchmarks.fleet.wire import TIMEOUT_S
 
 PROBE_S: Final = 2.0
+SUSTAINED_S: Final = 30.0
 _LEFTOVER_FLOWS_MAX: Final = 250_000
 """A probe gets a new cluster if the earlier ones have left more flows."""
 _RECOVERY_WINDOW_S: Final = 0.25
@@ -50,6 +51,7 @@ class RunPlan:
     """The latest result of a search with this fleet and system."""
     precision: float = PRECISION
     probes_max: int = PROBES_MAX
+    sustained_s: float = SUSTAINED_S
 
     def start_fleet(self, stack: ExitStack) -> Fleet:
         fleet = Fleet(stack, self.start_target(stack), self.shape)
@@ -73,17 +75,23 @@ def measure_rate(plan: RunPlan) -> Metrics:
         return result
 
 
+def measure_latency(plan: RunPlan) -> Metrics:
+    probe = measure_rate(plan)
+    return {"claim_p50_ms": probe["claim_p50_ms"], **probe}
+
+
 def _search_rate(plan: RunPlan) -> Metrics:
+    """Searches with short probes, and then lowers the rate until it holds for a long one."""
     probes: dict[int, Metrics] = {0: {"flows/s": 0}}
     fleets: list[Fleet] = []
     with ExitStack() as stack:
 
-        def is_sustained(rate: int) -> bool:
+        def is_sustained(rate: int, seconds: float = plan.seconds) -> bool:
             if not fleets:
                 stack.close()
                 fleets.append(plan.start_fleet(stack))
             try:
-                probe = fleets[0].probe(rate, plan.seconds, stops_early=True)
+                probe = fleets[0].probe(rate, seconds, stops_early=True)
                 fleets[0].verify()
                 fleets[0].target.verify()
             except FleetFailure as failure:
@@ -92,13 +100,16 @@ def _search_rate(plan: RunPlan) -> Metrics:
                 return False
             if fleets[0].stored_flows > _LEFTOVER_FLOWS_MAX:
                 fleets.clear()
-            has_passed = probe["seconds"] >= plan.seconds and meets_limits(probe)
+            has_passed = probe["seconds"] >= seconds and meets_limits(probe)
             if has_passed:
                 probes[rate] = probe
             _log(f"{'pass' if has_passed else 'fail'} {format_metrics(probe)}")
             return has_passed
 
-        return probes[find_highest_rate(is_sustained, plan.previous_rate, plan.precision, plan.probes_max)]
+        rate = find_highest_rate(is_sustained, plan.previous_rate, plan.precision, plan.probes_max)
+        while rate >= RATE_MIN and not is_sustained(rate, plan.sustained_s):
+            rate = round(rate / plan.precision)
+        return probes[rate if rate >= RATE_MIN else 0]
 
 
 def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:

@@ -1,4 +1,4 @@
-"""Parses the name of a system, such as `rocinante+direct+tls@../old`, and starts it."""
+"""Parses the name of a system, such as `rocinante+flows+tls@../old`, and starts it."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.benchmarks.fleet.targets import EtcdTarget, RedisTarget, RocinanteTarget, Target
+from tests.benchmarks.fleet.targets import EtcdTarget, MergingRedisTarget, RedisTarget, RocinanteTarget, Target
 
 _OPTIONS: Final = {
-    "rocinante": ("direct", "unary", "grpcio", "flows", "tls", "scoped", "audit"),
-    "redis": ("tls",),
+    "rocinante": ("unary", "grpcio", "flows", "tls", "scoped", "audit"),
+    "redis": ("tls", "merge"),
     "etcd": (),
 }
 
@@ -28,6 +28,8 @@ class Setup(NamedTuple):
         target: Target
         if self.product == "rocinante":
             target = RocinanteTarget(stack, directory, self.tree, self.options)
+        elif "merge" in self.options:
+            target = MergingRedisTarget(stack, directory)
         elif self.product == "redis":
             target = RedisTarget(stack, directory, has_tls="tls" in self.options)
         else:
@@ -53,12 +55,12 @@ def _parse_setup(name: str) -> Setup:
         raise ValueError(f"{product!r} is not one of {', '.join(_OPTIONS)}")
     if unknown := set(options) - set(_OPTIONS[product]):
         raise ValueError(f"{product} has no option {min(unknown)!r}")
-    if len({"direct", "unary", "grpcio"} & set(options)) > 1:
-        raise ValueError(f"{name}: `direct`, `unary` and `grpcio` exclude each other")
+    if {"unary", "grpcio"} <= set(options):
+        raise ValueError(f"{name}: `unary` and `grpcio` exclude each other")
     if "scoped" in options and "tls" not in options:
         raise ValueError(f"{name}: `scoped` needs `tls`")
-    if {"grpcio", "tls"} <= set(options):
-        raise ValueError(f"{name}: `grpcio` runs only in plaintext")
+    if "tls" in options and (plain := {"grpcio", "merge"} & set(options)):
+        raise ValueError(f"{name}: `{min(plain)}` runs only in plaintext")
     if tree and (product != "rocinante" or not Path(tree, "rocinante", "version.py").exists()):
         raise ValueError(f"{name}: {tree} is not a source tree of {product}")
     return Setup(name, product, frozenset(options), Path(tree) if tree else None)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 from contextlib import ExitStack
@@ -18,9 +20,9 @@ from rocinante.client.streams import RESUMABLE_METADATA
 from rocinante.flows import FlowRecord, encode_batch, service_address
 from rocinante.flows.batch import HEADER_BYTES, build_batch, encode_record
 from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
+from rocinante.server.api.grpc.constants import WATCH_SENDS_PER_S, WATCH_UNPACED_SENDS
 from rocinante.version import __version__
 from tests.benchmarks.fleet.flows import SERVICE_ADDRESS, SESSION_SERVICE, make_flow, make_placeholder
 from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, BalancerConnection, FleetFailure, LoadGenerator, Templates
@@ -70,6 +72,10 @@ class Target(ABC):
     protocol: Protocol
     options: Collection[str] = ()
 
+    def list_pids(self) -> list[int]:
+        """Returns the processes whose CPU time counts."""
+        return list(self.system.pids())
+
     @abstractmethod
     def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
         """Returns the encoders of a balancer's requests."""
@@ -103,9 +109,7 @@ class RocinanteTarget(Target):
     ) -> None:
         self.tree = tree
         self.options = options
-        self.protocol = Protocol.DATA_FRAMES
-        if "unary" in options or "direct" in options:
-            self.protocol = Protocol.UNARY if "unary" in options else Protocol.DIRECT_FRAMES
+        self.protocol = Protocol.UNARY if "unary" in options else Protocol.DATA_FRAMES
         self._audit_file = directory / "audit.log"
         auth = {"auditFile": str(self._audit_file)} if "audit" in options else {}
         self._watch_token = self._write_token = ""
@@ -155,10 +159,7 @@ class RocinanteTarget(Target):
         return frame_message(request)
 
     def connect_balancers(self, count: int) -> list[BalancerConnection]:
-        is_direct = self.protocol is Protocol.DIRECT_FRAMES
-        connections = [
-            GrpcConnection(self.leader, self._write_token, has_direct_frames=is_direct) for _ in range(count)
-        ]
+        connections = [GrpcConnection(self.leader, self._write_token) for _ in range(count)]
         for connection in connections:
             connection.start_call("/rocinante.v1.Cluster/OpenSession", cluster_pb2.OpenSessionRequest())
         return [
@@ -176,12 +177,7 @@ class RocinanteTarget(Target):
                 for method in (FLOW_DELETE, FLOW_UPDATE)
             )
             return BalancerConnection(connection, session, release_headers=release, claim_headers=claim)
-        if self.protocol is Protocol.DATA_FRAMES:
-            return BalancerConnection(connection, session, connection.start_stream(FLOW_WRITE.path))
-        stream = connection.start_stream(FLOW_WRITE.path, ALLOWED_METADATA)
-        if ALLOWED_METADATA not in (response := connection.receive_metadata()).items():
-            raise FleetFailure(f"the node has no write stream with direct frames ({response}); use rocinante+unary")
-        return BalancerConnection(connection, session, stream)
+        return BalancerConnection(connection, session, connection.start_stream(FLOW_WRITE.path))
 
     def connect_watch(
         self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
@@ -203,6 +199,10 @@ class RocinanteTarget(Target):
         return connection, Request(
             frame_message(request), connection.encode_headers(FLOW_WATCH.path, *RESUMABLE_METADATA)
         )
+
+    def connect_reporter(self) -> RawConnection:
+        """Opens a balancer's connection for its other calls, because the write stream has one of its own."""
+        return GrpcConnection(self.leader, self._write_token)
 
     def start_periodic_calls(self, generator: LoadGenerator, connection: RawConnection) -> None:
         """Schedules the calls that an affinity makes even when it is idle."""
@@ -314,3 +314,24 @@ class RedisTarget(Target):
 
     def count_flows(self) -> int:
         return int(min(self.system.key_counts()))
+
+
+class MergingRedisTarget(RedisTarget):
+    """A relay on the replica merges the publications, with the pause of a follower that serves 100 mirrors."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        super().__init__(stack, directory)
+        pause_s = (100 - WATCH_UNPACED_SENDS) / WATCH_SENDS_PER_S
+        command = [sys.executable, str(Path(__file__).with_name("redis_relay.py")), self.followers[0], str(pause_s)]
+        self._relay = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        stack.callback(self._relay.kill)
+        if self._relay.stdout is None or not self._relay.stdout.readline():
+            raise FleetFailure("the relay did not start")
+
+    def list_pids(self) -> list[int]:
+        return [*super().list_pids(), self._relay.pid]
+
+    def connect_watch(
+        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
+    ) -> tuple[RawConnection, Request]:
+        return RawConnection(endpoint), Request(encode_command(b"SUBSCRIBE", b"merge"))

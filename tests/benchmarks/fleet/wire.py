@@ -53,7 +53,6 @@ def _encode_literals(headers: list[tuple[str, str]], prefix: int = 0) -> bytes:
 class Protocol(Enum):
     """How a balancer sends its claims and releases."""
 
-    DIRECT_FRAMES = auto()
     """`Flow.Write`, as the Python client of version 0.7.0 uses it."""
     DATA_FRAMES = auto()
     """`Flow.Write`, as the Python client and generated gRPC stubs use it."""
@@ -102,7 +101,7 @@ class RawConnection:
 class GrpcConnection(RawConnection):
     """An HTTP/2 connection with the windows and headers of the Python client. With a token, it uses TLS."""
 
-    def __init__(self, endpoint: str, token: str = "", *, has_direct_frames: bool = False) -> None:
+    def __init__(self, endpoint: str, token: str = "") -> None:
         super().__init__(endpoint, has_tls=bool(token))
         self._endpoint = endpoint
         self._credentials = [("authorization", f"Bearer {token}")] if token else []
@@ -112,7 +111,7 @@ class GrpcConnection(RawConnection):
             _SETTINGS,
             0,
             0,
-            struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, has_direct_frames),
+            struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, 0),
         )
         self._send_frame(_WINDOW_UPDATE, 0, 0, CONNECTION_WINDOW_BYTES.to_bytes(4))
 
@@ -163,13 +162,6 @@ class GrpcConnection(RawConnection):
         self._send_frame(HEADERS, _END_HEADERS, stream, self.encode_headers(path, *metadata))
         self.next_stream += 2
         return stream
-
-    def receive_metadata(self) -> dict[str, str]:
-        """Waits for the initial metadata of a call, or for its status if it is rejected."""
-        while True:
-            _, metadata = self._receive_frame()
-            if metadata:
-                return metadata
 
     def _receive_frame(self) -> tuple[bytes, dict[str, str]]:
         """Reads one frame, and returns the data or the metadata in it."""

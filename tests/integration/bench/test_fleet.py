@@ -32,7 +32,7 @@ def run_benchmark(scenario: str, systems: str, rate: int = 300) -> dict[str, Any
 @requires("etcd", "redis-server")
 @pytest.mark.parametrize(
     ("scenario", "systems"),
-    [("mirror", "etcd"), ("mirror-release", "rocinante+direct+flows,rocinante+unary+tls,redis+tls")],
+    [("mirror", "etcd"), ("mirror-release", "rocinante+flows,redis+merge,rocinante+unary+tls,redis+tls")],
 )
 def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> None:
     for turn in run_benchmark(scenario, systems).values():

@@ -106,7 +106,7 @@ def test_repeated_system_gets_own_name() -> None:
     [
         ("memcached", "is not one of"),
         ("redis+audit", "has no option 'audit'"),
-        ("rocinante+direct+unary", "exclude each other"),
+        ("rocinante+grpcio+unary", "exclude each other"),
         ("rocinante+scoped", "needs `tls`"),
         ("rocinante+grpcio+tls", "only in plaintext"),
         ("rocinante@/nonexistent", "is not a source tree"),
