@@ -6,6 +6,7 @@ rebuilds the module payloads. Neither depends on the playbook, so the code that 
 from __future__ import annotations
 
 import gc
+import hashlib
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +18,15 @@ from ansible.release import __version__
 PAYLOAD_CACHE_DIR: Final = Path(__file__).resolve().parents[4] / ".molecule" / f"payloads-{__version__}"
 POLL_INTERVAL_S: Final = 0.01
 """The interval at which Ansible polls for results. Its default is 1 ms."""
+
+
+def _hash_modules() -> str:
+    """Identifies the version of the collection's modules, because Ansible finds a payload by its name alone."""
+    digest = hashlib.sha256()
+    for root in ansible.constants.COLLECTIONS_PATHS:
+        for path in sorted(Path(root, "ansible_collections/rocinante/cluster/plugins").glob("module*/**/*.py")):
+            digest.update(path.read_bytes())
+    return digest.hexdigest()[:16]
 
 
 class CallbackModule(CallbackBase):  # type: ignore[misc]
@@ -31,8 +41,9 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         ansible.constants.DEFAULT_INTERNAL_POLL_INTERVAL = POLL_INTERVAL_S
         cache = Path(ansible.constants.DEFAULT_LOCAL_TMP, "ansiballz_cache")
         if not cache.exists():
-            PAYLOAD_CACHE_DIR.mkdir(parents=True, exist_ok=True)
-            cache.symlink_to(PAYLOAD_CACHE_DIR)
+            directory = PAYLOAD_CACHE_DIR / _hash_modules()
+            directory.mkdir(parents=True, exist_ok=True)
+            cache.symlink_to(directory)
         loader.filter_loader.get("default")
         loader.test_loader.get("defined")
         for name in ("ssh", "local"):
