@@ -217,6 +217,9 @@ class NodeWatch(Protocol):
     """One consumer's subscription to the events of applied entries, in log order. The node keeps a single bounded
     history for all watches."""
 
+    paced_watchers: int
+    """Set by the owner of a fork: the number of watchers that it serves in rounds, with pauses of a tick or more."""
+
     @property
     def index(self) -> int:
         """The log index up to which `get` has returned all events, from which another watch could resume. Entries

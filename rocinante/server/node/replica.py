@@ -337,7 +337,7 @@ class Replica:
             rules=LATEST_CLUSTER_VERSION.number,
             holds_upgrades=self.upgrader.holds_upgrades,
             links=self.links.encode_status(),
-            watched=self.watch_hub.has_recent_watchers(self.env.monotonic()),
+            watched=self.watch_hub.needs_commit_notices(self.env.monotonic()),
             counts=True,
             term_start=core.term_start_index,
             cluster_ms=self._clock.synchronized_time_ms(),

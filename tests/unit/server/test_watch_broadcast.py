@@ -92,6 +92,25 @@ async def test_only_many_members_get_coalesced_responses(member_count, responses
     assert len(members[-1].call.responses) == responses
 
 
+@pytest.mark.parametrize(
+    ("members", "other_watchers", "entries", "is_needed"),
+    [(200, 0, 500, False), (200, 0, 5, True), (200, 1, 500, True), (constants.WATCH_UNPACED_SENDS, 0, 500, True)],
+    ids=["busy fleet", "quiet fleet", "fleet and key watch", "few mirrors"],
+)
+@on_event_loop
+async def test_only_a_busy_fleet_does_without_commit_notices(members, other_watchers, entries, is_needed):
+    node = Node()
+    for _ in range(members):
+        node.join()
+    for _ in range(members + other_watchers):
+        node.hub.watch(0, node.index).pause()
+    assert node.hub.needs_commit_notices(1.0)
+    for _ in range(entries):
+        node.commit()
+    assert node.hub.needs_commit_notices(2.0) == is_needed
+    assert node.hub.needs_commit_notices(3.0)
+
+
 @on_event_loop
 async def test_members_get_each_change_once_whenever_they_join(monkeypatch):
     monkeypatch.setattr(constants, "WATCH_DRAIN_ENTRIES_MAX", 3)

@@ -21,6 +21,8 @@ from rocinante.state.events import AppliedEvents
 
 _INDEX_KEY: Final = attrgetter("index")
 _RECENT_ACTIVITY_S: Final = 10.0
+_BUSY_ENTRIES_PER_S: Final = 100
+"""From this rate, a follower learns of a commit soon enough from the entries that follow it."""
 _ENTRY_OVERHEAD_BYTES: Final = 256
 EVICTION_BATCH_MAX: Final = 4
 """Maximum number of entries evicted from the history per published entry. Each may hold the events of hundreds of puts,
@@ -38,6 +40,7 @@ class WatchCursor:
         """Log index of the last delivered event, or the index after which the watch starts."""
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._on_events: Callable[[], None] | None = None
+        self.paced_watchers = 0
 
     @property
     def index(self) -> int:
@@ -150,6 +153,8 @@ class WatchDispatcher:
         self.is_closed = False
         self.entries_max = constants.WATCH_HISTORY_ENTRIES_MAX
         self._last_watches_started = 0
+        self._last_checked_s = 0.0
+        self._last_checked_index = 0
         self._active_until_s = 0.0
         self.watches_started = 0
         """Number of watches started since the process started."""
@@ -159,9 +164,16 @@ class WatchDispatcher:
     def watcher_count(self) -> int:
         return len(self.watchers) + len(self._paused)
 
-    def has_recent_watchers(self, now_s: float) -> bool:
-        """Returns whether any watch is active or was recently, since clients that wait for a single event connect only
-        briefly. The node calls this about once per second."""
+    def needs_commit_notices(self, now_s: float) -> bool:
+        """Returns whether a watcher would gain from the leader's immediate notice of every commit.
+
+        Paced watchers would not on a busy node, where they wait for their round anyway. Otherwise a recent watch
+        counts too, since clients that wait for a single event connect only briefly. The node calls this about once per
+        second."""
+        is_busy = self.published_index - self._last_checked_index > _BUSY_ENTRIES_PER_S * (now_s - self._last_checked_s)
+        self._last_checked_s, self._last_checked_index = now_s, self.published_index
+        if is_busy and 0 < self.watcher_count <= sum(fork.paced_watchers for fork in self.forks):
+            return False
         if self.watcher_count or self.watches_started != self._last_watches_started:
             self._last_watches_started, self._active_until_s = self.watches_started, now_s + _RECENT_ACTIVITY_S
         return now_s < self._active_until_s

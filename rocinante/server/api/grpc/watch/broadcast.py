@@ -119,6 +119,7 @@ class WatchBroadcast(Generic[U]):
         self._router = DeletionRouter[BroadcastMember]()
         self._source: NodeWatch | None = None
         """Open while there are members."""
+        self._member_count = 0
         self._index = 0
         self._pacer = RoundPacer(self._send_round)
         self._progress_timer: asyncio.TimerHandle | None = None
@@ -140,6 +141,7 @@ class WatchBroadcast(Generic[U]):
         self._add_member(member, key, reported_index)
         if member.holder is not None:
             self._router.add(member, member.holder)
+        self._change_member_count(1)
         self._pacer.request_round()
         return True
 
@@ -159,11 +161,18 @@ class WatchBroadcast(Generic[U]):
         member.wake()
         del group.members[member]
         self._router.discard(member)
+        self._change_member_count(-1)
         if not group.members:
             del self._groups[group.key]
         if not self._groups and self._source is not None:
             self._source.close()
             self._source = None
+
+    def _change_member_count(self, change: int) -> None:
+        self._member_count += change
+        if self._source is not None:
+            is_paced = self._member_count >= constants.WATCH_OMITTED_SENDS_MAX
+            self._source.paced_watchers = self._member_count if is_paced else 0
 
     def _release_all(self, error: RocinanteError) -> None:
         for group in list(self._groups.values()):
