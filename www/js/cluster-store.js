@@ -25,6 +25,8 @@ const TICK_GAP_MAX_MS = 2000;
 /** Time range of the sparklines. */
 export const WINDOW_MS = 60_000;
 const AVERAGE_WINDOW_MS = 3500;
+/** A node stores a step of its history only during the next one. Until then, the step continues the previous rate. */
+const UNSTORED_STEPS = 2;
 
 /** Samples of per-second rates as {at, entries, flows, keys}, oldest first. Unknown rates are null. */
 class RateSamples {
@@ -44,7 +46,8 @@ class RateSamples {
     if (!metrics) return;
     const oldestAt = this.samples[0]?.at ?? performance.now();
     const sampleTime = (index) => performance.now() - (now - startMs - index * step);
-    const past = Array.from({ length: count }, (_, index) => ({ at: sampleTime(index), entries: metrics.entries_per_second[index], flows: metrics.flows_per_second[index], keys: metrics.keys_per_second[index] }));
+    const readRate = (rates, index) => rates[index] ?? (index >= count - UNSTORED_STEPS ? readRate(rates, index - 1) : null);
+    const past = Array.from({ length: count }, (_, index) => ({ at: sampleTime(index), entries: readRate(metrics.entries_per_second, index), flows: readRate(metrics.flows_per_second, index), keys: readRate(metrics.keys_per_second, index) }));
     this.samples.unshift(...past.filter((sample) => sample.at < oldestAt));
   }
 

@@ -54,7 +54,7 @@ class _Findings(NamedTuple):
     use: BackendUse | None
     """None if it is in service."""
     is_forwarded: bool = False
-    """Whether only gateways and directors serve it, so that the replicated flows have all its connections."""
+    """Whether all its balancers can replicate their connections as flows, which a proxy's agent cannot."""
 
 
 class BackendDirectory:
@@ -271,7 +271,7 @@ class BackendDirectory:
         status = replace(status, backends=tuple(results))
         uses = (find_remaining_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
         kinds = {balancer.report.kind for balancer in service.balancers.values() if balancer.is_live}
-        is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT}
+        is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER}
         return status, [item._replace(is_forwarded=is_forwarded) for item in map(_combine_findings, sources, uses)]
 
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
@@ -338,6 +338,8 @@ def _add_sessions(
                 expiries.record(*key, end_ms)
                 result = replace(result, earliest_end_ms=end_ms)
         elif is_forwarded:
-            result = replace(result, connections=counter.count_forwarded_connections(backend.address).total())
+            connections = counter.count_forwarded_connections(backend.address).total()
+            if connections or FlowRole.ASSIGNMENT not in sources.flow_roles:  # a Python balancer need not write any
+                result = replace(result, connections=connections)
         backends.append(result)
     return replace(status, backends=tuple(backends))

@@ -16,7 +16,7 @@ from typing import Final
 
 from rocinante.client import BackendTracker, Client, FlowAffinity
 from rocinante.errors import RocinanteError
-from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState, service_address, session_flow
+from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, service_address, session_flow
 
 SERVICE: Final = "sample"
 FRONTEND: Final = "127.99.0.80:9443"
@@ -33,6 +33,7 @@ _ACK_BYTES: Final = 60
 
 @dataclass(slots=True)
 class _Visitor:
+    source: str
     session: FlowTuple
     connection: FlowTuple
     departure_s: float
@@ -81,6 +82,7 @@ class SampleBalancer:
 def _create_visitor(now_s: float) -> _Visitor:
     source = f"127.99.1.{random.randint(1, 254)}:{random.randint(32_768, 60_999)}"
     return _Visitor(
+        source,
         session_flow(SERVICE, source),
         FlowTuple.from_text("tcp", source, FRONTEND),
         departure_s=now_s + random.uniform(*VISIT_RANGE_S),
@@ -89,14 +91,15 @@ def _create_visitor(now_s: float) -> _Visitor:
 
 
 def _transfer_data(visitor: _Visitor, backend: Backend) -> FlowRecord:
-    """Advances the visitor's counters, and returns the record of its connection."""
+    """Advances the visitor's counters, and returns the record of its connection, as a gateway would write it."""
     visitor.packets += visitor.packets_per_step
-    # The record has only a name, because a flow with the backend's address would count as another session.
     return FlowRecord(
         visitor.connection,
         TcpState.ESTABLISHED,
         deadline_ms=int(1000 * (time.time() + TTL_S)),
-        backend_name=f"{SERVICE}-{backend.address[-1]}",
+        flags=FlowFlag.NAT_DST,
+        reply=FlowTuple.from_text("tcp", str(backend), visitor.source),
+        backend=backend,
         packets_original=visitor.packets,
         bytes_original=visitor.packets * _ACK_BYTES,
         packets_reply=visitor.packets,

@@ -125,6 +125,29 @@ def test_web_ui_links_to_another_node_when_its_own_is_unreachable(page: DemoPage
         )
 
 
+@pytest.mark.parametrize(
+    ("stored", "lines"),
+    [([5] * 11 + [None], 1), ([5] * 10 + [None] * 2, 1), ([5] * 5 + [None] + [5] * 5 + [None], 2)],
+    ids=["current step", "two steps", "outage"],
+)
+def test_sparkline_joins_history_and_live_rates(page: DemoPage, stored, lines) -> None:
+    page.open()
+    script = """
+        const rates = arguments[0];
+        const load = (name) => import(new URL(name, document.querySelector("script[type=module]").src));
+        return Promise.all([load("cluster-store.js"), load("sparkline.js")]).then(([store, { Sparkline }]) => {
+            const samples = new store.ClusterStore().rates;
+            samples.add(performance.now(), { flows_per_second: 5 });
+            const figures = { entries_per_second: rates, flows_per_second: rates, keys_per_second: rates };
+            samples.backfill({ nodes: [{ id: 1, figures }], first_ms: 0, step_ms: 5000, count: 12, now_ms: 58000 }, 1);
+            const chart = new Sparkline("Flows");
+            chart.draw(samples.samples.map(({ at, flows }) => ({ at, value: flows })), performance.now());
+            return chart.line.getAttribute("d");
+        });
+    """
+    assert page.run_script(script, stored).count("M") == lines
+
+
 def test_sparklines_have_axes_and_aria_label(page: DemoPage) -> None:
     page.open()
     page.wait_text("tiles", "1 min ago")

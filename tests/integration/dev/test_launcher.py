@@ -274,11 +274,16 @@ def test_sample_traffic_is_labeled_and_leaves_a_disabled_backend(start_dev: Call
             return {backend.address for service in services for backend in service.backends if backend.sessions}
 
         wait_until(lambda: len(used_backends()) == 3, "sessions on all backends")
+        wait_until(
+            lambda: all(item.connections == item.sessions for item in client.backends.list("sample")[0].backends),
+            "one connection for each session",
+        )
         client.backends.set_state("127.99.0.1:9000", "disabled")
         wait_until(lambda: used_backends() == {"127.99.0.2:9000", "127.99.0.3:9000"}, "the sessions move")
         connections = [entry.record for entry in client.flows.list(protocol="tcp")]
         assert connections
-        assert all(record.backend_name.startswith("sample-") and record.bytes_reply for record in connections)
+        assert all(str(record.backend).startswith("127.99.0.") and record.bytes_reply for record in connections)
+        assert not any(record.backend_name for record in connections), "the web UI would list each backend twice"
     assert run.end(signal.SIGINT) == 0
     assert run.find_processes() == []
     assert not find_processes_by_command(endpoint)
