@@ -56,4 +56,4 @@ class _TextLoader(yaml.SafeLoader):
 
 
 for _tag in ("bool", "float", "int", "null", "timestamp"):
-    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", yaml.SafeLoader.construct_yaml_str)
+    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda _, node: node.value)
