@@ -127,7 +127,7 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
     "drain",
     "rocinante backend drain 10.0.0.5:8000 --reason 'release 42'",
     "rocinante backend drain 10.0.0.5:8000 10.0.0.6:8000 --service web --wait 1h",
-    "rocinante backend drain 10.0.0.5 --owner release-42 --deadline 30m --wait 35m",
+    "rocinante backend drain 10.0.0.5 --owner release-42 --deadline 2h --wait 125m",
 )
 def drain_backend(
     ctx: typer.Context,

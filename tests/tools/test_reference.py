@@ -65,6 +65,13 @@ def test_every_setting_is_in_reference(surface: Surface) -> None:
     assert not {*in_example, *declared, "controllers.listen", "controllers.wwwroot"} - documented
 
 
+def test_every_service_setting_is_in_reference() -> None:
+    from rocinante.agents.services.config import _SERVICE_KEYS
+
+    cells = re.findall(r"^\| (`.+?) \|", read_sections("configuration.md")["services.yaml"], re.M)
+    assert sorted(re.findall(r"`(\w+)`", " ".join(cells))) == sorted(_SERVICE_KEYS)
+
+
 def test_every_setting_has_description() -> None:
     rows = re.findall(r"^\| `(\w+)` \|(.*)$", (REFERENCE_DIR / "configuration.md").read_text(), re.M)
     assert len(rows) > 60

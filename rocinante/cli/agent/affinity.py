@@ -160,8 +160,8 @@ _CHECK_HELP: Final = """\
 Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
 2. Warnings about cookie settings that lose sessions do not change the status.
 
-With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix.
-
+With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix."""
+SERVICES_HELP: Final = """\
 `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
 starts with a letter. The settings are:
 
@@ -229,7 +229,7 @@ Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."
     "rocinante agent affinity check services.yaml",
     "rocinante agent affinity check services.yaml --nginx nginx-dump.txt",
     cls=OfflineCliCommand,
-    help=_CHECK_HELP,
+    help=f"{_CHECK_HELP}\n\n{SERVICES_HELP}",
 )
 def check_services(
     ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")], nginx: NginxOption = None

@@ -17,6 +17,7 @@ from rocinante.config.model import NO_FILE, ClusterConfig
 from rocinante.config.parsers import OPTION_METADATA_KEY
 from tests.tools.reference.markdown import ROOT, code_block, escape, link, table
 from tests.tools.reference.python_source import list_members, read_docstring
+from tests.tools.reference.services import render_services
 
 EXAMPLE: Final = ROOT / "packaging" / "rocinante.example.yaml"
 _CLUSTER: Final = "artifact.cluster"
@@ -48,9 +49,11 @@ def render() -> Iterator[str]:
     yield (
         "`rocinante config check FILE` reports every error with its line number. The\n"
         "[example file](../../packaging/rocinante.example.yaml) has all settings with their defaults. Agents take\n"
-        f"[command line options](cli.md#rocinante-agent). The sections after `cluster` are keys of `{_CLUSTER}`."
+        "[command line options](cli.md#rocinante-agent) and [`services.yaml`](#servicesyaml).\n"
+        f"The sections from `controllers` to `links` are keys of `{_CLUSTER}`."
     )
     yield from _render_section("artifact", artifact, "", text.splitlines(), dict(collect_options(ClusterConfig)))
+    yield from render_services()
 
 
 def collect_options(cls: type, prefix: str = "") -> Iterator[tuple[str, Option]]:

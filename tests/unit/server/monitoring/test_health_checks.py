@@ -237,9 +237,10 @@ def test_alert_is_raised_if_gateway_failover_would_lose_flows() -> None:
 def test_operations_page_forwards_every_runbook() -> None:
     """Alert rules and clients up to 0.5.0 link to that page, the clients also for the runbooks of newer nodes."""
     text = (ROOT / "docs" / "operations.md").read_text()
-    forwards = dict(re.findall(r"^### (.+)\n\[Runbook\]\(alerts\.md#(.+)\)$", text, re.M))
-    assert [heading.lower().replace(" ", "-") for heading in forwards] == list(forwards.values())
-    assert set(forwards.values()) == anchors(ROOT / "docs" / "alerts.md") - {"alerts-and-recovery", "alerts"}
+    assert set(re.findall(r'<span id="(.+?)">', text)) == anchors(ROOT / "docs" / "alerts.md") - {
+        "alerts-and-recovery",
+        "alerts",
+    }
 
 
 def test_runbooks_are_headings_in_alerts_page() -> None:
