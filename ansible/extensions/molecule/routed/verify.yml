@@ -37,7 +37,7 @@
       vars:
         run_playbook: uninstall.yml
         run_vars: {uninstall_confirm: dc1b}
-        run_prints: ["- Tell the cluster that the host is retired"]
+        run_prints: ["- Report the retirement of the host to the cluster"]
 
     - name: Verify that it attracts no traffic
       ansible.builtin.import_tasks: ../tasks/route.yml

@@ -7,7 +7,7 @@
   vars:
     facts_probe_hosts: "{{ uninstall_informed }}"
 
-- name: Tell the cluster that the host is retired
+- name: Report the retirement of the host to the cluster
   ansible.builtin.command:
     argv: [rocinante, backend, forget, "{{ uninstall_retirement.hostname }}"]
   loop: >-
