@@ -52,7 +52,8 @@ class ServiceMirror(LocalFlowMirror):
         self._joins_at_s = 0.0 if service_address else math.inf
         self._watches = _watches_by_client.setdefault(connection.caller, _ClientWatches())
         self._addresses = self._watches.addresses.setdefault(type(self), set())
-        self._addresses.add(service_address)
+        if service_address:
+            self._addresses.add(service_address)
         super().__init__(connection, selection, columns_only=False, timeout_s=0, merges_changes=True, **options)
 
     @property
@@ -96,7 +97,7 @@ class ServiceMirror(LocalFlowMirror):
                 return False
             watch.add(member)
             self._stream = member
-        if self.closed or self._needs_full_load:  # only the previous stream was told so
+        if self.closed or self._needs_full_load:  # that has closed only the previous stream
             member.close()
         return True
 
