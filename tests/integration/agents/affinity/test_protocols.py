@@ -103,6 +103,10 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, t
     if protocol is not Protocol.HTTPS:
         return
 
+    wait_until(
+        lambda: any(item.gets_new_sessions for item in client.backends.list("web")[0].backends),
+        "the check that follows the enable, which must still see the valid certificate",
+    )
     (backend,) = backends.values()
     requests = len(backend.hosts)
     foreign = CertificateAuthority(tmp_path / "foreign", "foreign")
