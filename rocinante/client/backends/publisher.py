@@ -1,4 +1,4 @@
-"""Writes a balancer's report on one service when it changes, and repeats it as a sign of life.
+"""Writes a balancer's report on one service when it changes, and repeats it as a heartbeat.
 
 The thread `backend-report` serves all services of a client, and combines the records that are due into one write."""
 
@@ -232,7 +232,7 @@ def _publish_all(publishers: Sequence[StatusPublisher]) -> float:
 
 
 def _put_together(flows: FlowTableClient, group: Sequence[tuple[_Writes, _Write]]) -> None:
-    """Repeats the writes separately after a refusal, which may concern only one of them."""
+    """Repeats the writes separately after a refusal, which may affect only one of them."""
     records = [record for _, write in group for record in write.records]
     try:
         flows.put(records, ttl=group[0][1].lifetime_s, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)

@@ -22,7 +22,7 @@ def format_sysctls(listeners: Iterable[str]) -> str | None:
 
 
 def list_binding_warnings(planned: Files) -> list[str]:
-    """Names a setting that was made by hand, probably for the operator's own listeners."""
+    """Names a value that was set manually, probably for the operator's own listeners."""
     return [
         f"{name} is 1 only until the next boot. If the proxy listens on a virtual address, set it in /etc/sysctl.d"
         for name in ("net.ipv4.ip_nonlocal_bind", "net.ipv6.ip_nonlocal_bind")
