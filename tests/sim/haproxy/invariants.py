@@ -51,8 +51,8 @@ class AckChecker:
     """A `PeerObserver` that checks that each entry that an agent acknowledges was written to a cluster after HAProxy
     used it.
 
-    The exceptions are listed in `docs/haproxy.md` under "What does not survive". `QuiescentChecker` checks that HAProxy
-    receives the cluster's entries."""
+    The exceptions are listed in `docs/internals/agents.md` under "Limits of convergence". `QuiescentChecker` checks
+    that HAProxy receives the cluster's entries."""
 
     def __init__(self, scheduler: Scheduler, balancer: SimulatedBalancer, site: FakeStickCluster) -> None:
         self._scheduler, self._balancer, self._site = scheduler, balancer, site

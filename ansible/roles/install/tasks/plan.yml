@@ -33,7 +33,7 @@
     fail_msg: >-
       Nothing was done. {{ inventory_hostname }} has {{ install_version }}, and {{ install_label }} is {{ install_new_version }}, which is
       older and cannot read the data that {{ rocinante_datacenter }} now has. Set rocinante_package in the inventory to
-      the package that the nodes run. To downgrade anyway, see docs/install.md, Upgrades
+      the package that the nodes run. To downgrade anyway, see docs/upgrades.md
     quiet: true
   when: install_is_older
   vars:
@@ -63,7 +63,7 @@
     fail_msg: >-
       Nothing was done. {{ inventory_hostname }} and its datacenter have {{ install_current_versions | join(', ') }}, and {{ install_label }} is
       {{ install_new_version }}, which skips release {{ install_skipped | join(', ') }}. Only nodes of consecutive releases work together: run
-      upgrade.yml for all nodes with each release in turn (docs/install.md, Upgrades)
+      upgrade.yml for all nodes with each release in turn (docs/upgrades.md)
     quiet: true
 
 - name: Get the start time of the node # noqa: command-instead-of-module  (the module has no such output)

@@ -64,7 +64,7 @@
           {{ inventory_hostname }}
           {% if not install_is_replaced %}still has {{ install_before }}.
           {% elif install_cluster_upgraded %}keeps {{ install_new_version }}: the cluster version was upgraded, so {{ install_before }} can no
-          longer read the data (docs/install.md, Upgrades).
+          longer read the data (docs/upgrades.md).
           {% elif not install_previous.stat.exists %}cannot roll back to {{ install_before }}: copy that package to {{ install_previous_file }}.
           {% elif install_dpkg is failed %}could not roll back to {{ install_before }}.
           {% else %}was rolled back to {{ install_before }}.{% endif %}
