@@ -13,6 +13,7 @@ from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, Rocina
 from rocinante.raft.types import ConfigChange, MembershipConfig, ProposalDropped, RaftRole
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.constants import FINAL_SNAPSHOT_ENTRIES_MIN
 from tests.integration.node.helpers import (
     CAMPAIGN_LOG_TEXT,
     FAST_TIMERS,
@@ -230,3 +231,25 @@ def test_only_leader_rejects_duplicate_member(
     core: Any = StubRaftCore(role)
     with pytest.raises(error_type):
         membership.propose_add(core, ClusterMember(identifier, "node2", "127.0.0.1", 36000, 9000), voter=False)
+
+
+def test_removed_node_detects_removal_after_restart_from_snapshot(tmp_path: Path) -> None:
+    """The snapshot replaces the log entry that removed the node, so only its peers can tell it."""
+    with Cluster(tmp_path) as cluster:
+        cluster.start()
+        put_entries(cluster, FINAL_SNAPSHOT_ENTRIES_MIN + 100, prefix="members/snapshot")
+        removed = cluster.wait_leader()
+        remaining = other_nodes(cluster, removed)
+        removed_id = get_node_id(cluster, removed)
+        expected = {f"node{number}": "voter" for number in remaining}
+        change_membership(cluster, lambda client: client.cluster.remove(removed_id), expected, remaining)
+        wait_log(cluster, removed, "was removed from the cluster", 0)
+        assert cluster.stop(removed) == 0
+        assert "saved snapshot" in log_since(cluster, removed, 0).partition("was removed from the cluster")[2]
+        offset = log_size(cluster, removed)
+        cluster.start(removed, wait=False)
+        wait_log(cluster, removed, "was removed from the cluster", offset)
+        cluster.wait_until(
+            lambda: "removed from the cluster" in str(cluster.statuses().get(removed, {}).get("not_ready_reason")),
+            "the restarted node reports its removal",
+        )

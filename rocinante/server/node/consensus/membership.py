@@ -161,7 +161,9 @@ class MembershipManager:
         if index < commit:
             return
         self._removal_confirmed_by.add(peer)
-        if self._node_id in self._config.members:
+        # A node that starts from a snapshot taken after its removal never applies the entry that removed it.
+        has_startup_config = bool(self._config.members) and not self.last_change_index
+        if self._node_id in self._config.members or has_startup_config:
             self.on_removed()
 
     def is_removal_confirmed(self) -> bool:
