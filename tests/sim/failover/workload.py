@@ -41,6 +41,8 @@ class Workload:
         """The sites that get traffic."""
         self.restarted: set[str] = set()
         """Sites that may not know the clocks of the others."""
+        self.slow_wiped_site = ""
+        """A site with an empty disk and a slow clock, until it has reached all others."""
         self._connections: dict[Item, str] = {}
         """Live connection → the site that handles it."""
         self._tuples: dict[Item, FlowTuple] = {}
@@ -192,6 +194,10 @@ class Workload:
         scheduler.count(f"{kind}: {operation}", len(items))
         for item, write in writes.items():
             write.knows_clocks = knows_clocks
+            if kind is ItemKind.STICK and is_end and site.name == self.slow_wiped_site:  # T3 needs the fastest clock
+                puts = [other for other in item.writes.values() if not other.is_end]
+                if any(put.site != site.name for put in puts):  # that site reissues the entry with its current data
+                    write.past -= {put.version for put in puts}
             self._oracle.record_acknowledgment(item, write)
         if kind is not ItemKind.KEY and self._random.random() < CONFIRM_PROBABILITY:
             other = self._random.choice([name for name in self._sites if name != site.name])
