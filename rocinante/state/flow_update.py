@@ -294,7 +294,9 @@ class _FlowUpdater:
                 is_renewed = self._is_renewal and live[key] is not None and key not in written
                 (renewed if is_renewed else written)[key] = value
                 live[key] = None if is_past(value, self._now_ms) else StoredFlow(self._origin, key, value)
-        if not self._write_batches(_encode_batches(written, explicit), _encode_batches(renewed, explicit)):
+        is_live_as_written = self._write_batches(_encode_batches(written, explicit), _encode_batches(renewed, explicit))
+        # A record that is written with a past deadline can uncover another origin's.
+        if not is_live_as_written or not all(map(live.get, explicit)):
             live = {key: self._get_live_record(key) for key in live}
         return bytes(applied), _pack_live_records(info.kind, keys, live)
 

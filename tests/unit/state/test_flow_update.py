@@ -203,3 +203,11 @@ def test_random_updates_match_model(seed, monkeypatch):
         assert [(applied, record) for applied, _, record in results] == expected
     assert any(vectorized)
     assert not all(vectorized)
+
+
+@pytest.mark.parametrize("count", [1, 100])
+def test_write_with_past_deadline_returns_the_live_record_of_another_origin(count):
+    cluster = new_cluster()
+    put(cluster, "dc1", *ipv4_flows(count, backend=A))
+    expired = ipv4_flows(count, deadline_ms=NOW_MS - 1, backend=B)
+    assert result_backends(apply_update(cluster, CLAIM._replace(existence=ANY), expired)) == {(True, A)}
