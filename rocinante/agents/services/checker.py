@@ -80,8 +80,12 @@ class BackendChecker:
 
     def _start_check(self, backend: Backend, kind: CheckKind, check: HealthCheckConfig) -> asyncio.Task[CheckResult]:
         async def run() -> CheckResult:
+            started_s = time.monotonic()
             try:
                 result = await self._check(backend, check)
+                record = self._pool.records.get(backend)
+                if result.is_failure and record is not None and record.recovered_s > started_s:
+                    result = await self._check(backend, check)  # the result may be from the outage that has just ended
             finally:
                 del self._running[backend, kind]
             self._pool.record_checks({backend: result}, kind, _read_clocks())

@@ -17,6 +17,7 @@ REGRESSION_SEEDS = (
     91260271,  # a host that is cut off counts the failures of a backend whose drain may have ended
     91260311,  # a deadline does not report zero sessions while a host has unstored ones
     91260497,  # an agent without saved state finds the connections to a backend that has left DNS
+    578344297,  # a connection attempt from before a recovery moves no session
     88200123,  # the vote of a crashed observer does not extend `moveAfter`
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
     1202163555,  # a lease starts with the response to a request that waited for a verdict

@@ -128,3 +128,25 @@ async def test_drain_status_is_no_failure(listener):
     result = await check
     assert result.outcome is CheckOutcome.DRAINING
     assert not result.is_failure
+
+
+@on_event_loop
+async def test_connection_attempt_from_before_a_recovery_does_not_fail_the_backend_again(monkeypatch):
+    backend = Backend("10.0.0.5", 80)
+    pool = Host(backend).pool
+    backend_checker = BackendChecker(pool, CheckPacer(), list)
+    attempts = 0
+
+    async def check(*_):
+        nonlocal attempts
+        attempts += 1
+        if attempts > 2:
+            return PASSED
+        if attempts == 2:  # the network returns while this attempt waits for its timeout
+            await backend_checker.run_round(pool.list_own())
+        return CheckResult(CheckOutcome.UNREACHABLE, "no response")
+
+    monkeypatch.setattr(checker, "check_backend", check)
+    assert not await backend_checker.accepts_connections(backend)
+    assert await backend_checker.accepts_connections(backend)
+    assert pool.records[backend].failure is None
