@@ -358,6 +358,8 @@ def _print_drained(ctx: typer.Context, request: _Request, result: BackendChanges
     lines += [f"excluded: {name}" for name in outcome.excluded]
     lines += [f"not excluded, because nothing has that name: {name}" for name in outcome.unmatched_exclusions]
     print_result(ctx, document, lines)
+    if any(connections.values()):
+        typer.echo("Connections through a proxy can stay open until you stop the backend.", err=True)
 
 
 def _add_counts(counts: Sequence[int | None]) -> int | None:

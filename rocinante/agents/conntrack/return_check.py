@@ -99,5 +99,5 @@ class ReturnPathCheck:
         address = format_address(self._own[len(backend.address)])
         return (
             f"{backend.host} responds to this host, but not to its return address {address}: "
-            f"add a route for {address} to this gateway, and allow that source in the firewalls"
+            f"add a route for {address} to this gateway or start BGP, and allow that source in the firewalls"
         )

@@ -164,6 +164,7 @@ def test_wait_shows_what_remains_and_warns_once(service):
     assert max(map(len, result.err.splitlines())) <= 120
     assert "its deadline is 2" in result.err
     assert "cannot end before 2" in result.err
+    assert "except by its deadline" in result.err
     assert result.err.count("warning") == result.err.count("does not count open connections") == 1
 
 
@@ -225,6 +226,7 @@ def test_deadline_ends_wait_and_reports_what_was_cut(service, cli):
     result = service.run(*arguments, "--wait", "1m")
     assert "has not confirmed" in result.err
     assert result.text == f"{A} is disabled in {service.name}: its deadline cut 1 session and 2 connections\n"
+    assert "stay open until you stop the backend" in result.err
     document = service.run_json(*arguments, "--wait", "1m")
     expected = {"state": "disabled", "changed": False, "safe_to_stop": False, "cut_sessions": 1, "cut_connections": 2}
     assert document.items() >= expected.items()
