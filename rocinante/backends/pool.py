@@ -361,6 +361,8 @@ class BackendPool:
             elif record.failure is None and (backend not in self.verdicts or verdict != record.verdict):
                 requested.append(backend)
             record.verdict = verdict or NO_FAILURE
+            if record.failure and record.failure.has_unknown_start and record.verdict.moves_sessions:
+                record.failure.held_until_s = record.failure.since_s  # `moveAfter` began before this host's first check
         self.verdicts = verdicts
         self.is_connected = True
         self._is_alone = is_alone

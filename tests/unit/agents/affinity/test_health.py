@@ -318,3 +318,12 @@ def test_only_hosts_with_the_same_backends_and_check_share_a_group():
     assert len({compute_check_group(host.pool) for host in same}) == 1
     assert len({compute_check_group(host.pool) for host in same + different}) == 4
     assert compute_check_group(Host(A, check=None).pool) == 0
+
+
+def test_host_that_meets_a_dead_backend_during_move_after_follows_the_verdict():
+    host = Host(A, B, move_after_s=60)
+    host.hear({A: DOWN._replace(holds_sessions=True)})
+    host.check("r+", times=5)
+    assert host.list_moved() == []
+    host.hear({A: DOWN})
+    assert host.list_moved() == [A]
