@@ -35,7 +35,7 @@ class ServiceListings:
         self._store = store
         self.published: set[Backend] = set()
         self._known: dict[FlowTuple, Backend] = {}
-        """This host's own backends, and the guests whose listing existed in the last round."""
+        """The pool's backends. A guest's listing may be missing briefly, until another host writes it again."""
 
     async def update(self) -> None:
         """Deletes, writes and renews this host's listings, and looks for those of its guests."""
@@ -62,12 +62,7 @@ class ServiceListings:
             self._pool.record_listing(guest.backend, time.monotonic(), exists=exists, renews=renews)
 
     def update_index(self) -> None:
-        records = self._pool.records.values()
-        self._known = {
-            self._get_flow(record.backend): record.backend
-            for record in records
-            if not (record.is_guest and record.absences)
-        }
+        self._known = {self._get_flow(backend): backend for backend in self._pool.records}
 
     async def find(self, listing: FlowTuple) -> Backend | None:
         """Returns the backend of a listing, if any host has published it. Raises Unavailable."""

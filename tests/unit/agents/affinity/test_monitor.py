@@ -257,3 +257,16 @@ async def test_lookup_of_a_session_counts_as_use_of_its_backend(world):
     async with world.run(A, B) as monitor:
         assert await SessionService(monitor.pool.config, world.store, monitor).look_up(session_flow("web", "ann")) == B
         assert monitor.pool.records[B].is_used
+
+
+@on_event_loop
+async def test_cookie_finds_a_guest_while_its_listing_is_briefly_missing(world, monkeypatch):
+    monkeypatch.setattr("rocinante.agents.services.constants.LISTING_INTERVAL_S", 3600)
+    async with world.run(A) as monitor:
+        assert await monitor.is_member(C)
+        world.store.find.return_value = None
+        await monitor.listings.update()
+        assert await monitor.listings.find(listing_flow("web", C)) == C
+        while C in monitor.pool:
+            await monitor.listings.update()
+        assert await monitor.listings.find(listing_flow("web", C)) is None
