@@ -105,7 +105,7 @@ class Liveness:
             (start_s, end_s)
             for (_, recovered_s), (start_s, end_s) in pairwise([(0.0, begin_s), *spans])
             if max(begin_s, recovered_s) + ROUND_S < start_s < min(end_s, asked_s - 1.0) - ROUND_S
-            and host.failing[server].find_start(start_s) < min(end_s, asked_s - 1.0)
+            and recovered_s <= host.failing[server].find_start(start_s) < min(end_s, asked_s - 1.0)
         ]
         return (
             len(failures) >= _FLAP_FAILURES

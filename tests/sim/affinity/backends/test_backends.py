@@ -18,6 +18,9 @@ REGRESSION_SEEDS = (
     91260311,  # a deadline does not report zero sessions while a host has unstored ones
     91260497,  # an agent without saved state finds the connections to a backend that has left DNS
     578344297,  # a connection attempt from before a recovery moves no session
+    900047,  # a host that takes turns misses a recovery at the start of an outage, and counts one failure
+    900181,  # a host that meets a failed backend during `moveAfter` does not extend it
+    900184,  # a first visitor keeps a backend that is being removed one host at a time
     88200123,  # the vote of a crashed observer does not extend `moveAfter`
     1202163550,  # an address that failed while it was missing from DNS is no longer flapping
     1202163555,  # a lease starts with the response to a request that waited for a verdict
