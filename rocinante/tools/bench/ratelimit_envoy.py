@@ -128,7 +128,7 @@ class EnvoyProcess(ServiceProcess):
             return bool(matches)
 
         wait_until(has_latency_histogram, "Envoy reports its rate limit latency", _STATS_POLL_S)
-        return float(matches[0])
+        return max(1.0, float(matches[0]))  # Envoy records any time below 1 ms as 0
 
     def _query_admin(self, path: str) -> str:
         """Returns the response to a GET on Envoy's admin interface, or "" if Envoy does not respond or is not ready."""
