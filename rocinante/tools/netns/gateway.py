@@ -28,6 +28,7 @@ _NFTABLES_RULES: Final = """
 table inet gateway {
  chain input {
   type filter hook input priority 0; policy accept;
+  ct state invalid socket wildcard 0 accept
   ct state invalid drop
   iifname "wan0" ip daddr 10.2.0.1 ct state new drop
   iifname "wan0" ip6 daddr fd00:2::1 ct state new drop

@@ -11,6 +11,7 @@
           table inet gateway {
             chain input {
               type filter hook input priority 0; policy accept;
+              ct state invalid socket wildcard 0 accept
               ct state invalid drop
             }
             chain forward {
