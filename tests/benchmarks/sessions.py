@@ -19,6 +19,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import chdir
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 from unittest import mock
@@ -161,7 +162,7 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
         yield start("issued cookie", "current-caddy")
         yield start("with --keepalive", "current-caddy", options=["--keepalive"])
     kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
-    with mock.patch.object(generated, "generate", generated.generate_with_previous_release):
+    with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
         proxy = start_generated(site, kind, previous, "learned" if row == "learned" else "issued")
     yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 

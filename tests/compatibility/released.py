@@ -27,10 +27,20 @@ COMMITS: Final = {
     "0.6.0": "f14024905bcf2094e98772703ab8279a6a817d41",
     "0.7.0": "033195267ac5d9b0bf37d0a4eda2b6926dea29b8",
     "0.8.0": "f2d00357e4c4a7bca4cfe5e1250641eb61e82c98",
+    "0.9.0": "df74553ecff50689a6cb44977c85df1e208a60c4",
 }
 """Maps each release to the commit that it was built from, oldest first."""
 PREVIOUS_RELEASE: Final = list(COMMITS)[-1]
-CLUSTER_VERSIONS: Final = {"0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 5, "0.6.0": 6, "0.7.0": 7, "0.8.0": 8}
+CLUSTER_VERSIONS: Final = {
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 5,
+    "0.6.0": 6,
+    "0.7.0": 7,
+    "0.8.0": 8,
+    "0.9.0": 8,
+}
 """Maps each release to the highest cluster version that it supports."""
 HELD_RELEASE: Final = [name for name, number in CLUSTER_VERSIONS.items() if number < LATEST_CLUSTER_VERSION.number][-1]
 """The last release with an older cluster version. Only an upgrade that raises the cluster version can be held."""

@@ -1,4 +1,4 @@
-"""Runs the deployment script of the previous release's manual, with that release's files for HAProxy and nginx."""
+"""Runs the deployment script of a release's manual, with that release's files for HAProxy and nginx."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import re
 import subprocess
 import sys
 from contextlib import chdir
+from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from rocinante.client import Client
-from tests.compatibility.released import PREVIOUS_RELEASE, export_release, extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, defer_old_releases, export_release, extract_release
 from tests.integration.agents.affinity import generated, harness
 from tests.integration.agents.affinity.harness import Site, load_recipe, send, web_service
 from tests.support.cluster import Cluster
@@ -22,15 +24,22 @@ from tests.support.tools import requires
 pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeout(400)]
 
 
-@pytest.fixture
-def previous_files(tmp_path, monkeypatch):
-    """Makes the harness use the manual and the generator of the previous release."""
-    export_release(PREVIOUS_RELEASE, tmp_path, "docs")
-    monkeypatch.setattr(harness, "MANUALS", [tmp_path / "docs" / f"{name}.md" for name in ("sessions", "backends")])
-    monkeypatch.setattr(generated, "generate", generated.generate_with_previous_release)
+@pytest.fixture(params=defer_old_releases("0.8.0", PREVIOUS_RELEASE))
+def release(request, tmp_path, monkeypatch):
+    """Makes the harness use the manual and the generator of a release, and returns its version."""
+    export_release(request.param, tmp_path, "docs")
+    pages = (tmp_path / "docs" / page.name for page in harness.MANUALS)
+    monkeypatch.setattr(harness, "MANUALS", [page for page in pages if page.exists()])
+    monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, request.param))
+    return request.param
 
 
-def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(previous_files, tmp_path_factory):
+def has_connections(pid, ports):
+    processes = psutil.Process(pid), *psutil.Process(pid).children()
+    return any(item.raddr and item.raddr.port in ports for each in processes for item in each.net_connections())
+
+
+def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(release, tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("nodes"), 1) as cluster, Site(tmp_path_factory.mktemp("site")) as site:
         cluster.start()
         cluster.wait_leader()
@@ -44,7 +53,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(pre
             haproxy = site.start_haproxy(checks, peer_port, [app.port for app in apps])
             return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
 
-        with chdir(extract_release(PREVIOUS_RELEASE)):
+        with chdir(extract_release(release)):
             nginx, agent, haproxy, checks = add_hosts()
         wait_until(lambda: [item.balancers for item in client.backends.list()] == [2])
         first = send(nginx.port).headers
@@ -55,9 +64,12 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(pre
         new_nginx, *_ = add_hosts()
         for proxy in nginx, new_nginx:
             assert send(proxy.port, "/", cookie).headers["X-Served-By"] == first["X-Served-By"]
-        wait_until(lambda: client.backends.list()[0].balancers > 4, poll_s=0.2)
+        if release == "0.8.0":  # its agents had other IDs, so they count twice until they are silent
+            wait_until(lambda: client.backends.list()[0].balancers > 4, poll_s=0.2)
         wait_until(lambda: client.backends.list()[0].balancers == 4, poll_s=0.5)
 
+        # The hosts share a kernel, so the retired agent would take the other proxy's idle connections for its own.
+        wait_until(lambda: not has_connections(new_nginx.process.pid, {app.port for app in apps}), poll_s=0.2)
         nginx.kill()
         haproxy.stop()
         for process in agent, checks:

@@ -21,15 +21,9 @@ SUITES: Final = ("unit/flows", "integration/client", "integration/rest", "integr
 CURRENT_DIRECTORIES: Final = ("rocinante", "www", "proto")
 CURRENT_HELPERS: Final = ("tests/support/local_node.py", "tests/support/local_links.py")
 """The in-process node, which implements internal interfaces."""
-MOVED_MODULES: Final = {
-    "rocinante.formats.backend_records": "rocinante.backends.records",
-    "rocinante.formats.backend_votes": "rocinante.backends.votes",
-}
+MOVED_MODULES: Final[dict[str, str]] = {}
 """The internal modules with which those tests build their input. Empty the list after a release."""
-EXCLUDED: Final[dict[str, str]] = {
-    "integration/rest/test_real_node.py::test_node_metrics_match_reference_and_have_help_texts": "rejects new metrics",
-    "integration/cli/test_backend.py::test_wait_shows_what_remains_and_warns_once": "has the wording of the progress",
-}
+EXCLUDED: Final[dict[str, str]] = {}
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
 

@@ -17,7 +17,7 @@ import pytest
 from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.cli.main import run
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
-from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
+from tests.compatibility.released import extract_release
 from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.affinity.harness import NGINX_MODULES, Agent, Proxy, Site, load_recipe
 from tests.support.ports import free_port
@@ -34,9 +34,9 @@ def generate(services: Path, *arguments: str) -> str:
     return output.buffer.getvalue().decode()
 
 
-def generate_with_previous_release(services: Path, *arguments: str) -> str:
+def generate_with_release(version: str, services: Path, *arguments: str) -> str:
     command = [sys.executable, "-m", "rocinante", "agent", "affinity", "config", f"--services={services}", *arguments]
-    return subprocess.check_output(command, cwd=extract_release(PREVIOUS_RELEASE), text=True)
+    return subprocess.check_output(command, cwd=extract_release(version), text=True)
 
 
 def find_current(program: str) -> str:
