@@ -74,14 +74,15 @@ ALLOWED = {
     "client": "backends flows native net ratelimit stick_tables tables",
     "agents": "backends client config flows native net ratelimit stick_tables tables",
     "agents.affinity": "agents backends client config flows net",
+    "agents.gateway": "agents backends client flows",
     "kubernetes": "client config",
     "tools.dev": "agents client config flows",
     "tools.netns": "agents",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents agents.affinity backends client config flows kubernetes native net net.ca ratelimit server.auth "
-        "server.daemon server.node stick_tables tools.bench tools.dev tools.netns"
+        "agents agents.affinity agents.gateway backends client config flows kubernetes native net net.ca ratelimit "
+        "server.auth server.daemon server.node stick_tables tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",
 }

@@ -11,8 +11,8 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
     return mutant(
         name,
         "a rule of the gateway's data plane",
-        (f"agents/conntrack/{module}.py", old, new),
-        script=f"tests/unit/agents/conntrack/test_balancing.py::{test}",
+        (f"agents/gateway/{module}.py", old, new),
+        script=f"tests/unit/agents/gateway/test_balancing.py::{test}",
     )
 
 

@@ -13,14 +13,7 @@
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
-| balancing_agent, prerequisites | the agent with `--services`; what the host must provide for it |
-| data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; telling both ends |
-| buckets, ruleset | which client gets which backend; the rules for that |
-| nftables, nftables_socket | their table in the kernel; its netlink messages |
-| return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
-| upkeep, strays | the thread that maintains those; when a connection without an entry is reset |
-| announcements, announcer | which routes the gateway should attract; the process that gives them to a routing daemon |
-| addresses, routes, sysctl | the host's IP addresses; its routes; kernel settings |
+| addresses, sysctl | the host's IP addresses; kernel settings |
 """
 
 __all__: list[str] = []

@@ -84,51 +84,5 @@ POLICY_CHECK_BATCH_SIZE: Final = 256
 POLICY_CHECK_INTERVAL_S_MIN: Final = 1.0
 POLICY_CHECK_INTERVAL_S_MAX: Final = 10.0
 """Upper and lower limits of the interval between checks of an entry that has a policy timeout."""
-PREREQUISITES_INTERVAL_S: Final = 1.0
-"""Interval at which an agent with `--services` checks the host's settings."""
-NFT_TIMEOUT_S: Final = 60.0
-"""Time limit of one run of `nft`."""
-NFTABLES_EVENTS_BUFFER_BYTES: Final = 8 * MIB
-"""Size of the socket receive buffer for changes of any nftables table. On overflow, the agent replaces its own."""
-FILTERED_FLUSHES_MAX: Final = 8
-"""Maximum number of filtered flushes for one cut. Each walks the whole table, so more are slower than deletions."""
-DELETIONS_PER_SEND: Final = 1_024
-"""Number of deletions in one system call of a cut. They fit into a socket's default send buffer."""
-RESET_CONNECTIONS_MAX: Final = 1_000_000
-"""Maximum number of cut TCP connections that wait for their probe, and of those whose packets get a reset."""
-RESET_RETENTION_S: Final = 900
-"""Time after a cut during which the packets of the connection get a reset."""
-RESET_PAUSES_S: Final = (1, 1, 1, 2, 2, 4, 4, 4, 8, 8, 16, 32, *[60] * 13)
-"""The pauses between the probes for one end of a cut connection. They last almost `RESET_RETENTION_S`."""
-RESET_REPEATS_PER_S: Final = 10_000
-"""Maximum rate of repeated probes, so that a large cut does not delay replication."""
-RESET_BUFFER_BYTES: Final = 32 * MIB
-"""Size of the send buffer for probes. Those for a dead host use it until the neighbor lookup fails."""
-STRAYS_MAX: Final = 65_536
-"""Maximum number of connections without an entry that the kernel remembers, per address family."""
-STRAY_WAIT_S: Final = 30
-"""Time for which a synchronized gateway waits for the entry of a connection before it resets the client."""
-STRAY_RETENTION_S: Final = 130
-"""Time for which such a connection is remembered. It exceeds the longest pause between TCP's retransmissions."""
-LINK_LAG_MS_MAX: Final = 5_000
-"""Lag of a link beyond which the gateway does not count as synchronized."""
-UPKEEP_INTERVAL_S: Final = 1.0
-UPKEEP_TIMEOUT_S: Final = 1.0
-"""The pause between the rounds of upkeep.py, and the time limit of each of its requests and tests."""
-RETURN_ADDRESSES_MAX: Final = 256
-RETURN_PORTS: Final = range(1_024, 65_536)
-"""The source ports of a return address. Without a range, clients with a low port would share a few hundred."""
-RETURN_PORTS_USED_MAX: Final = 58_000
-"""Number of them in use for one backend at which they count as exhausted. The kernel tries only some ports for a new
-flow, so it fails before all are taken."""
-RETURN_TEST_BACKENDS: Final = 8
-"""Number of backends whose return path is tested in one round."""
-RETURN_TEST_FAILURES: Final = 3
 ONE_WAY_IDLE_TIMEOUT_S: Final = 200
 """Remaining timeout at which an entry with unacknowledged data, for which the kernel allows 300 s, is extended."""
-ANNOUNCED_ROUTES_TABLE: Final = 167
-ANNOUNCE_INTERVAL_S: Final = 0.2
-ANNOUNCE_VERIFY_INTERVAL_S: Final = 5.0
-"""The intervals at which `announce` reads the agent's list, and the routing table."""
-MISSING_RULES_GRACE_S: Final = 3.0
-"""Time that a running agent gets to restore its rules before the routes are withdrawn."""

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
-from rocinante.agents.conntrack.constants import ANNOUNCED_ROUTES_TABLE, TAKEOVER_TIMEOUT_S
+from rocinante.agents.conntrack.constants import TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
 from rocinante.agents.errors import AgentError
+from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE
 from rocinante.agents.state_directory import claim_state_directory
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
@@ -178,7 +179,7 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     them, or print one line per error and exit with status 2. `rocinante agent affinity check --help` lists the
     settings."""
     from rocinante.agents.balancer.config import load_balanced_services
-    from rocinante.agents.conntrack.data_plane import explain_unsupported
+    from rocinante.agents.gateway.data_plane import explain_unsupported
 
     names = list(load_balanced_services(file, explain_unsupported))
     print_result(ctx, {"valid": True, "services": names}, f"valid; TCP and UDP services: {', '.join(names) or 'none'}")
@@ -194,7 +195,7 @@ def announce(
     While the gateway can serve, the table has its listen addresses and its return address with the metric 1, or 2 on a
     VRRP standby. The other gateways' return addresses have 3. All have 4 until the gateway has received the others'
     flows. The command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
-    from rocinante.agents.conntrack.announcer import announce_routes
+    from rocinante.agents.gateway.announcer import announce_routes
 
     try:
         announce_routes(control or default_socket_path("conntrack"), table, print_error)

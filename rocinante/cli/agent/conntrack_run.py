@@ -11,13 +11,13 @@ from typing import Any
 from rocinante.agents.balancer.agent import BalancingAgent
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.balancing_agent import BalancingGatewayAgent
 from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection
 from rocinante.agents.conntrack.constants import REPORT_INTERVAL_S
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
-from rocinante.agents.conntrack.return_addresses import parse_return_address
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
+from rocinante.agents.gateway.agent import BalancingGatewayAgent
+from rocinante.agents.gateway.return_addresses import parse_return_address
 from rocinante.agents.runner import Agent
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent.groups import check_zone_collision, format_location

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.agents.conntrack.constants import ANNOUNCED_ROUTES_TABLE
+from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE
 from tests.e2e.demo import transfer
 from tests.e2e.demo.scenes import FailoverResult, Transfer, TransferSpec, watch_failover
 from tests.e2e.layer4.routed_lab import RoutedLab

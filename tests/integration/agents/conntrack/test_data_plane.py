@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.data_plane import NftablesDataPlane
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable
-from rocinante.agents.conntrack.nftables import NftablesTable
-from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.data_plane import NftablesDataPlane
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance
 from rocinante.tools.netns.network import NamespaceHost

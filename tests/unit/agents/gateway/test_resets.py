@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rocinante.agents.conntrack.constants import RESET_RETENTION_S
-from rocinante.agents.conntrack.strays import StrayTracker, are_links_current
-from rocinante.agents.conntrack.tcp_reset import Probe, ProbeSchedule
+from rocinante.agents.gateway.constants import RESET_RETENTION_S
+from rocinante.agents.gateway.strays import StrayTracker, are_links_current
+from rocinante.agents.gateway.tcp_reset import Probe, ProbeSchedule
 from rocinante.formats.datacenter_links import LinkState, LinkView
 
 PROBE = Probe(bytes(4), bytes(4), 1, 2)

@@ -20,8 +20,9 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.constants import FINAL_FLUSH_S
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.gateway import constants
 
 PROBE_SEQUENCE: Final = 0x526F6369
 _SEGMENT: Final = struct.Struct(">HHIIBBHHH")
@@ -108,7 +109,7 @@ class ResetSender:
         """Sends the queued probes for a limited time, and closes the sockets."""
         self._is_closed = True
         self._wakeup.set()
-        self._thread.join(constants.FINAL_FLUSH_S)
+        self._thread.join(FINAL_FLUSH_S)
         for sock in self._sockets.values():
             sock.close()
 

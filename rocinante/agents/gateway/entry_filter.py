@@ -14,11 +14,13 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack import constants, netlink, netlink_requests
+from rocinante.agents.conntrack import netlink, netlink_requests
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
 from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, CT_NEW, ConntrackEntry, EntryDecoder
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested
 from rocinante.agents.errors import AgentError
+from rocinante.agents.gateway import constants
 
 _CTA_FILTER: Final = 25
 _SOURCE_ADDRESS: Final = 0x01
@@ -95,7 +97,7 @@ class FilteredTable:
             raise DataPlaneError(f"cannot delete conntrack entries: {error.strerror}") from None
         while True:
             try:
-                errors.update(code for code, _ in netlink.iter_errors(self._socket.recv(constants.DATAGRAM_BYTES)))
+                errors.update(code for code, _ in netlink.iter_errors(self._socket.recv(DATAGRAM_BYTES)))
             except BlockingIOError:
                 return errors
             except OSError as error:
@@ -111,7 +113,7 @@ class FilteredTable:
                     sock.send(encode_filter_request(CT_GET, netlink.DUMP, family, item))
                     with suppress(BlockingIOError):  # each read makes the kernel queue the next datagram
                         while True:
-                            datagrams.append(sock.recv(constants.DATAGRAM_BYTES))
+                            datagrams.append(sock.recv(DATAGRAM_BYTES))
                     _check_dump_end(datagrams[-1] if datagrams else b"")
         except (AgentError, OSError, netlink.MalformedMessage) as error:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None

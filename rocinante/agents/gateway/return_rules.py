@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack.constants import RETURN_PORTS
+from rocinante.agents.gateway.constants import RETURN_PORTS
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Protocol
 from rocinante.flows import Backend, format_address

@@ -10,17 +10,17 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.data_plane import NftablesDataPlane
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.conntrack.nftables_socket import NftablesSocket
-from rocinante.agents.conntrack.return_addresses import KnownReturnAddresses
-from rocinante.agents.conntrack.return_check import ReturnPathCheck
-from rocinante.agents.conntrack.return_rules import ReturnPaths
-from rocinante.agents.conntrack.routes import find_transit_interfaces
-from rocinante.agents.conntrack.ruleset import TABLE_NAME
-from rocinante.agents.conntrack.strays import StrayTracker, are_links_current, decode_stray
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.data_plane import NftablesDataPlane
+from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
+from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.routes import find_transit_interfaces
+from rocinante.agents.gateway.ruleset import TABLE_NAME
+from rocinante.agents.gateway.strays import StrayTracker, are_links_current, decode_stray
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.backends.flow_planner import Plan
 from rocinante.client import Client

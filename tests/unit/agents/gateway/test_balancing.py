@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack.buckets import BUCKETS, assign_buckets
-from rocinante.agents.conntrack.constants import RETURN_PORTS_USED_MAX
-from rocinante.agents.conntrack.data_plane import NftablesDataPlane, list_ending_filters
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.entry_filter import EntryFilter, get_route, merge_filters
-from rocinante.agents.conntrack.prerequisites import find_missing_prerequisites, list_return_problems
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
-from rocinante.agents.conntrack.return_rules import ReturnPaths
-from rocinante.agents.conntrack.ruleset import build_ruleset, render_changes
+from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
+from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
+from rocinante.agents.gateway.data_plane import NftablesDataPlane, list_ending_filters
+from rocinante.agents.gateway.entry_filter import EntryFilter, get_route, merge_filters
+from rocinante.agents.gateway.prerequisites import find_missing_prerequisites, list_return_problems
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.ruleset import build_ruleset, render_changes
 from rocinante.flows import TcpState
 from tests.support.conntrack_entries import entry
 from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service

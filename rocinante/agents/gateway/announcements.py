@@ -7,7 +7,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from rocinante.agents.conntrack.return_rules import ReturnPaths
+from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.flows import format_address
 

@@ -18,10 +18,10 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.buckets import BUCKETS, HASH_SEED, assign_buckets
-from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
-from rocinante.agents.conntrack.tcp_reset import PROBE_SEQUENCE
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.buckets import BUCKETS, HASH_SEED, assign_buckets
+from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
+from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance, Frontend, Protocol

@@ -13,14 +13,14 @@ from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
-from rocinante.agents.conntrack.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.entry_filter import EntryFilter, FilteredTable, get_route
-from rocinante.agents.conntrack.nftables import NftablesTable
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
-from rocinante.agents.conntrack.return_rules import NO_RETURN_PATHS, ReturnPaths
-from rocinante.agents.conntrack.ruleset import build_ruleset
-from rocinante.agents.conntrack.tcp_reset import ResetSender
+from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, get_route
+from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
+from rocinante.agents.gateway.ruleset import build_ruleset
+from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.backends import settings
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend, ServiceConfig

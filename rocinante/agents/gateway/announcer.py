@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.announcements import open_route_file
-from rocinante.agents.conntrack.nftables_socket import NftablesSocket
-from rocinante.agents.conntrack.ruleset import TABLE_NAME
 from rocinante.agents.errors import AgentError
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.announcements import open_route_file
+from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.ruleset import TABLE_NAME
 
 _PROTOCOL: Final = "167"
 """Identifies the routes of this process, so that it deletes no others."""

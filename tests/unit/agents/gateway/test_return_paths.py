@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.announcements import Announcements, GatewayCondition, open_route_file
-from rocinante.agents.conntrack.return_addresses import KnownReturnAddresses, parse_return_address
-from rocinante.agents.conntrack.return_check import ReturnPathCheck
-from rocinante.agents.conntrack.return_rules import ReturnPaths
+from rocinante.agents.gateway.announcements import Announcements, GatewayCondition, open_route_file
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
+from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.cli.main import run
 from tests.support.gateway_plans import plan_service

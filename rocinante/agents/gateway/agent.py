@@ -9,20 +9,20 @@ from dataclasses import replace
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
-from rocinante.agents.conntrack.announcements import Announcements, GatewayCondition, open_route_file
-from rocinante.agents.conntrack.constants import PREREQUISITES_INTERVAL_S
-from rocinante.agents.conntrack.data_plane import NftablesDataPlane
-from rocinante.agents.conntrack.entry_filter import FilteredTable
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
-from rocinante.agents.conntrack.nftables import NftablesTable
-from rocinante.agents.conntrack.prerequisites import (
+from rocinante.agents.conntrack.sysctl import is_forwarding_enabled, list_strict_rp_filters
+from rocinante.agents.gateway.announcements import Announcements, GatewayCondition, open_route_file
+from rocinante.agents.gateway.constants import PREREQUISITES_INTERVAL_S
+from rocinante.agents.gateway.data_plane import NftablesDataPlane
+from rocinante.agents.gateway.entry_filter import FilteredTable
+from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.prerequisites import (
     find_missing_prerequisites,
     list_return_problems,
 )
-from rocinante.agents.conntrack.return_rules import ReturnPaths
-from rocinante.agents.conntrack.sysctl import is_forwarding_enabled, list_strict_rp_filters
-from rocinante.agents.conntrack.tcp_reset import ResetSender
-from rocinante.agents.conntrack.upkeep import GatewayUpkeep
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.tcp_reset import ResetSender
+from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.backends.records import CONNTRACK_AGENT

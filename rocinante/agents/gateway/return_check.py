@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 
-from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.return_rules import TEST_PRIORITY
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.return_rules import TEST_PRIORITY
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend, format_address
 

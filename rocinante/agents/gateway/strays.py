@@ -9,8 +9,8 @@ import math
 import socket
 from collections.abc import Iterable
 
-from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.gateway import constants
 from rocinante.formats.datacenter_links import LinkState, LinkView
 
 

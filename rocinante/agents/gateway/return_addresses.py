@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Container, Iterable
 from contextlib import suppress
 
-from rocinante.agents.conntrack.constants import RETURN_ADDRESSES_MAX
+from rocinante.agents.gateway.constants import RETURN_ADDRESSES_MAX
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.flows import FlowError, format_address, parse_address
 from rocinante.flows.key import unmap_address

@@ -11,11 +11,12 @@ from typing import Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.constants import DATAGRAM_BYTES, NFT_TIMEOUT_S, NFTABLES_EVENTS_BUFFER_BYTES
+from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.ctnetlink import NetlinkSocket, open_netfilter_socket
-from rocinante.agents.conntrack.nftables_socket import EVENT_GROUP, NftablesSocket, affects_table
-from rocinante.agents.conntrack.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
 from rocinante.agents.errors import AgentError
+from rocinante.agents.gateway.constants import NFT_TIMEOUT_S, NFTABLES_EVENTS_BUFFER_BYTES
+from rocinante.agents.gateway.nftables_socket import EVENT_GROUP, NftablesSocket, affects_table
+from rocinante.agents.gateway.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
 
 log = logging.getLogger(__name__)
 

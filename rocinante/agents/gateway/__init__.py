@@ -1,0 +1,15 @@
+"""`rocinante agent conntrack --services`: balances and routes on a gateway whose flows `agents/conntrack` replicates.
+
+| Modules | Purpose |
+| --- | --- |
+| agent, prerequisites | the agent with `--services`; what the host must provide for it |
+| data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; telling both ends |
+| buckets, ruleset | which client gets which backend; the rules for that |
+| nftables, nftables_socket | their table in the kernel; its netlink messages |
+| return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
+| upkeep, strays | the thread that maintains those; when a connection without an entry is reset |
+| announcements, announcer | which routes the gateway should attract; the process that gives them to a routing daemon |
+| routes | the host's routes |
+"""
+
+__all__: list[str] = []
