@@ -13,12 +13,11 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from rocinante.backends.backend_record import BackendRecord
-from rocinante.backends.policy import find_loss, list_agreed_dead, list_family_candidates
+from rocinante.backends.policy import find_ending, find_loss, list_family_candidates
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.settings import Frontend, Protocol, Removal, ServiceConfig
 from rocinante.backends.votes import Loss
 from rocinante.flows import Backend
-from rocinante.formats.backends import BackendState
 
 _ADDRESS_SIZES: Final = (4, 16)
 
@@ -39,6 +38,8 @@ class ServicePlan:
     spared: frozenset[Backend] = frozenset()
     """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
     cannot spare them, because it moves persistent clients only by removing their server."""
+    disabled: frozenset[Backend] = frozenset()
+    """The ending backends that an operator has disabled. This host has only inferred the end of the others."""
 
     @property
     def counted_frontends(self) -> tuple[Frontend, ...]:
@@ -96,14 +97,14 @@ class ServicePlanner:
         for backend in (*targets, *self.connected):
             pool.record_use(backend)
         self._find_removals(pool)
-        dead = [record for size in _ADDRESS_SIZES for record in list_agreed_dead(pool, now_s, size)]
-        responsive = (record.backend for record in dead if find_loss(pool, record, now_s) < Loss.CONNECTIONS)
+        disabled, dead = find_ending(pool, now_s, _ADDRESS_SIZES)
+        if not has_loaded_states:
+            disabled = frozenset()
+        responsive = (backend for backend in dead if find_loss(pool, pool.records[backend], now_s) < Loss.CONNECTIONS)
         spared = frozenset(responsive if self._config.protocol is Protocol.TCP else ())
-        ending = self._removed.union(record.backend for record in dead)
-        if has_loaded_states:
-            ending.update(backend for backend, state in pool.states.items() if state is BackendState.DISABLED)
-        kept = {*pool.records, *pool.states} - targets.keys() - ending
-        return ServicePlan(self._config, targets, frozenset(kept), frozenset(ending), self._former_frontends, spared)
+        ending = disabled.union(dead, self._removed)
+        kept = frozenset({*pool.records, *pool.states} - targets.keys() - ending)
+        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, spared, disabled)
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""

@@ -9,7 +9,7 @@ import math
 from collections.abc import Collection, Container, Iterable
 from enum import IntEnum, auto
 from hashlib import blake2s
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health, Membership
@@ -38,6 +38,19 @@ class Rank(IntEnum):
     FLAPPING = auto()
     STANDBY = auto()
     BEST = auto()
+
+
+class EndingBackends(NamedTuple):
+    """The backends that lose their sessions and flows, by cause. None has both causes."""
+
+    disabled: frozenset[Backend]
+    """By an operator's command. They need not be in the pool."""
+    dead: frozenset[Backend]
+    """By the agreement of the observers, as this host knows it."""
+
+    @property
+    def all(self) -> frozenset[Backend]:
+        return self.disabled | self.dead
 
 
 def rank_backend(pool: BackendPool, record: BackendRecord) -> Rank:
@@ -103,6 +116,19 @@ def list_family_candidates(pool: BackendPool, address_size: int) -> list[Backend
     return _list_targets(pool, {backend for backend in pool.records if len(backend.address) != address_size})
 
 
+def find_ending(pool: BackendPool, now_s: float, address_sizes: Iterable[int] = (0,)) -> EndingBackends:
+    """Returns the backends that are disabled or agreed dead. With `address_sizes`, a dead one needs a replacement in
+    its own address family."""
+    return EndingBackends(
+        frozenset(backend for backend in pool.states if is_disabled(pool, backend)),
+        frozenset(record.backend for size in address_sizes for record in list_agreed_dead(pool, now_s, size)),
+    )
+
+
+def is_disabled(pool: BackendPool, backend: Backend) -> bool:
+    return pool.states.get(backend) is BackendState.DISABLED
+
+
 def list_agreed_dead(pool: BackendPool, now_s: float, address_size: int = 0) -> list[BackendRecord]:
     """Returns the failed backends whose sessions move, optionally within one address family."""
     others = {backend for backend in pool.records if address_size not in (0, len(backend.address))}
@@ -137,10 +163,9 @@ def plan_from_view(view: ServiceView, backends: Collection[str]) -> BackendPlan:
     """Returns the plan of a balancer that has these backends, and runs no checks."""
     pool = BackendPool.from_view(view, backends)
     targets = tuple(record.address for record in _list_targets(pool))
-    disabled = {address for address, state in view.states.items() if state is BackendState.DISABLED}
-    ending = disabled.union(record.address for record in list_agreed_dead(pool, 0.0))
+    ending = frozenset(map(str, find_ending(pool, 0.0).all))
     self_drained = dict.fromkeys(sorted(view.verdict.self_drained.difference(targets)), BackendState.DRAINING)
-    return BackendPlan(targets, frozenset(ending), self_drained | dict(view.states))
+    return BackendPlan(targets, ending, self_drained | dict(view.states))
 
 
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:

@@ -35,11 +35,11 @@ KERNEL_BALANCER: Final = (
         (
             "a drain ends flows",
             "only_disabling_ends_flows_even_of_an_unlisted_backend",
-            _PLANNER,
-            " if state is BackendState.DISABLED)",
+            "backends/policy.py",
+            " if is_disabled(pool, backend))",
             ")",
         ),
-        ("a saved state ends flows", "saved_state_ends_no_flow", _PLANNER, "if has_loaded_states:", "if True:"),
+        ("a saved state ends flows", "saved_state_ends_no_flow", _PLANNER, "if not has_loaded_states:", "if False:"),
         (
             "a removal is forgotten too early",
             "removed_backend_ends_until_its_flows_are_gone",

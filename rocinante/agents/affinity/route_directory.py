@@ -22,11 +22,10 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.agents.affinity.cookies import format_marker, get_backend_tag
-from rocinante.backends.policy import list_agreed_dead, list_candidates
+from rocinante.backends.policy import find_ending, list_candidates
 from rocinante.backends.pool import BackendPool
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend
-from rocinante.formats.backends import BackendState
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +40,7 @@ def plan_routes(pool: BackendPool, now_s: float) -> Routes:
     with suppress(Unavailable):
         targets = sorted(list_candidates(pool), key=lambda record: record.address)
     addresses = [record.address for record in targets]
-    dead = {record.backend for record in list_agreed_dead(pool, now_s)}
+    ending = find_ending(pool, now_s).all
     sums = list(accumulate(record.weight for record in targets))
     routes = {
         f"new-{digit:x}": targets[bisect_right(sums, sums[-1] * (digit + 0.5) / _DIGITS)].backend
@@ -52,7 +51,7 @@ def plan_routes(pool: BackendPool, now_s: float) -> Routes:
         if targets:
             successor = targets[bisect_right(addresses, record.address) % len(targets)]
             routes[tag] = routes[f"not-{record.address}"] = successor.backend
-        if record.state is not BackendState.DISABLED and backend not in dead:
+        if backend not in ending:
             routes[tag] = backend
     return routes
 

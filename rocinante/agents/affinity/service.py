@@ -12,13 +12,18 @@ from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.service_runtime import Service
 from rocinante.agents.services.session_store import SessionStore
 from rocinante.agents.session_holds import RequestLog
-from rocinante.backends.policy import choose_backend, choose_replacement, gets_new_sessions, has_replacement
+from rocinante.backends.policy import (
+    choose_backend,
+    choose_replacement,
+    gets_new_sessions,
+    has_replacement,
+    is_disabled,
+)
 from rocinante.backends.pool import Decision
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend, FlowTuple
 from rocinante.flows.session import pack_session_id
-from rocinante.formats.backends import BackendState
 
 _STAYS: Final = (Decision.KEEP, Decision.UNDECIDED)
 
@@ -138,7 +143,7 @@ class SessionService(Service):
     async def must_move(self, backend: Backend) -> bool:
         """Returns whether a backend's clients would be refused, or sent elsewhere, if the proxy asked for them now."""
         with suppress(Unavailable):
-            if self.pool.states.get(backend) is BackendState.DISABLED or not await self.monitor.is_member(backend):
+            if is_disabled(self.pool, backend) or not await self.monitor.is_member(backend):
                 return True
             decision = await self.monitor.status.decide(backend)
             return decision not in _STAYS and has_replacement(self.pool, (backend,))
@@ -151,7 +156,7 @@ class SessionService(Service):
             if (decision := await self._decide(backend)) in _STAYS:
                 return self._record_request(flow, backend)
             choice = choose_replacement(self.pool, flow.source, (backend,))
-            if self.pool.states.get(backend) is BackendState.DISABLED or backend not in self.pool:
+            if is_disabled(self.pool, backend) or backend not in self.pool:
                 # Even if none is up. A substitute that is not stored would lose the user again at the first recovery.
                 choice = choice or self.choose(flow.source)
             if choice is None:
@@ -163,7 +168,7 @@ class SessionService(Service):
         return self.choose(flow.source)
 
     async def _decide(self, backend: Backend) -> Decision:
-        if self.pool.states.get(backend) is BackendState.DISABLED or not await self.monitor.is_member(backend):
+        if is_disabled(self.pool, backend) or not await self.monitor.is_member(backend):
             return Decision.MOVE
         if self.pool.admit_request(backend):
             return Decision.KEEP

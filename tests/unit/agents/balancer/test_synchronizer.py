@@ -288,6 +288,17 @@ async def test_backend_that_is_enabled_before_the_cut_keeps_its_flows(gateway):
 
 
 @on_event_loop
+async def test_cut_lists_only_backends_that_are_still_disabled(gateway, monkeypatch):
+    plans = []
+    monkeypatch.setattr(gateway.plane, "cut", lambda plan: plans.append(plan["web"]) or 0)
+    async with gateway.start():
+        await gateway.set_states({B: DISABLED, C: DISABLED})
+        async with gateway.pause_in("apply"):
+            await gateway.set_states({C: DISABLED})
+        assert [plan.disabled for plan in plans] == [{C}]
+
+
+@on_event_loop
 async def test_slow_counts_are_rare_unless_a_drain_waits(gateway):
     def take_a_while():
         gateway.now_s += 0.4
