@@ -19,6 +19,8 @@ What a balancer decides:
 What a node decides:
 
     index, status        what all balancers report about each backend
+    hosts                the processes of each host, across all services
+    due_queue            finds the reports that have aged, without a scan
     verdict_planner      the records that a leader writes
     upkeep               when a balancer or datacenter is no longer waited for
     evidence             what the balancers have confirmed, and still use

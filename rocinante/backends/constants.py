@@ -66,5 +66,5 @@ FORGET_DELAY_S: Final = 15.0
 """Time after an election or a stall in which the leader takes no silence as evidence, so that agents can reconnect."""
 DEADLINE_CONFIRMATION_MS: Final = 15_000
 """Time that the live balancers get to confirm a deadline. It covers their leases and the lag of a link."""
-UPKEEP_INTERVAL_S: Final = 2.0
-"""Interval at which the leader looks for reports to forget while any balancer is silent or stopped."""
+DELETED_REPORTS_MAX: Final = 1_000
+"""Maximum number of obsolete reports that the leader deletes in one log entry."""

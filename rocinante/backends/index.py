@@ -9,11 +9,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, KeysView, Mapping
 from itertools import chain
 from typing import NamedTuple, TypeVar
 
 from rocinante.backends import constants
+from rocinante.backends.due_queue import DueQueue
+from rocinante.backends.hosts import BalancerProcess, HostIndex, ReportId
 from rocinante.backends.records import (
     BackendIntent,
     BalancerReport,
@@ -57,8 +59,16 @@ class Balancer(NamedTuple):
         return self.updated_ms + (self.report.silent_after_ms if self.is_live else self.report.absent_after_ms)
 
     @property
+    def is_inactive(self) -> bool:
+        return bool(self.report.stopped_ms) or not self.is_live
+
+    @property
+    def process(self) -> BalancerProcess:
+        return BalancerProcess.from_report(self.report, self.datacenter)
+
+    @property
     def role(self) -> tuple[object, ...]:
-        """Everything that is indexed, apart from the entries."""
+        """Everything that the service indexes, apart from the entries."""
         report = self.report
         label = report.kind, report.host, report.pid, report.stopped_ms
         observation = report.check_timeout_ms, report.check_group, report.cookie_scopes
@@ -151,8 +161,9 @@ class _ReportPart(NamedTuple):
 class ServiceIndex:
     """The records of one service, without its sessions. Only `StatusIndex` changes it."""
 
-    def __init__(self, stored_name: str) -> None:
+    def __init__(self, stored_name: str, hosts: HostIndex) -> None:
         self.stored_name = stored_name
+        self._hosts = hosts
         self.record_count = 0
         self.balancers: dict[int, Balancer] = {}
         self.backends: dict[str, BackendTally] = {}
@@ -166,13 +177,15 @@ class ServiceIndex:
         self.intents: dict[bytes, BackendIntent] = {}
         self.inactive: set[int] = set()
         """The balancers that are silent, or have stopped while their proxy may have users."""
-        self.hosts: dict[str, set[int]] = {}
-        """The balancers by the name of their host."""
+        self.cookie_scopes: dict[int, int] = {}
+        """The number of balancers that report each scope, without the absent ones."""
         self.datacenters: dict[str, int] = {}
         """The number of balancers and listings of each datacenter."""
         self._datacenter_records: dict[bytes, tuple[str, int]] = {}
         """The name and the deadline in each record of a datacenter that has had the service."""
         self._listings: dict[bytes, tuple[str, str]] = {}
+        self.observers: set[int] = set()
+        """The observers in all datacenters, including the silent ones."""
         self._check_timeouts_ms: dict[int, int] = {}
         """The number of observers with each timeout."""
         self._part_owners: dict[bytes, int] = {}
@@ -181,8 +194,12 @@ class ServiceIndex:
         """The entries of each part of a balancer's report, if all parts are of one write."""
         self._unmerged: set[int] = set()
         self._now_ms = 0
-        self.silence_due_ms = math.inf
+        self._aging: DueQueue[int] = DueQueue()
+
+    @property
+    def silence_due_ms(self) -> float:
         """No balancer becomes silent or absent before this time."""
+        return self._aging.next_due_ms
 
     @property
     def name(self) -> str:
@@ -213,8 +230,7 @@ class ServiceIndex:
 
     @property
     def observer_count(self) -> int:
-        """The number of observers in all datacenters, including the silent ones."""
-        return sum(self._check_timeouts_ms.values())
+        return len(self.observers)
 
     @property
     def response_wait_ms(self) -> int:
@@ -255,21 +271,23 @@ class ServiceIndex:
 
     def advance(self, now_ms: int) -> None:
         """Applies the changed reports, and withdraws the votes of the balancers that have fallen silent."""
-        if now_ms >= self.silence_due_ms or now_ms < self._now_ms:
-            self.silence_due_ms = math.inf
-            for instance, balancer in self.balancers.items():
-                if now_ms >= balancer.due_ms or (now_ms < self._now_ms and not balancer.is_live):
-                    self._unmerged.add(instance)
-                else:
-                    self.silence_due_ms = min(self.silence_due_ms, balancer.due_ms)
+        if now_ms < self._now_ms:
+            self._unmerged |= self.inactive
         self._now_ms = now_ms
+        for instance in self._aging.take_due(now_ms):
+            if (balancer := self.balancers.get(instance)) and now_ms >= balancer.due_ms:
+                self._unmerged.add(instance)
+            elif balancer:
+                self._aging.schedule(instance, balancer.due_ms)
         while self._unmerged:
             instance = self._unmerged.pop()
-            merged = self._merge_parts(instance)
-            self._reindex(self.balancers.get(instance), merged)
-            _set_or_remove(self.balancers, instance, merged)
-            if merged:
-                self.silence_due_ms = min(self.silence_due_ms, merged.due_ms)
+            old, new = self.balancers.get(instance), self._merge_parts(instance)
+            self._reindex(old, new)
+            _set_or_remove(self.balancers, instance, new)
+            processes = old.process if old else None, new.process if new else None
+            self._hosts.update(ReportId(self.stored_name, instance), *processes, is_inactive=instance in self.inactive)
+            if new:
+                self._aging.schedule(instance, new.due_ms)
 
     def _merge_parts(self, instance: int) -> Balancer | None:
         previous_entries = self._merged_entries.pop(instance, None)
@@ -295,11 +313,12 @@ class ServiceIndex:
             if balancer is None:
                 continue
             _add_count(self.datacenters, balancer.datacenter, step)
-            _update_members(self.hosts, balancer.report.host, balancer.report.instance, step)
-            if balancer.report.stopped_ms or not balancer.is_live:
+            if balancer.is_inactive:
                 (self.inactive.add if step > 0 else self.inactive.remove)(balancer.report.instance)
             if not balancer.is_absent:
                 self._update_entries(balancer, balancer.report.entries.items(), step)
+                for scope in balancer.report.cookie_scopes:
+                    _add_count(self.cookie_scopes, scope, step)
                 if balancer.report.check_timeout_ms:
                     self._update_observer(balancer, step)
 
@@ -313,6 +332,7 @@ class ServiceIndex:
 
     def _update_observer(self, observer: Balancer, step: int) -> None:
         self.revision += 1
+        (self.observers.add if step > 0 else self.observers.remove)(observer.report.instance)
         _add_count(self._check_timeouts_ms, observer.report.check_timeout_ms, step)
         if observer.is_live:
             group = observer.datacenter, observer.report.check_group
@@ -324,7 +344,12 @@ class StatusIndex:
 
     def __init__(self) -> None:
         self.services: dict[str, ServiceIndex] = {}
+        self.hosts = HostIndex()
         self._owners: dict[bytes, ServiceIndex] = {}
+
+    @property
+    def record_keys(self) -> KeysView[bytes]:
+        return self._owners.keys()
 
     def update(self, records: Iterable[tuple[bytes, StoredFlow | None]], now_ms: int) -> None:
         """Applies the newest record of each key, or None if it has none, and then the passage of time."""
@@ -344,7 +369,9 @@ class StatusIndex:
         if (labels := label_session(unpack_key(key, reverse=True))) is None:
             return None
         name = labels.destination
-        service = self._owners[key] = self.services.get(name) or self.services.setdefault(name, ServiceIndex(name))
+        if name not in self.services:
+            self.services[name] = ServiceIndex(name, self.hosts)
+        service = self._owners[key] = self.services[name]
         service.record_count += 1
         return service
 

@@ -5,10 +5,11 @@ outage, but must not block drains for an agent that has been replaced."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from rocinante.backends import constants
+from rocinante.backends.due_queue import DueQueue
+from rocinante.backends.hosts import BalancerProcess, HostIndex, ReportId
 from rocinante.backends.index import Balancer, ServiceIndex, StatusIndex
 from rocinante.backends.records import ABSENCE_MS_MAX, BalancerReport
 from rocinante.flows import FlowRecord
@@ -31,61 +32,85 @@ def plan_datacenter_records(service: ServiceIndex, datacenter: str, now_ms: int)
     ]
 
 
-def list_obsolete_reports(
-    index: StatusIndex, service: ServiceIndex, datacenter: str, now_ms: int, *, trusts_silence: bool
-) -> list[bytes]:
-    """Returns the keys of this datacenter's silent and stopped reports that have a successor, or whose `forgetAfter`
-    has passed. Without `trusts_silence`, the silence may be that of the cluster."""
-    keys = []
-    for instance in sorted(service.inactive):
+class ObsoleteReportFinder:
+    """Finds this datacenter's silent and stopped reports that have a successor, or whose `forgetAfter` has passed.
+
+    A report can stay silent for a week, so it is examined again only if it or the processes of its host have changed.
+    An index supports one finder at a time."""
+
+    def __init__(self, datacenter: str) -> None:
+        self._datacenter = datacenter
+        self._has_started = False
+        self._candidates: set[tuple[str, int]] = set()
+        """An obsolete report stays until it is gone, because its deletion may fail."""
+        self._forgetting: DueQueue[tuple[str, int]] = DueQueue()
+
+    @property
+    def forget_due_ms(self) -> float:
+        """No `forgetAfter` passes before this time."""
+        return self._forgetting.next_due_ms
+
+    def find(self, index: StatusIndex, now_ms: int, *, trusts_silence: bool) -> list[bytes]:
+        """Returns the keys of the next reports to delete. Without `trusts_silence`, the silence may be that of the
+        cluster."""
+        self._candidates |= index.hosts.take_changes()
+        if not self._has_started:  # the finder of an earlier term has taken some changes
+            self._has_started = True
+            for name, service in index.services.items():
+                self._candidates.update(ReportId(name, instance) for instance in service.inactive)
+        if trusts_silence:
+            self._candidates.update(self._forgetting.take_due(now_ms))
+        keys: list[bytes] = []
+        obsolete: list[tuple[str, int]] = []
+        while self._candidates and len(obsolete) < constants.DELETED_REPORTS_MAX:
+            name, instance = report = self._candidates.pop()
+            if self._examine(index, name, instance, now_ms, trusts_silence=trusts_silence):
+                obsolete.append(report)
+                keys += index.services[name].list_report_keys(instance)
+        self._candidates.update(obsolete)
+        return sorted(keys)
+
+    def _examine(self, index: StatusIndex, name: str, instance: int, now_ms: int, *, trusts_silence: bool) -> bool:
+        """Returns whether a report is obsolete, and otherwise schedules its `forgetAfter`."""
+        if (service := index.services.get(name)) is None or instance not in service.inactive:
+            return False
         old = service.balancers[instance]
-        if old.datacenter != datacenter:
+        if old.datacenter != self._datacenter:
+            return False
+        if old.report.forget_after_ms:
+            forget_ms = old.updated_ms + old.report.forget_after_ms
+            if trusts_silence and now_ms >= forget_ms:
+                return True
+            self._forgetting.schedule((name, instance), forget_ms)
+        return _is_replaced(index.hosts, name, old)
+
+
+def _is_replaced(hosts: HostIndex, service: str, old: Balancer) -> bool:
+    """Returns whether a process that has started on a balancer's host since its last report has taken over the service,
+    or has reported on all its services without this one."""
+    report = old.report
+    ended_ms = report.stopped_ms or max(report.started_ms + 1, old.updated_ms - CLOCK_JUMP_MS)
+    for new, services in hosts.processes[report.host].items():
+        if new.started_ms < ended_ms or (new.kind, new.datacenter) != (report.kind, old.datacenter):
             continue
-        is_forgotten = trusts_silence and 0 < old.report.forget_after_ms <= now_ms - old.updated_ms
-        if is_forgotten or _has_successor(service, old) or _has_left_service(index, service, old):
-            keys += service.list_report_keys(instance)
-    return keys
+        if _is_clone(new, report):
+            continue
+        if service in services:
+            # A stopped agent may return with other listeners. A silent one may still run next to the new one.
+            if new.instance != report.instance and (report.stopped_ms or _is_same_agent(new, report)):
+                return True
+        elif _is_same_agent(new, report) and len(services) == new.service_count:
+            return True
+    return False
 
 
-def _has_successor(service: ServiceIndex, old: Balancer) -> bool:
-    """A stopped agent may return with other listeners. A silent one may still run next to the new one."""
-    return any(old.report.stopped_ms or _is_same_agent(new, old.report) for new in _list_later_reports(service, old))
-
-
-def _has_left_service(index: StatusIndex, service: ServiceIndex, old: Balancer) -> bool:
-    """Returns whether a later process of an agent has reported on all its services, and this is not among them."""
-    reports = Counter(
-        (new.instance, new.started_ms, new.service_count)
-        for other in index.services.values()
-        if other is not service and old.report.host in other.hosts
-        for new in _list_later_reports(other, old)
-        if _is_same_agent(new, old.report)
-    )
-    return any(number == service_count for (_, _, service_count), number in reports.items())
-
-
-def _list_later_reports(service: ServiceIndex, old: Balancer) -> Iterator[BalancerReport]:
-    """Yields the reports of the processes that have started on a balancer's host since its last report."""
-    ended_ms = old.report.stopped_ms or max(old.report.started_ms + 1, old.updated_ms - CLOCK_JUMP_MS)
-    for instance in service.hosts[old.report.host]:
-        new = service.balancers[instance]
-        is_same_place = (new.report.kind, new.datacenter) == (old.report.kind, old.datacenter)
-        if (
-            is_same_place
-            and new is not old
-            and new.report.started_ms >= ended_ms
-            and not _is_clone(new.report, old.report)
-        ):
-            yield new.report
-
-
-def _is_clone(new: BalancerReport, old: BalancerReport) -> bool:
+def _is_clone(new: BalancerProcess, old: BalancerReport) -> bool:
     """Returns whether two hosts have only their name in common. Agents up to 0.8.0 report nothing else."""
     has_marks = bool(new.host_marks and old.host_marks)
     return has_marks and new.instance != old.instance and set(new.host_marks).isdisjoint(old.host_marks)
 
 
-def _is_same_agent(new: BalancerReport, old: BalancerReport) -> bool:
+def _is_same_agent(new: BalancerProcess, old: BalancerReport) -> bool:
     is_other_release = old.instance == new.former_instance or new.instance == old.former_instance
     return is_other_release or 0 < new.listeners == old.listeners
 
@@ -97,8 +122,7 @@ def list_forgettable(service: ServiceIndex, place: str, down_datacenters: Iterab
     found = {
         str(balancer): service.list_report_keys(instance)
         for instance, balancer in sorted(service.balancers.items())
-        if place in (balancer.report.host.lower(), balancer.datacenter.lower())
-        and (balancer.report.stopped_ms or not balancer.is_live)
+        if place in (balancer.report.host.lower(), balancer.datacenter.lower()) and balancer.is_inactive
     }
     for name in down_datacenters:
         if name.lower() == place and service.get_datacenter_deadline_ms(name):

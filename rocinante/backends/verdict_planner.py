@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.index import ServiceIndex, StatusIndex
-from rocinante.backends.upkeep import list_obsolete_reports, plan_datacenter_records
+from rocinante.backends.upkeep import ObsoleteReportFinder, plan_datacenter_records
 from rocinante.backends.verdicts import (
     COOKIE_SCOPES_MAX,
     ServiceVerdict,
@@ -60,10 +60,11 @@ class VerdictPlanner:
         self._datacenter = datacenter
         self._counts: dict[str, _ServiceCount] = {}
         self._resumed_s = now_s
+        self._obsolete_reports = ObsoleteReportFinder(datacenter)
 
     def resume(self, now_s: float) -> None:
         """Records the end of a time in which this node could not apply the observers' responses."""
-        self._resumed_s = now_s
+        self._resumed_s = max(self._resumed_s, now_s)
         for count in self._counts.values():
             count.settled_revision = None
 
@@ -74,16 +75,11 @@ class VerdictPlanner:
             name: count for name, count in self._counts.items() if count.service is index.services.get(name)
         }
         puts: list[FlowRecord] = []
-        deletions: list[bytes] = []
-        due_s = math.inf
+        trusted_s = self._resumed_s + constants.FORGET_DELAY_S
+        deletions = self._obsolete_reports.find(index, now_ms, trusts_silence=now_s >= trusted_s)
+        due_s = max(trusted_s, now_s + (self._obsolete_reports.forget_due_ms - now_ms) / 1000)
         for name, service in sorted(index.services.items()):
             puts += plan_datacenter_records(service, self._datacenter, now_ms)
-            if service.inactive:
-                trusts_silence = now_s >= self._resumed_s + constants.FORGET_DELAY_S
-                deletions += list_obsolete_reports(
-                    index, service, self._datacenter, now_ms, trusts_silence=trusts_silence
-                )
-                due_s = min(due_s, now_s + constants.UPKEEP_INTERVAL_S)
             due_s = min(due_s, now_s + (service.silence_due_ms - now_ms) / 1000)
             if not service.observer_count:
                 self._counts.pop(name, None)
@@ -125,20 +121,18 @@ def _find_renewal_ms(record: FlowRecord, stored: Mapping[bytes, bytes], now_ms: 
 def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, now_s: float) -> ServiceVerdict:
     ballots = {address: tally.count_ballots() for address, tally in service.backends.items() if tally.failures}
     local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
-    observers = (key for key, item in service.balancers.items() if item.report.check_timeout_ms and not item.is_absent)
-    scopes = {scope for item in service.balancers.values() if not item.is_absent for scope in item.report.cookie_scopes}
     return ServiceVerdict(
         backends=counter.count(ballots, service.observer_count, service.response_wait_ms, now_s),
         groups=choose_checkers(local_groups),
         response_wait_ms=service.response_wait_ms,
-        sole_observer=next(observers) if service.observer_count == 1 else 0,
+        sole_observer=min(service.observers) if service.observer_count == 1 else 0,
         self_drained=frozenset(
             address
             for address, tally in service.backends.items()
             if any(statement.entry.announces_self_drain and statement.has_vote for statement in tally.statements)
         ),
         flapping=frozenset(address for address, tally in service.backends.items() if tally.is_flapping),
-        cookie_scopes=frozenset(sorted(scopes)[:COOKIE_SCOPES_MAX]),
+        cookie_scopes=frozenset(sorted(service.cookie_scopes)[:COOKIE_SCOPES_MAX]),
     )
 
 

@@ -87,8 +87,10 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         self.on_deferred_deletion: Callable[[], None] = lambda: None
         """Callback invoked when a large deletion has been deferred and must be completed with `run_deletion_step`."""
         self.on_flow_changes: Callable[[Sequence[FlowChangeEvent] | None], None] = lambda _changes: None
-        """Callback that receives an entry's flow changes before the next entry is applied, or None if any flow may have
-        changed without an event. It may read the state."""
+        """Callback that receives an entry's flow changes before the next entry is applied, or None after a snapshot has
+        replaced the state. It may read the state."""
+        self.on_time_correction: Callable[[], None] = lambda: None
+        """Callback invoked after an entry has shifted the times of the flows, which causes no event."""
         self.flush_keys: Callable[[int], object] = lambda _revision: None
         """Callback that blocks until all key changes up to a revision are on disk, if keys are stored on disk. Call it
         before a long scan of all keys, so that the scan does not block other threads. Raises StorageError."""
@@ -117,7 +119,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
         if applied.events is not None and applied.events.flows:
             self.on_flow_changes(applied.events.flows)
         if self._state.time_corrections != corrections:
-            self.on_flow_changes(None)
+            self.on_time_correction()
         return applied
 
     def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:

@@ -46,6 +46,8 @@ BROAD_EXCEPTS: dict[str, str] = {
     "HealthMonitor._run_health_checks": "thread entry point: logged, and the next check may succeed",
     "rocinante/server/node/maintenance/housekeeping.py: "
     "Housekeeping._run": "thread entry point: logged, and the next round may succeed",
+    "rocinante/server/node/maintenance/worker.py: "
+    "BackgroundWorker._run": "thread entry point: logged, and the next task may succeed",
     "rocinante/server/peers/channel.py: "
     "PeerChannel._run_reconnect_loop": "task entry point: logged, and the channel reconnects",
     "rocinante/server/api/rest/app.py: RestApp._process_request": "request entry point: logged, returns 500",

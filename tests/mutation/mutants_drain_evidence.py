@@ -86,15 +86,15 @@ DRAIN_EVIDENCE: Final = (
         "a stopped agent is replaced by an earlier one",
         "test_stopped_agent_is_replaced_only_by_a_later_one_on_its_host",
         _UPKEEP,
-        "and new.report.started_ms >= ended_ms",
+        "new.started_ms < ended_ms or ",
         "",
     ),
     _rule(
         "a live balancer is forgotten",
         "test_only_balancers_that_do_not_report_are_forgotten",
         _UPKEEP,
-        "(balancer.report.stopped_ms or not balancer.is_live)",
-        "True",
+        " and balancer.is_inactive",
+        "",
     ),
     _rule(
         "a node that has just started knows all balancers",

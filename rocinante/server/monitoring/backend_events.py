@@ -112,10 +112,12 @@ class StateChangeTracker:
     def has_pending_changes(self) -> bool:
         return bool(self._pending)
 
-    def reset(self, intents: Mapping[bytes, BackendIntent]) -> None:
+    def reset(self, records: Iterable[tuple[bytes, StoredFlow | None]]) -> None:
         """Adopts the states of a snapshot. The nodes that applied the entries before it record their changes."""
+        decoded = ((key, decode_intent(unpack_variable_fields(flow.value)[1])) for key, flow in records if flow)
+        intents = {key: intent for key, intent in decoded if intent}
         with self._lock:
-            self._intents = dict(intents)
+            self._intents = intents
 
     def note_restore(self, time: EntryTime) -> None:
         """Notes that the current states come from a backup. The states that they replaced are unknown."""

@@ -1,7 +1,10 @@
 """Keeps the index of the status records in step with the state machine.
 
 The thread that applies the log only notes the keys of changed records. It finds them by looking at two bytes of each
-IPv6 key, without Python code per flow. Whoever uses the index first reads the newest record of each noted key."""
+IPv6 key, without Python code per flow. Whoever uses the index first reads the newest record of each noted key.
+
+That takes as long as there are changes, so the event loop and the threads `apply` and `housekeeping` never use the
+index. Reading the records locks the state machine for only one chunk at a time."""
 
 from __future__ import annotations
 
@@ -9,7 +12,6 @@ import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import islice
 from typing import Final
 
 from rocinante.backends.index import StatusIndex
@@ -29,6 +31,7 @@ from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeEvent
+from rocinante.tables.flow_rows import StoredFlow
 
 _RECORDS: Final = FlowFilter(
     zone=SESSION_ZONE,
@@ -51,6 +54,8 @@ class StatusFeed:
         self._index_lock = threading.Lock()
         self._changes_lock = threading.Lock()
         self._changed_keys: dict[bytes, None] = {}
+        self._is_outdated = False
+        """Whether every indexed record must be read again."""
         self._stored_keys: set[bytes] = set()
         """The keys that have a record now. Only the thread that applies the log changes it."""
         self.on_change: Callable[[], None] = lambda: None
@@ -75,43 +80,45 @@ class StatusFeed:
             self._mark_changed(changed)
         return changed
 
+    def note_time_correction(self) -> None:
+        """Notes that the times of all records may have changed. The event loop may call it."""
+        with self._changes_lock:
+            self._is_outdated = True
+        self.on_change()
+
     def reload(self) -> None:
-        """Scans the flows, because any record may have changed."""
-        previous = self._stored_keys
+        """Scans the flows, because the state has been replaced."""
         self._stored_keys = set(scan_record_keys(self._state))
-        if keys := previous | self._stored_keys:
-            self._mark_changed(sorted(keys))
+        keys = dict.fromkeys(self._stored_keys)
+        with self._changes_lock:
+            self._changed_keys = keys
+            self._is_outdated = True
+        self.on_change()
 
     def _mark_changed(self, keys: Sequence[bytes]) -> None:
         with self._changes_lock:
             self._changed_keys.update(dict.fromkeys(keys))
         self.on_change()
 
-    @property
-    def is_in_use(self) -> bool:
-        return self._index_lock.locked()
+    def read_intents(self) -> Iterator[tuple[bytes, StoredFlow | None]]:
+        """Returns the records of the intents, without the index. Only the thread that applies the log may call it."""
+        return self._read_records([key for key in self._stored_keys if key[-1] == StatusKind.INTENT])
 
     @contextmanager
     def open_index(self) -> Iterator[StatusIndex]:
         """Locks the index, and updates it with everything that the node has applied."""
         with self._index_lock:
-            self._update_index(None)
+            now_ms = self._now_ms()  # a report that arrives during the update must not count as missing
+            with self._changes_lock:
+                keys, self._changed_keys = self._changed_keys, {}
+                is_outdated, self._is_outdated = self._is_outdated, False
+            if is_outdated:
+                keys.update(dict.fromkeys(self._index.record_keys))
+            self._index.update(self._read_records(list(keys)), now_ms)
             yield self._index
 
-    def shorten_backlog(self, keys_max: int) -> bool:
-        """If more than `keys_max` records have changed, indexes that many and returns True."""
-        if is_long := len(self._changed_keys) > keys_max:
-            with self._index_lock:
-                self._update_index(keys_max)
-        return is_long
-
-    def _update_index(self, keys_max: int | None) -> None:
-        with self._changes_lock:
-            keys = list(islice(self._changed_keys, keys_max))
-            for key in keys:
-                del self._changed_keys[key]
-        flows = self._state.get_flows(keys, INCLUDE_EXPIRED) if keys else ()
-        self._index.update(zip(keys, flows, strict=True), self._now_ms())
+    def _read_records(self, keys: Sequence[bytes]) -> Iterator[tuple[bytes, StoredFlow | None]]:
+        return zip(keys, self._state.get_flows(keys, INCLUDE_EXPIRED) if keys else (), strict=True)
 
 
 def scan_record_keys(state: StateMachine) -> Iterator[bytes]:

@@ -76,6 +76,7 @@ class BackendDirectory:
         self.latest: Sequence[ServiceStatus] = ()
         self.alerts: list[Alert] = []
         node.state.on_flow_changes = self._note_changes
+        node.state.on_time_correction = self.feed.note_time_correction
         self._load_states()
 
     # --- changes
@@ -91,8 +92,7 @@ class BackendDirectory:
             self._note_intents(intent_keys)
 
     def _load_states(self) -> None:
-        with self.feed.open_index() as index:
-            self.state_changes.reset(dict(pair for item in index.services.values() for pair in item.intents.items()))
+        self.state_changes.reset(self.feed.read_intents())
 
     def _note_intents(self, keys: Sequence[bytes]) -> None:
         state = self._node.state

@@ -98,6 +98,8 @@ class ClusterMonitor:
         self._traffic = TrafficSampler(node.state, node.now_ms, env.monotonic)
         self._anomalies = AnomalyDetector(self._traffic, env.monotonic)
         self.backends = BackendDirectory(node, env.monotonic)
+        self.submit: Callable[[Callable[[], None]], None] = lambda task: task()
+        """Runs the part of the checks whose duration depends on the status records. A node has a thread for it."""
         self._own_tracker, self._external_tracker = AlertTracker(), AlertTracker()
         self._queued_events: deque[tuple[str, HealthLevel, str, str]] = deque()
         """Events queued by other threads, which the next check records."""
@@ -185,6 +187,7 @@ class ClusterMonitor:
         health query. Otherwise they run only occasionally, so that an idle node uses almost no CPU.
 
         `fingerprint` covers the node's role, leader, peers and alarms."""
+        fingerprint = fingerprint, {(alert.kind, alert.subject) for alert in self.backends.alerts}
         now_s = self._env.monotonic()
         is_active = self._was_recently_queried or self._is_peer_watched or self._queued_events or self._early_events
         if (
@@ -225,7 +228,7 @@ class ClusterMonitor:
         self._record_backend_states(status)
         self._record_status_changes(status, counts)
         own_alerts = self._evaluate_own_alerts(status, now_ms)
-        self.backends.refresh()
+        self.submit(self.backends.refresh)
         self._track_alerts(status, own_alerts, now_ms)
         self._traffic.evict_idle_samples()
         busiest = self._anomalies.check_if_due(status.flows, self._last_busiest_backend)

@@ -27,6 +27,7 @@ from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX, CATCH_UP_M
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
+from rocinante.server.node.maintenance.worker import BackgroundWorker
 from rocinante.server.node.persistence.apply import ApplyWorker
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header, find_snapshot_file, split_snapshot
@@ -76,6 +77,7 @@ class NodeDependencies:
     apply_worker: type[ApplyWorker] = ApplyWorker
     snapshotter: type[Snapshotter] = Snapshotter
     housekeeping: type[Housekeeping] = Housekeeping
+    worker: type[BackgroundWorker] = BackgroundWorker
     dial: DialFunction = dial
     """Opens connections to nodes in this and other datacenters."""
     on_fatal_error: Callable[[Exception], None] = abort_process

@@ -280,8 +280,6 @@ TLS_POLL_S: Final = 10.0
 # --- verdicts on backends
 VERDICT_DELAY_S: Final = 0.05
 """Time from a change of a status record until the votes are counted, in which further changes are combined."""
-VERDICT_STEP_RECORDS: Final = 256
-"""Maximum number of status records that the event loop indexes at a time. New ones take about 0.1 ms each."""
 VERDICT_STALL_S: Final = 1.0
 """If the leader's applied state is older than this plus a tick, missing responses may be its own fault."""
 VERDICT_WRITE_TIMEOUT_S: Final = 1.0

@@ -82,8 +82,7 @@ class Node:
         env = deps.env
         self.admission = AdmissionControl(config, env)
         self.node_config = node_config
-        self.engine = startup_state.engine
-        self.identity = startup_state.identity
+        self.engine, self.identity = startup_state.engine, startup_state.identity
         self.policy_store = policy_store or PolicyStore()
         self.tls = tls
         self.file_alarms: dict[str, str] = {}
@@ -126,6 +125,7 @@ class Node:
         self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
         if is_restored:
             self.monitor.backends.note_restore(startup_state.bootstrap_position[0])
+        self._create_workers(deps)
         self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
@@ -139,6 +139,12 @@ class Node:
         self.replica.on_time_initialized = self._housekeeping.request_clock_proposal
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
+    def _create_workers(self, deps: NodeDependencies) -> None:
+        """Users' requests wait for verdicts, so those do not share a thread with the scans of the checks."""
+        self._verdict_worker = deps.worker(thread_name="verdicts")
+        self._check_worker = deps.worker(thread_name="backend-checks")
+        self.monitor.submit = self._check_worker.submit
+
     def _report_health(self) -> None:
         """Notifies the peers immediately that a stall has begun or ended."""
         self.monitor.refresh_report()
@@ -149,8 +155,8 @@ class Node:
         about once per second."""
         self._quotas.refresh_usage()
         self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
-        if self.replica.is_leader():
-            self._deadlines.disable_overdue()
+        if self.replica.is_leader() and self.monitor.backends.feed.record_count:
+            self._check_worker.submit(self._deadlines.disable_overdue)
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:
@@ -169,12 +175,15 @@ class Node:
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the node's threads. Raft, cross-datacenter replication and gRPC share the event loop `loop`."""
-        verdicts = VerdictPublisher(self, self.monitor.backends.feed, self.replica, loop, self._monotonic)
+        feed = self.monitor.backends.feed
+        verdicts = VerdictPublisher(self, feed, self.replica, loop, self._verdict_worker.submit, self._monotonic)
         self.replica.on_status = verdicts.observe_status
         self._deadlines = DeadlineEnforcer(self, self.monitor.backends, self.replica.proposer.propose_internal)
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()
+        self._verdict_worker.start()
+        self._check_worker.start()
 
     @property
     def config(self) -> ClusterConfig:
@@ -203,7 +212,8 @@ class Node:
         still running."""
         self.admission.stopping.set()
         self.health.stop(limits.THREAD_JOIN_TIMEOUT_S)
-        self._housekeeping.stop(limits.THREAD_JOIN_TIMEOUT_S)
+        for thread in self._housekeeping, self._verdict_worker, self._check_worker:
+            thread.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self.replica.leave()
 
     def close(self) -> None:

@@ -15,6 +15,7 @@ from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.node.bootstrap import NodeDependencies
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
+from rocinante.server.node.maintenance.worker import BackgroundWorker
 from rocinante.server.node.persistence.apply import ApplyCallback, ApplyWorker, CommittedEntries, RestoreRequest
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshotter import Snapshotter
@@ -216,6 +217,16 @@ class SimHousekeeping(Housekeeping):
         self.start()
 
 
+class SimWorker(BackgroundWorker):
+    """Runs each task at once, in no virtual time."""
+
+    def start(self) -> None:
+        pass
+
+    def submit(self, task: Callable[[], None]) -> None:
+        task()
+
+
 def build_node_dependencies(scheduler: Scheduler) -> NodeDependencies:
     """Returns the dependencies that make a node run on this scheduler."""
 
@@ -234,6 +245,7 @@ def build_node_dependencies(scheduler: Scheduler) -> NodeDependencies:
         snapshotter=SimSnapshotter,
         key_writer=SimKeyWriter,
         housekeeping=SimHousekeeping,
+        worker=SimWorker,
         dial=dial,  # type: ignore[arg-type]  # implements the part of a channel that links use
         on_fatal_error=_fail_on_fatal_error,
     )

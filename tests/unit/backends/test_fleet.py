@@ -13,7 +13,7 @@ from rocinante.backends.records import HAPROXY_AGENT, BalancerReport, encode_rep
 from rocinante.backends.votes import Loss
 from rocinante.errors import FailedPrecondition
 from rocinante.flows.session import StatusKind
-from rocinante.formats.backends import BackendState
+from rocinante.formats.backends import BackendHealth, BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
 from rocinante.server.api.handlers.backend_targets import Target, select_backends
 from tests.unit.server.monitoring.fleet import IDLE, Fleet
@@ -133,6 +133,16 @@ def test_failed_backend_is_waited_for_unless_its_users_are_lost(fleet, loss, age
     fleet.now_s = age_s
     fleet.confirm(1, DEAD._replace(loss=loss, connections=connections))
     assert fleet.is_safe() == is_safe
+
+
+def test_dead_backend_is_safe_only_once_every_balancer_has_confirmed(fleet):
+    dead = DEAD._replace(loss=Loss.CONNECTIONS, connections=11)
+    fleet.confirm(1, dead)
+    fleet.confirm(2, dead, intents_digest=0)
+    assert fleet.get_backend().health is BackendHealth.DOWN
+    assert not fleet.is_safe(), "it would get new sessions there as soon as it recovers"
+    fleet.confirm(2, dead)
+    assert fleet.is_safe()
 
 
 def test_unknown_port_is_safe_only_if_its_host_has_no_users(fleet):

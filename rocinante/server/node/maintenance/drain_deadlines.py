@@ -1,4 +1,4 @@
-"""Disables the drained backends whose deadline has passed. Runs on the leader's `housekeeping` thread."""
+"""Disables the drained backends whose deadline has passed. Runs on the leader's `backend-checks` thread."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class DeadlineEnforcer:
 
     def disable_overdue(self) -> None:
         node = self._node
-        if not (self._directory.feed.record_count and node.state.cluster_version.supports(CommandKind.FLOW_PUT_IF)):
+        if not node.state.cluster_version.supports(CommandKind.FLOW_PUT_IF):
             return
         try:
             node.links.check_caught_up()  # the backend may have been enabled while this datacenter was down

@@ -1,7 +1,7 @@
 """Publishes the verdicts on the application's backends while this node is the leader.
 
-It runs on the event loop, because users' requests wait for a verdict and the `housekeeping` thread may be slow. It sets
-no timer while there is no status record."""
+The event loop only follows the node's role and sets the timer. The count takes as long as there are changed records, so
+it runs on the `verdicts` thread. There is no timer while there is no status record."""
 
 from __future__ import annotations
 
@@ -58,8 +58,11 @@ class VerdictPublisher:
         feed: StatusFeed,
         replica: Replica,
         loop: asyncio.AbstractEventLoop,
+        submit: Callable[[Callable[[], None]], None],
         monotonic: Callable[[], float],
     ) -> None:
+        """`submit` runs a function on the `verdicts` thread."""
+        self._submit = submit
         self._node = node
         self._feed = feed
         self._replica = replica
@@ -69,8 +72,12 @@ class VerdictPublisher:
         """The term in which this node leads, or 0."""
         self._progress = ApplyProgress(0, 0.0)
         self._planner: VerdictPlanner | None = None
-        """Set once the leader has applied the log of its predecessors."""
+        """Set once the leader has applied the log of its predecessors. Only `_count` uses it."""
+        self._stalled_s = -math.inf
+        """When the event loop last found the applied state outdated."""
         self._is_scheduled = False
+        # Only `_count` changes the remaining fields.
+        self._resumed_s = -math.inf
         self._due_s = 0.0
         self._writes: list[Future[ProposalOutcome]] = []
         self._last_write: object = None
@@ -89,47 +96,53 @@ class VerdictPublisher:
             self._planner = None
         if not term:
             return
-        self._excuse_stall(now_s)
+        is_due = now_s >= self._due_s
+        if self._planner is not None and self._is_stalled(now_s):
+            self._stalled_s, is_due = now_s, True
         self._progress.update(self._replica.apply_worker.applied, status.last_index, now_s)
         if self._planner is None and self._progress.complete_s > -math.inf:
-            self._planner = VerdictPlanner(self._node.config.datacenter, now_s)
-            self._due_s = now_s
-        if now_s >= self._due_s and self._feed.record_count:
+            self._planner, is_due = VerdictPlanner(self._node.config.datacenter, now_s), True
+        if is_due and self._feed.record_count:
             self._wake()
 
     @property
     def _stall_s(self) -> float:
         return constants.VERDICT_STALL_S + self._node.config.timers.tick_ms / 1000
 
-    def _excuse_stall(self, now_s: float) -> None:
-        if self._planner is not None and now_s - self._progress.complete_s > self._stall_s:
-            self._planner.resume(now_s)
-            self._due_s = now_s
+    def _is_stalled(self, now_s: float) -> bool:
+        return now_s - self._progress.complete_s > self._stall_s
 
     def _wake(self) -> None:
         """Schedules a count. Thread-safe: at worst, two threads schedule one each."""
         if self._planner is not None and not self._is_scheduled and self._node.state.cluster_version.protected_status:
             self._is_scheduled = True
             with suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(self._loop.call_later, constants.VERDICT_DELAY_S, self._count)
+                self._loop.call_soon_threadsafe(self._loop.call_later, constants.VERDICT_DELAY_S, self._start_count)
+
+    def _start_count(self) -> None:
+        self._submit(self._count)
+
+    def _resume(self, planner: VerdictPlanner, stalled_s: float) -> None:
+        if stalled_s > self._resumed_s:
+            self._resumed_s = stalled_s
+            planner.resume(stalled_s)
 
     def _count(self) -> None:
         self._is_scheduled = False
-        if self._planner is None or self._replica.admission.stopping.is_set():
+        if (planner := self._planner) is None or self._replica.admission.stopping.is_set():
             return
-        if self._feed.is_in_use or not all(write.done() for write in self._writes):
-            self._wake()  # the event loop must not wait for a request's thread
+        if not all(write.done() for write in self._writes):
+            self._wake()
             return
-        if self._feed.shorten_backlog(constants.VERDICT_STEP_RECORDS):
-            self._is_scheduled = True
-            self._loop.call_later(0, self._count)
-            return
-        now_s = self._monotonic()
-        self._excuse_stall(now_s)
-        if now_s - self._replica.driver.published.published_at > self._stall_s:
-            return  # the process was paused, and may not know yet that it has a successor
+        now_s, now_ms = self._monotonic(), self._node.now_ms()  # the index is complete up to this time
+        self._resume(planner, now_s if self._is_stalled(now_s) else self._stalled_s)
         with self._feed.open_index() as index:
-            plan = self._planner.plan(index, now_s, self._node.now_ms())
+            plan = planner.plan(index, now_s, now_ms)
+        counted_s = self._monotonic()
+        if counted_s - now_s > self._stall_s:
+            self._resume(planner, counted_s)  # the observers learn only now that they must respond
+        if planner is not self._planner or counted_s - self._replica.driver.published.published_at > self._stall_s:
+            return  # this node has a successor, or was paused and may not know that yet
         self._due_s = plan.due_s
         if not (plan.puts or plan.deletions):
             self._last_write = None

@@ -27,24 +27,30 @@ ADDRESSES = [f"10.0.0.{number}:80" for number in range(1, 81)]
 
 def dump_index(feed):
     with feed.open_index() as index:
-        return feed.record_count, {
-            name: (
-                service.name,
-                service.record_count,
-                service.balancers,
-                service.get_intents(),
-                service.get_listings(),
-                service.check_groups,
-                service.verdict_records,
-                service.observer_count,
-                service.response_wait_ms,
-                {
-                    address: (tally.statements, tally.failures, tally.oldest_failures)
-                    for address, tally in service.backends.items()
-                },
-            )
-            for name, service in index.services.items()
-        }
+        return (
+            feed.record_count,
+            index.hosts.processes,
+            {
+                name: (
+                    service.name,
+                    service.record_count,
+                    service.balancers,
+                    service.get_intents(),
+                    service.get_listings(),
+                    service.check_groups,
+                    service.verdict_records,
+                    service.observers,
+                    service.inactive,
+                    service.cookie_scopes,
+                    service.response_wait_ms,
+                    {
+                        address: (tally.statements, tally.failures, tally.oldest_failures)
+                        for address, tally in service.backends.items()
+                    },
+                )
+                for name, service in index.services.items()
+            },
+        )
 
 
 def draw_entries(rng):
@@ -61,6 +67,7 @@ def change_randomly(node, rng):
     action = rng.randrange(12)
     if action < 5:
         fields = {"check_timeout_ms": rng.choice([0, 1000, 1000, 2000]), "check_group": rng.randrange(2)}
+        fields |= {"cookie_scopes": (rng.randrange(2),), "host": rng.choice("ab"), "started_ms": rng.randrange(2)}
         node.report(rng.randint(1, 4), draw_entries(rng), origin, **(fields if rng.random() < 0.3 else {}))
     elif action == 5:
         node.set_state(rng.choice(ADDRESSES[:3]), rng.choice(list(BackendState)), origin)
@@ -133,6 +140,20 @@ def test_index_follows_an_installed_snapshot():
     with leader.state.freeze() as frozen:
         follower.state.restore(frozen.chunks())
     assert dump_index(follower.directory.feed) == dump_index(leader.directory.feed)
+
+
+def test_applying_the_log_never_uses_the_index(monkeypatch):
+    node = StatusNode()
+    node.report(1, {A: UP})
+    node.set_state(A, BackendState.DRAINING)
+    monkeypatch.setattr(StatusFeed, "open_index", None)
+    follower = StatusNode()
+    with node.state.freeze() as frozen:
+        follower.state.restore(frozen.chunks())
+    follower.set_state(A, BackendState.DRAINING)
+    assert not follower.directory.state_changes.has_pending_changes, "the snapshot had this state"
+    monkeypatch.setattr(follower.state, "list_flows", None)  # the event loop applies a correction
+    follower.apply(CommandKind.CLOCK_SET, TimeCorrection(0, node.now_ms(), node.now_ms() + 10**8).encode())
 
 
 def test_index_follows_a_correction_of_the_time():

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.formats.health import ClusterEvent, HealthLevel
+from rocinante.formats.health import BACKEND_DOWN, ClusterEvent, HealthLevel
 from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import ClusterMonitor, constants
+from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.event_log import EventBatch
 from rocinante.server.monitoring.health_reports import HealthReport, decode_report
 from tests.support.local_node import LocalNode
@@ -299,6 +300,9 @@ def test_health_checks_are_throttled_unless_state_changes_or_is_queried() -> Non
         assert count_checks(1, "another leads") == 1
         monitor.queue_event("reload", "the configuration was reloaded")
         assert count_checks(1, "another leads") == 1
+        monitor.submit = lambda _refresh: None
+        monitor.backends.alerts = [create_alert(BACKEND_DOWN, "10.0.0.1:80 of web", "it is down")]
+        assert count_checks(3, "another leads") == 1, "an alert that arrives between two checks must not wait"
         monitor.health_summary()
         assert count_checks(5, "another leads") == 5, "a health query must raise the check rate"
 

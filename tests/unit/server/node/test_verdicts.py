@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -25,7 +26,7 @@ RESUME_WAIT_S = WAIT_S + RECONNECT_WAIT_MS / 1000
 
 
 class Leader(StatusNode):
-    """Also stands in for the replica and the event loop."""
+    """Also stands in for the replica, the event loop and the `verdicts` thread."""
 
     def __init__(self, state=None):
         super().__init__(state)
@@ -37,11 +38,13 @@ class Leader(StatusNode):
         self.is_rejecting = False
         self.attempts = 0
         self.timers = []
+        self.tasks = []
+        self.runs_tasks = True
         self.apply_worker = SimpleNamespace(applied=0)
         self.driver = SimpleNamespace()
         self.proposer = self
         self.admission = SimpleNamespace(stopping=SimpleNamespace(is_set=bool))
-        self.publisher = VerdictPublisher(self, self.directory.feed, self, self, lambda: self.now_s)
+        self.publisher = VerdictPublisher(self, self.directory.feed, self, self, self.submit, lambda: self.now_s)
 
     def prepare_flows(self, batch):
         return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=1000, bytes_max=1 << 20)
@@ -61,9 +64,14 @@ class Leader(StatusNode):
     def call_later(self, delay_s, callback):
         self.timers.append((self.now_s + delay_s, callback))
 
+    def submit(self, task):
+        self.tasks.append(task)
+
     def run_timers(self):
         while self.timers and self.timers[0][0] <= self.now_s:
             self.timers.pop(0)[1]()
+        while self.tasks and self.runs_tasks:
+            self.tasks.pop(0)()
 
     def run(self, seconds):
         for _ in range(round(seconds / STEP_S)):
@@ -102,15 +110,61 @@ def test_burst_of_changes_is_one_prompt_write(leader):
     assert leader.attempts == 2
 
 
-def test_long_backlog_is_indexed_in_steps_before_it_is_counted(leader, monkeypatch):
-    monkeypatch.setattr(constants, "VERDICT_STEP_RECORDS", 2)
-    for instance in range(1, 8):
-        leader.report(instance, {A: DEAD if instance < 3 else PASSING})
-    leader.timers.pop()[1]()
-    assert leader.attempts == 1
+def test_event_loop_leaves_the_index_to_the_thread(leader):
+    leader.runs_tasks = False
+    with mock.patch.object(leader.directory.feed, "open_index", side_effect=AssertionError):
+        for instance in range(1, 8):
+            leader.report(instance, {A: DEAD if instance < 3 else PASSING})
+            leader.run(SETTLE_S)
+    assert len(leader.tasks) == 1
+    leader.runs_tasks = True
     leader.run(STEP_S)
     assert leader.attempts == 2
     assert not leader.verdict.backends[A].is_down
+
+
+def count_while(leader, event):
+    """Starts a count, and lets the event loop run `event` while the thread indexes the records."""
+    open_index = leader.directory.feed.open_index
+
+    def open_late():
+        event()
+        return open_index()
+
+    leader.runs_tasks = False
+    leader.run(SETTLE_S)
+    with mock.patch.object(leader.directory.feed, "open_index", open_late):
+        leader.tasks.pop()()
+    leader.runs_tasks = True
+
+
+def test_slow_count_is_published_and_restarts_the_wait(leader):
+    leader.report(1, {A: DEAD})
+    count_while(leader, lambda: leader.run(2 * WAIT_S))
+    assert A in leader.verdict.backends
+    leader.run(RESUME_WAIT_S - SETTLE_S)
+    assert not leader.verdict.backends[A].is_down
+    leader.run(2 * SETTLE_S)
+    assert leader.verdict.backends[A].is_down
+
+
+def test_count_is_discarded_if_the_leader_steps_down_meanwhile(leader):
+    def step_down():
+        leader.role = RaftRole.FOLLOWER
+        leader.run(STEP_S)
+
+    leader.report(1, {A: DEAD})
+    count_while(leader, step_down)
+    assert leader.attempts == 1
+
+
+def test_silent_host_is_forgotten_without_a_new_record(leader):
+    leader.report(3, {A: UP}, service="api", check_timeout_ms=0, forget_after_ms=60_000)
+    leader.delete(*(record.key for number in (1, 2) for record in leader.report(number, {A: UP})))
+    leader.run(59)
+    assert leader.directory.feed.record_count == 1
+    leader.run(1 + SETTLE_S)
+    assert leader.directory.feed.record_count == 0
 
 
 def test_verdict_is_renewed_without_a_new_record(leader):
