@@ -9,6 +9,8 @@ from tests.mutation.mutant import Mutant, mutant
 _UDP_TEST: Final = (
     "tests/sim/conntrack/test_vip_failover.py::test_both_gateways_have_a_udp_flow_for_as_long_as_it_is_used"
 )
+_ROUTES_TEST: Final = "balancer/test_serving.py::test_routes_follow_the_state_and_a_restart_keeps_them"
+_RESET_TEST: Final = "gateway/test_upkeep.py::test_client_is_reset_only_after_its_entry_could_have_arrived"
 
 
 def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
@@ -33,20 +35,20 @@ ROUTED_GATEWAYS: Final = (
         "balancer/reachability",
         "if any(record.verdict != NO_FAILURE for record in own):",
         "if False:",
-        "balancer/test_serving.py::test_only_a_fault_of_this_host_keeps_it_from_serving",
+        "balancer/test_reachability.py::test_only_a_fault_of_this_host_keeps_it_from_serving",
     ),
     _mutant(
         "the first observer of a common failure gives up the address",
         "balancer/reachability",
         "self._since_s >= wait_s",
         "self._since_s >= 0",
-        "balancer/test_serving.py::test_others_get_time_to_notice_a_common_failure_and_its_end",
+        "balancer/test_reachability.py::test_others_get_time_to_notice_a_common_failure_and_its_end",
     ),
     _mutant(
         "an agent's restart ends its host's fault",
-        "balancer/fault_file",
-        'self.fault if None in findings else ""',
-        '""',
+        "balancer/serving",
+        "if unknown and previous.state.is_fault:",
+        "if False:",
         "balancer/test_serving.py::test_fault_outlives_the_agent_until_it_is_known_to_have_ended",
     ),
     _mutant(
@@ -65,9 +67,65 @@ ROUTED_GATEWAYS: Final = (
     ),
     _mutant(
         "a gateway without a return path announces its services",
-        "gateway/announcements",
-        "if gets_responses:",
-        "if True:",
-        "gateway/test_return_paths.py::test_routes_follow_the_condition_and_a_restart_keeps_them",
+        "balancer/serving",
+        "    if state.attracts_clients:",
+        "    if state.attracts_responses:",
+        _ROUTES_TEST,
+    ),
+    _mutant(
+        "an agent's restart withdraws its routes",
+        "balancer/serving",
+        "elif unknown and not previous.state.attracts_clients:",
+        "elif unknown:",
+        _ROUTES_TEST,
+    ),
+    _mutant(
+        "a VRRP pair fails over for the route that it shares",
+        "balancer/serving",
+        "PASSED if facts.is_vrrp_member else facts.return_path",
+        "facts.return_path",
+        _ROUTES_TEST,
+    ),
+    _mutant(
+        "forged packets from a return address pass",
+        "gateway/return_rules",
+        'transit.append(f"iif != lo {header} saddr {addresses} drop")',
+        "pass",
+        "gateway/test_return_paths.py::test_forged_packet_from_a_return_address_is_dropped_after_the_transit_rules",
+    ),
+    _mutant(
+        "an agent's first rules lack the known return addresses",
+        "gateway/upkeep",
+        "self._update_return_paths()  # the first",
+        "plane.set_return_paths(ReturnPaths(addresses.own))  # the first",
+        "gateway/test_upkeep.py::test_first_rules_of_a_new_process_have_the_known_return_addresses",
+    ),
+    _mutant(
+        "a gateway without forwarding keeps its routes",
+        "gateway/host",
+        "forwarding=self._forwarding,",
+        "forwarding=backend_path,",
+        "balancer/test_serving.py::test_gateway_without_forwarding_withdraws_its_routes",
+    ),
+    _mutant(
+        "a gateway resets clients while a link is down",
+        "balancer/serving",
+        " and facts.links.outcome is Outcome.PASSED",
+        "",
+        _RESET_TEST,
+    ),
+    _mutant(
+        "a gateway that cannot serve resets clients",
+        "balancer/serving",
+        "state.attracts_clients and is_synchronized",
+        "is_synchronized",
+        _RESET_TEST,
+    ),
+    _mutant(
+        "routes outlive the rules of a stopped agent",
+        "gateway/announcer",
+        "self._rules_seen_s >= constants.MISSING_RULES_GRACE_S",
+        "self._rules_seen_s >= math.inf",
+        "balancer/test_serving.py::test_routes_are_withdrawn_if_the_rules_vanish_while_the_agent_is_stopped",
     ),
 )

@@ -1,10 +1,11 @@
-"""Plans for the data plane of a gateway, and a stand-in for the gateway's failover state."""
+"""Plans for the data plane of a gateway, and stand-ins for its failover state and its host."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from rocinante.agents.balancer.serving import PASSED, Finding, HostFacts, Serving, decide_serving
 from rocinante.backends.flow_planner import ServicePlan
 from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.flows import Backend, parse_address
@@ -17,6 +18,16 @@ class FakeGateway:
 
     def carries_traffic(self, _address: bytes) -> bool:
         return self.is_active
+
+
+class FakeHost:
+    """A balancer's host that can always forward."""
+
+    def resume(self, previous: Serving) -> Serving:
+        return previous
+
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+        return decide_serving(HostFacts(has_rules, PASSED, backend_path), previous)
 
 
 def parse_backend(text: str) -> Backend:

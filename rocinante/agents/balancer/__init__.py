@@ -10,6 +10,8 @@ planner        derives a service's plan from its pool
 service_rules  tracks how far the kernel has followed that plan, for the service's report
 synchronizer   applies the plans, and cuts and counts flows
 data_plane     the plan, and the interface that each agent implements
+serving        decides whether the host can serve, which routes it announces, and whether it may reset clients
+forwarding     tests whether the host may forward packets
 reachability   decides whether this host has lost its path to the backends
 fault_file     records why the host cannot serve, for keepalived
 metrics        the balancer's metrics

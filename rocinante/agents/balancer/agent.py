@@ -89,6 +89,6 @@ class BalancingAgent(Agent[ClusterT]):
     def collect_metrics(self) -> CombinedMetrics:
         host = self._host.collect_metrics()
         balancer = self._balancer.metrics
-        if balancer.fault or (host.health().ready and not balancer.can_serve):
+        if balancer.state.is_fault or (host.health().ready and not balancer.can_serve):
             host = host.with_fault(balancer.fault or balancer.why)
         return CombinedMetrics(host, balancer)

@@ -6,6 +6,8 @@ from typing import Final
 
 SYNC_TICK_S: Final = 0.1
 """Interval at which the balancer checks whether an operation on the data plane is due. A new plan does not wait."""
+DECISION_INTERVAL_S: Final = 1.0
+"""Longest interval between two decisions whether the host can serve."""
 VERIFY_INTERVAL_S: Final = 0.5
 """Interval at which it verifies that its rules are in effect, and retries a failed operation."""
 OPERATION_TIMEOUT_S: Final = 60.0

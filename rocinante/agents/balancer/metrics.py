@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
+from rocinante.agents.balancer.serving import ServingState
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 
@@ -22,6 +23,7 @@ class BalancingMetrics(AgentMetrics):
         bool, Gauge("1 if rules are in effect, and no fault of this host keeps clients from them.")
     ] = False
     fault: str = ""
+    state: ServingState = ServingState.STARTING
     services: tuple[str, ...] = ()
     targets: tuple[str, ...] = ()
     """The backends that get new flows by the applied rules, as SERVICE/IP:PORT."""

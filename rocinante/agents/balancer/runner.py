@@ -4,6 +4,7 @@ the agent's replication."""
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -21,6 +22,7 @@ from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.metrics import BalancingMetrics
 from rocinante.agents.balancer.reachability import ReachabilityMonitor
 from rocinante.agents.balancer.service_rules import ServiceRules
+from rocinante.agents.balancer.serving import UNKNOWN, BalancerHost
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.service_file import ServiceFile
@@ -32,6 +34,8 @@ from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
 from rocinante.flows import Backend
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +50,6 @@ class BalancerOptions:
     control: Path | None = None
     """The agent's control socket, next to which the fault file is kept."""
     return_addresses: tuple[str, ...] = ()
-    find_host_fault: Callable[[], str | None] = str
-    """Returns why the host's settings keep it from serving, "", or None if that is not known yet. Must not block."""
     uses_last_valid: bool = False
 
 
@@ -59,13 +61,17 @@ class BalancerRunner:
     def __init__(
         self,
         plane: DataPlane,
+        host: BalancerHost,
         options: BalancerOptions,
         make_client: Callable[[], Client],
         report: Callable[[str], None],
     ) -> None:
         self._options = options
         self._fault_file = FaultFile(options.control)
+        self._host = host
+        self._serving = host.resume(self._fault_file.load())
         self._reachability = ReachabilityMonitor()
+        self._backend_path = UNKNOWN
         self._make_client = make_client
         self._report = report
         load = partial(load_balanced_services, explain_unsupported=plane.explain_unsupported)
@@ -89,11 +95,9 @@ class BalancerRunner:
         self._plan_changed = asyncio.Event()
         self._stepped = asyncio.Event()
         self._stopping = asyncio.Event()
-        self.reaches_backends: bool | None = None
-        """False if this host has lost its path to the backends, and None while that is not known."""
         self.is_started = False
         """Whether the first plan has been applied, has failed, or must wait for the cluster."""
-        self.metrics = BalancingMetrics(services=tuple(self.configs), fault=self._fault_file.fault)
+        self.metrics = BalancingMetrics(services=tuple(self.configs), fault=self._fault, state=self._serving.state)
 
     @property
     def configs(self) -> dict[str, ServiceConfig]:
@@ -164,9 +168,11 @@ class BalancerRunner:
 
     async def _balance(self) -> None:
         await self._synchronizer.inspect_rules()
+        self._update_serving()
         self._update_metrics()
-        await self._start_services()
         async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_deciding())
+            await self._start_services()
             group.create_task(self._synchronize())
             group.create_task(self._find_guests())
             while True:
@@ -175,8 +181,16 @@ class BalancerRunner:
                 if time.monotonic() >= self._removal_due_s:
                     await self._close_removed_services()
                 await self._runtime.maintain(list(self._services.values()))
-                self._update_fault()
+                pools = (service.pool for name, service in self._services.items() if name in self.configs)
+                self._backend_path = self._reachability.check_path(pools, time.monotonic())
+                self._update_serving()
                 self._update_metrics()
+
+    async def _keep_deciding(self) -> None:
+        """Follows the host's facts also while the services start or reload."""
+        while True:
+            await asyncio.sleep(constants.DECISION_INTERVAL_S)
+            self._update_serving()
 
     async def _synchronize(self) -> None:
         while True:
@@ -186,6 +200,7 @@ class BalancerRunner:
             await self._synchronizer.step()
             stepped.set()
             if not self.is_started:
+                self._update_serving()
                 self._update_metrics()
                 self.is_started = True
             with suppress(TimeoutError):
@@ -256,15 +271,21 @@ class BalancerRunner:
         await self._runtime.close_service(service, is_serving=is_serving)
         del self._services[name], self._rules[name]
 
-    def _update_fault(self) -> None:
-        pools = (service.pool for name, service in self._services.items() if name in self.configs)
-        fault = self._reachability.find_fault(pools, time.monotonic())
-        self.reaches_backends = None if fault is None else not fault
-        self._fault_file.update(fault, self._options.find_host_fault())
+    def _update_serving(self) -> None:
+        previous_fault = self._fault
+        self._serving = self._host.decide(self._serving, self._backend_path, has_rules=self._synchronizer.has_rules)
+        self._fault_file.update(self._serving)
+        if self._fault != previous_fault:
+            log.warning("%s", f"cannot serve clients: {self._fault}" if self._fault else "can serve clients again")
+
+    @property
+    def _fault(self) -> str:
+        """The text of the fault file, for display."""
+        return self._serving.reason if self._serving.state.is_fault else ""
 
     def _find_shared_problem(self) -> str:
         parts = (self._synchronizer, self._file, self._runtime.database, self._fault_file)
-        return self._fault_file.fault or next((part.problem for part in parts if part.problem), "")
+        return self._fault or next((part.problem for part in parts if part.problem), "")
 
     def _update_metrics(self) -> None:
         services = {name: service for name, service in self._services.items() if name in self.configs}
@@ -282,8 +303,9 @@ class BalancerRunner:
             ready=not why,
             why=why,
             forwarding=synchronizer.has_rules,
-            can_serve=synchronizer.has_rules and not self._fault_file.fault,
-            fault=self._fault_file.fault,
+            can_serve=self._serving.state.can_serve,
+            fault=self._fault,
+            state=self._serving.state,
             services=tuple(self.configs),
             targets=_format_backends({name: plan.targets for name, plan in (synchronizer.applied or {}).items()}),
             down=down,

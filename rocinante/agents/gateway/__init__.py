@@ -7,8 +7,9 @@
 | buckets, ruleset | which client gets which backend; the rules for that |
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
-| upkeep, strays | the thread that maintains those; when a connection without an entry is reset |
-| announcements, announcer | which routes the gateway should attract; the process that gives them to a routing daemon |
+| upkeep, upkeep_thread, strays | maintaining those; its thread; when a connection without an entry is reset |
+| host | the gateway's facts for `agents/balancer/serving.py` |
+| announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |
 | routes | the host's routes |
 """
 

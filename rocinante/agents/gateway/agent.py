@@ -11,18 +11,21 @@ from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.sysctl import is_forwarding_enabled, list_strict_rp_filters
-from rocinante.agents.gateway.announcements import Announcements, GatewayCondition, open_route_file
+from rocinante.agents.gateway.announcements import open_route_file
 from rocinante.agents.gateway.constants import PREREQUISITES_INTERVAL_S
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.entry_filter import FilteredTable
+from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.prerequisites import (
-    find_missing_prerequisites,
+    list_missing_prerequisites,
     list_return_problems,
 )
-from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
+from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
+from rocinante.agents.gateway.upkeep_thread import SystemQueries, UpkeepThread
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.backends.records import CONNTRACK_AGENT
@@ -47,18 +50,27 @@ class BalancingGatewayAgent(ConntrackAgent):
         own = options.scope.return_addresses
         self._cluster = cluster
         self._plane = NftablesDataPlane(self.gateway, table, FilteredTable(), ResetSender())
-        self._plane.set_return_paths(ReturnPaths(own))
         self.gateway.on_deleted = self._plane.on_deleted
         directory = options.state_directory or options.control.parent
         storage = JsonStateFile(directory / f"{options.control.name}-return-addresses.json")
-        self._upkeep = GatewayUpkeep(self.gateway, self._plane, own, storage, lambda: self._cluster.client)
-        self._announcements = Announcements(open_route_file(options.control))
+        self._return_check = ReturnPathCheck(own)
+        self._host = GatewayHost(
+            self.gateway,
+            self._plane,
+            self._return_check,
+            open_route_file(options.control),
+            is_forwarding_enabled,
+            is_vrrp_member=bool(options.scope.virtual),
+        )
+        self._queries = SystemQueries(lambda: self._cluster.client)
+        self._upkeep = GatewayUpkeep(
+            self.gateway, self._host, self._plane, KnownReturnAddresses(own, storage), self._return_check, self._queries
+        )
+        self._upkeep_thread = UpkeepThread(self._upkeep)
         self._scope = options.scope
         self._log_line = log_line
         self._takeovers = 0
         self._messages: list[str] = []
-        self._fault: str | None = None
-        """Why the host's settings keep it from forwarding. None until they have been read."""
         self._problem = ""
         self._check_at_s = 0.0
         settings = BalancerOptions(
@@ -69,24 +81,24 @@ class BalancingGatewayAgent(ConntrackAgent):
             uses_last_valid=options.uses_last_valid,
             control=options.control,
             return_addresses=tuple(sorted(map(format_address, own))),
-            find_host_fault=self._find_host_fault,
         )
-        self.balancer = BalancerRunner(self._plane, settings, make_client, log_line)
+        self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 
     async def start(self) -> None:
         await super().start()
-        self._upkeep.start()
+        self._upkeep_thread.start()
 
     async def run_iteration(self) -> bool:
-        self._upkeep.raise_if_failed()
+        self._upkeep_thread.raise_if_failed()
         await super().run_iteration()
         if self._takeovers != self.gateway.finished_takeovers:
             self._takeovers = self.gateway.finished_takeovers
             self.balancer.recount()  # some of the installed flows may lead to a disabled or dead backend
         if (now_s := time.monotonic()) >= self._check_at_s:
             self._check_at_s = now_s + PREREQUISITES_INTERVAL_S
-            self._check_prerequisites()
-            self._update_announcements()
+            listen = {item.address for config in self.balancer.configs.values() for item in config.listen}
+            self._host.observe(listen, now_s)
+            self._check_prerequisites(listen)
         return True
 
     def replace_cluster(self, cluster: ClientFlowCluster) -> None:
@@ -95,55 +107,25 @@ class BalancingGatewayAgent(ConntrackAgent):
 
     def collect_metrics(self) -> ConntrackMetrics:
         metrics = super().collect_metrics()
-        if self._fault:
-            return metrics.with_fault(self._fault)
         return replace(metrics, healthy=False, problem=metrics.problem or self._problem) if self._problem else metrics
 
     async def stop(self, should_abort: Callable[[], bool]) -> None:
         try:
-            self._upkeep.stop()
+            self._upkeep_thread.stop()
             await super().stop(should_abort)
         finally:
+            self._queries.close()
             self._plane.close()
 
-    @property
-    def _gets_responses(self) -> bool | None:
-        """A VRRP pair shares its return address, so moving the traffic within it would not repair that route."""
-        if not self._scope.return_addresses or self._scope.virtual:
-            return True
-        is_broken = self._upkeep.return_check.is_broken
-        return None if is_broken is None else not is_broken
-
-    def _find_host_fault(self) -> str | None:
-        gets_responses = self._gets_responses
-        if self._fault or gets_responses:
-            return self._fault
-        return None if gets_responses is None else self._upkeep.return_check.problem
-
-    def _check_prerequisites(self) -> None:
-        listen = {item.address for config in self.balancer.configs.values() for item in config.listen}
-        missing = find_missing_prerequisites(
-            listen, self._scope, is_forwarding_enabled, lacks_resets=self._plane.lacks_resets
-        )
-        self._fault = next((item.message for item in missing if item.blocks_traffic), "")
+    def _check_prerequisites(self, listen: set[bytes]) -> None:
+        missing = list_missing_prerequisites(listen, self._scope, lacks_resets=self._plane.lacks_resets)
         problems = [self._upkeep.problem]
         if self._scope.return_addresses:
             problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
-            problems.append(self._upkeep.return_check.problem)
+            problems.append(self._return_check.problem)
         self._problem = next(filter(None, problems), "")
-        messages = [*(item.message for item in missing), *filter(None, problems)]
+        messages = [*missing, *filter(None, problems)]
         for message in messages:
             if message not in self._messages:
                 self._log_line(message)
         self._messages = messages
-
-    def _update_announcements(self) -> None:
-        if self._plane.plan is None:  # the previous process' rules, and so its routes, are still in effect
-            return
-        condition = GatewayCondition(
-            can_forward=False if self._fault else self.balancer.reaches_backends,
-            gets_responses=self._gets_responses,
-            has_flows=self._takeovers > 0,
-            is_standby=self.gateway.is_standby,
-        )
-        self._announcements.update(self._plane.addresses, self._plane.return_paths, condition)

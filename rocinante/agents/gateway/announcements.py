@@ -1,65 +1,65 @@
-"""Decides which addresses a gateway should attract, and lists them in a file for announcer.py."""
+"""Stores a gateway's decision in the file `control.routes`, for announcer.py and for the next agent process. The file
+outlives the agent, but not a boot."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from enum import IntEnum
+import ipaddress
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
-from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.balancer.serving import FlowCopies, Routes, Serving, ServingState
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.flows import format_address
 
-
-class RouteMetric(IntEnum):
-    """The metric of an announced route. Configurations of routing daemons depend on the numbers."""
-
-    PREFERRED = 1
-    STANDBY = 2
-    """Another gateway holds this one's virtual addresses."""
-    BACKUP = 3
-    """It is another gateway's return address."""
-    LAST_RESORT = 4
-    """The gateway has not received the others' flows since it booted."""
-
-
-class GatewayCondition(NamedTuple):
-    """The parts of "can serve" (agents/balancer/fault_file.py), and the gateway's role. None means unknown."""
-
-    can_forward: bool | None
-    """Whether the host has no fault, apart from the route of its return address."""
-    gets_responses: bool | None
-    """Whether that route works."""
-    has_flows: bool
-    is_standby: bool
+InstalledRoutes = set[tuple[str, int]]
+"""Addresses with their metrics."""
 
 
 def open_route_file(control: Path) -> JsonStateFile:
     return JsonStateFile(control.with_name(f"{control.name}.routes"))
 
 
+def parse_routes(routes: Mapping[str, Any]) -> InstalledRoutes:
+    """Raises AttributeError, TypeError or ValueError."""
+    return {(normalize_address(address), int(metric)) for address, metric in routes.items()}
+
+
+def normalize_address(address: str) -> str:
+    return str(ipaddress.ip_address(ipaddress.ip_address(address).packed))  # without a scope, which can be any text
+
+
 class Announcements:
-    """The file outlives the agent but not a boot, and a new process continues from it."""
+    """The attributes describe what the previous process has left."""
 
     def __init__(self, storage: AgentStateStorage) -> None:
         self._storage = storage
+        self._saved = saved = storage.read()
+        self.copies = FlowCopies.RECEIVED if saved.get("has_flows") else FlowCopies.MISSING
+        self.addresses: frozenset[bytes] = frozenset()
+        with suppress(AttributeError, TypeError, ValueError):
+            routes = parse_routes(saved.get("routes", {}))
+            self.addresses = frozenset(ipaddress.ip_address(address).packed for address, _ in routes)
 
-    def update(self, listen: Iterable[bytes], paths: ReturnPaths, condition: GatewayCondition) -> None:
-        saved = self._storage.read()
-        has_flows = condition.has_flows or saved.get("has_flows", False)
-        gets_responses = saved.get("gets_responses") if condition.gets_responses is None else condition.gets_responses
-        can_forward = saved.get("can_forward") if condition.can_forward is None else condition.can_forward
-        own = RouteMetric.STANDBY if condition.is_standby else RouteMetric.PREFERRED
-        metrics: dict[bytes, RouteMetric] = {}
-        if can_forward:
-            metrics |= dict.fromkeys(paths.own, own)  # its route can pass the test only while it is announced
-            if gets_responses:
-                metrics |= dict.fromkeys(paths.others, RouteMetric.BACKUP) | dict.fromkeys(listen, own)
-        routes = {
-            format_address(address): metric if has_flows else RouteMetric.LAST_RESORT
-            for address, metric in metrics.items()
+    def resume(self, previous: Serving) -> Serving:
+        """Completes a decision that was loaded from the fault file."""
+        if not self._saved.get("can_forward"):
+            return previous
+        if previous.state.is_fault:
+            return previous._replace(state=ServingState.NO_RETURN_PATH)
+        return previous._replace(state=ServingState.PREFERRED) if self._saved.get("gets_responses") else previous
+
+    def write(self, serving: Serving, copies: FlowCopies) -> None:
+        state = {
+            "routes": _format_routes(serving.routes),
+            "has_flows": copies is not FlowCopies.MISSING,
+            "can_forward": serving.state.attracts_responses,
+            "gets_responses": serving.state.attracts_clients,
         }
-        state = {"routes": routes, "has_flows": has_flows, "can_forward": can_forward, "gets_responses": gets_responses}
-        if state != saved:
+        if state != self._storage.read():
             self._storage.write(state)
+
+
+def _format_routes(routes: Routes) -> dict[str, int]:
+    return {format_address(address): int(metric) for address, metric in routes.items()}

@@ -5,7 +5,6 @@ stopped. No packet uses the table. Its routes remain when this process stops."""
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import math
 import subprocess
@@ -18,27 +17,43 @@ from typing import Final, NoReturn
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.announcements import open_route_file
+from rocinante.agents.gateway.announcements import InstalledRoutes, normalize_address, open_route_file, parse_routes
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.ruleset import TABLE_NAME
+from rocinante.agents.state_file import AgentStateStorage
 
 _PROTOCOL: Final = "167"
 """Identifies the routes of this process, so that it deletes no others."""
-Routes = set[tuple[str, int]]
-"""Addresses with their metrics."""
+
+
+class RouteSelector:
+    """Decides which routes the table must have. Performs no I/O of its own, and takes the time as an argument."""
+
+    def __init__(self, route_file: AgentStateStorage, now_s: float, *, has_routes: bool) -> None:
+        self._route_file = route_file
+        self._rules_seen_s = now_s if has_routes else -math.inf
+
+    def select(self, now_s: float, *, has_rules: bool) -> InstalledRoutes:
+        """Raises AgentError."""
+        if has_rules:
+            self._rules_seen_s = now_s
+        if now_s - self._rules_seen_s >= constants.MISSING_RULES_GRACE_S:
+            return set()
+        try:
+            return parse_routes(self._route_file.read().get("routes", {}))
+        except (AttributeError, TypeError, ValueError) as error:
+            raise AgentError(f"the list of routes next to the control socket is invalid: {error}") from None
 
 
 def announce_routes(control: Path, table: int, report: Callable[[str], None]) -> NoReturn:
     """Runs until the process is terminated. Raises AgentError."""
     installed = _read_routes(table)
     verified_s = time.monotonic()
-    rules_seen_s = verified_s if installed else -math.inf
+    selector = RouteSelector(open_route_file(control), verified_s, has_routes=bool(installed))
     with closing(NftablesSocket()) as nftables:
         while True:
             now_s = time.monotonic()
-            if _has_rules(nftables):
-                rules_seen_s = now_s
-            desired = _load_routes(control) if now_s - rules_seen_s < constants.MISSING_RULES_GRACE_S else set()
+            desired = selector.select(now_s, has_rules=_has_rules(nftables))
             if desired != installed or now_s - verified_s >= constants.ANNOUNCE_VERIFY_INTERVAL_S:
                 verified_s = now_s
                 installed = _read_routes(table)
@@ -58,25 +73,17 @@ def _has_rules(nftables: NftablesSocket) -> bool:
         raise AgentError(str(error)) from None
 
 
-def _load_routes(control: Path) -> Routes:
-    routes = open_route_file(control).read().get("routes", {})
-    try:
-        return {(_normalize(address), int(metric)) for address, metric in routes.items()}
-    except (AttributeError, TypeError, ValueError) as error:
-        raise AgentError(f"the list of routes next to {control} is invalid: {error}") from None
-
-
-def _normalize(address: str) -> str:
-    return str(ipaddress.ip_address(ipaddress.ip_address(address).packed))  # without a scope, which can be any text
-
-
-def _read_routes(table: int) -> Routes:
+def _read_routes(table: int) -> InstalledRoutes:
     # Naming the table would fail while it is empty.
     routes = json.loads(_run_ip("-json", "-Numeric", "route", "show", "table", "all", "protocol", _PROTOCOL) or "[]")
-    return {(_normalize(route["dst"]), route.get("metric", 0)) for route in routes if route.get("table") == str(table)}
+    return {
+        (normalize_address(route["dst"]), route.get("metric", 0))
+        for route in routes
+        if route.get("table") == str(table)
+    }
 
 
-def _change_routes(table: int, installed: Routes, desired: Routes) -> None:
+def _change_routes(table: int, installed: InstalledRoutes, desired: InstalledRoutes) -> None:
     """Adds the new routes first, so that an address whose metric changes stays announced."""
     lines = [
         f"route {action} blackhole {address} table {table} protocol {_PROTOCOL} metric {metric}\n"

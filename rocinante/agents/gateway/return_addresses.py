@@ -25,7 +25,7 @@ class KnownReturnAddresses:
     """A gateway's own former address counts as another's, because its older flows still have it."""
 
     def __init__(self, own: frozenset[bytes], storage: AgentStateStorage) -> None:
-        self._own = own
+        self.own = own
         self._storage = storage
         saved = storage.read().get("addresses")
         self._saved = _parse_valid(saved if isinstance(saved, list) else ())
@@ -34,10 +34,10 @@ class KnownReturnAddresses:
     def update(self, reported: Iterable[str], used: Container[bytes] | None) -> None:
         """Adopts the cluster's list. An address that it lacks stays while flows use it, or `used` is unknown."""
         kept = {address for address in self.others if used is None or address in used}
-        addresses = [*kept, *sorted(_parse_valid(reported) - self._own - kept)]
+        addresses = [*kept, *sorted(_parse_valid(reported) - self.own - kept)]
         self.others = frozenset(addresses[:RETURN_ADDRESSES_MAX])
-        if self._saved != self.others | self._own:
-            self._saved = self.others | self._own
+        if self._saved != self.others | self.own:
+            self._saved = self.others | self.own
             self._storage.write({"addresses": sorted(map(format_address, self._saved))})
 
 

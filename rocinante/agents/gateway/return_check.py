@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.return_rules import TEST_PRIORITY
 from rocinante.backends.flow_planner import Plan
@@ -62,8 +63,8 @@ class ReturnPathCheck:
         self._failures: dict[Backend, int | None] = {}
         """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
         self.problem = "the route of the return address has not been tested yet"
-        self.is_broken: bool | None = None
-        """Whether no backend's responses arrive. None until that is known."""
+        self.finding = UNKNOWN if self._own else PASSED
+        """It fails if no backend's responses arrive."""
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
@@ -79,10 +80,10 @@ class ReturnPathCheck:
         has_passed = 0 in failures.values()
         if failed:
             self.problem = self._describe_failure(min(failed, key=str))
-            self.is_broken = not has_passed
+            self.finding = PASSED if has_passed else Finding.failed(self.problem)
         elif has_passed or not any(failures.values()):
             self.problem = ""
-            self.is_broken = False
+            self.finding = PASSED
 
     def _list_requests(self, plan: Plan) -> Requests:
         """Chooses one backend of each host, and prefers one that gets new flows."""

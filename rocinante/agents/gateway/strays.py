@@ -9,6 +9,7 @@ import math
 import socket
 from collections.abc import Iterable
 
+from rocinante.agents.balancer.serving import PASSED, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -21,9 +22,11 @@ def decode_stray(key: bytes) -> ConntrackEntry:
     return ConntrackEntry(source[:-4], destination[:-4], *ports, protocol=socket.IPPROTO_TCP)
 
 
-def are_links_current(links: Iterable[LinkView]) -> bool:
-    """Returns whether no other datacenter can have entries that are still to arrive."""
-    return all(link.state is LinkState.LIVE and link.lag_ms <= constants.LINK_LAG_MS_MAX for link in links)
+def check_links(links: Iterable[LinkView]) -> Finding:
+    """Passes if no other datacenter can have entries that are still to arrive."""
+    if all(link.state is LinkState.LIVE and link.lag_ms <= constants.LINK_LAG_MS_MAX for link in links):
+        return PASSED
+    return Finding.failed("a link is down or lags")
 
 
 class StrayTracker:

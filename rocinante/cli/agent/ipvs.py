@@ -118,13 +118,16 @@ def ipvs(
             from rocinante.agents.balancer.agent import BalancingAgent
             from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
             from rocinante.agents.ipvs.data_plane import IpvsDataPlane
+            from rocinante.agents.ipvs.host import DirectorHost
             from rocinante.backends.records import IPVS_AGENT
 
             options = BalancerOptions(
                 Path(services), IPVS_AGENT, location, state_dir, control=control, uses_last_valid=use_last_valid
             )
             plane = IpvsDataPlane(kernel, state_dir, link)
-            balancer = BalancerRunner(plane, options, cli_settings.create_client, runner.report.print_line)
+            balancer = BalancerRunner(
+                plane, DirectorHost(), options, cli_settings.create_client, runner.report.print_line
+            )
             runner.reload_files = balancer.request_reload
             agent = BalancingAgent(agent, balancer)
         endpoints = ", ".join(cli_settings.resolve_endpoints())

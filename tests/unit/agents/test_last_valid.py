@@ -10,6 +10,7 @@ from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
 from rocinante.errors import ConfigError
+from tests.support.gateway_plans import FakeHost
 from tests.unit.agents.balancer.fake_plane import FakePlane
 
 SERVICES = "services: {web: {protocol: tcp, listen: '192.0.2.1:80', backends: ['10.0.0.5:80']}}\n"
@@ -26,7 +27,7 @@ def start_affinity(file, state, uses_copy):
 
 def start_balancer(file, state, uses_copy):
     options = BalancerOptions(file, "agent", state_directory=state, uses_last_valid=uses_copy)
-    runner = BalancerRunner(FakePlane(), options, mock.MagicMock, print)
+    runner = BalancerRunner(FakePlane(), FakeHost(), options, mock.MagicMock, print)
     runner._file.watcher.close()
     runner._loop.close()
     assert list(runner.configs) == ["web"]

@@ -22,6 +22,7 @@ from rocinante.flows import Backend
 from rocinante.flows.session import SESSION_ZONE
 from tests.integration.links.sites import TIMERS
 from tests.support.cluster import Cluster
+from tests.support.gateway_plans import FakeHost
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import refused_endpoint
 from tests.unit.agents.balancer.fake_plane import FakePlane
@@ -56,7 +57,7 @@ class Gateway:
     def create_runner(self, startup_wait_s=TIMEOUT_S):
         path = self.directory
         options = BalancerOptions(path / "services.yaml", CONNTRACK_AGENT, path.name, path, startup_wait_s)
-        self.runner = BalancerRunner(self.plane, options, lambda: Client(self.endpoints), print)
+        self.runner = BalancerRunner(self.plane, FakeHost(), options, lambda: Client(self.endpoints), print)
         return self.runner
 
     def start(self, **options):

@@ -18,6 +18,7 @@ from rocinante.client.backends import tracker
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.runtime import SimClient
 from tests.sim.affinity.backends.servers import Condition
+from tests.support.gateway_plans import FakeHost
 
 SERVICES = "web", "api"
 TTL_S = 5
@@ -173,7 +174,7 @@ class KernelHost(BalancerHost):
     async def _run_agent(self):
         options = BalancerOptions(self._file, CONNTRACK_AGENT, state_directory=self._state_directory)
         self._agent = BalancerRunner(
-            self._kernel, options, lambda: SimClient(self.network), self._scheduler.record_trace
+            self._kernel, FakeHost(), options, lambda: SimClient(self.network), self._scheduler.record_trace
         )
         self._agent._runtime.open()
         await self._agent._serve()

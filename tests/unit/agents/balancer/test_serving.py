@@ -1,80 +1,152 @@
-"""Tests when a host counts as unable to serve. The time is virtual."""
+"""Tests the one decision whether a host can serve, and what keepalived and the router see of it."""
 
 from __future__ import annotations
+
+import json
 
 import pytest
 
 from rocinante.agents.balancer.fault_file import FaultFile
-from rocinante.agents.balancer.reachability import DISPUTED, ISOLATED, ReachabilityMonitor
-from tests.unit.agents.affinity.pools import DOWN, SUSPECT, A, B, Host
+from rocinante.agents.balancer.reachability import DISPUTED, ISOLATED
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Serving, ServingState
+from tests.support.serving_hosts import Director, Gateway, RoutedGateway, RoutedPairMember
+
+KINDS = [Gateway, RoutedGateway, Director]
+SITUATIONS = {
+    "healthy": ({}, ServingState.PREFERRED),
+    "tests are pending": ({"backend_path": UNKNOWN}, ServingState.PREFERRED),
+    "no rules": ({"has_rules": False}, ServingState.NO_RULES),
+    "only this host reaches no backend": ({"backend_path": DISPUTED}, ServingState.BACKENDS_UNREACHABLE),
+    "isolated": ({"backend_path": ISOLATED}, ServingState.BACKENDS_UNREACHABLE),
+    "isolated, without rules": ({"backend_path": ISOLATED, "has_rules": False}, ServingState.BACKENDS_UNREACHABLE),
+}
 
 
-class Gateway(Host):
-    def __init__(self):
-        super().__init__(A, B)
-        self.monitor = ReachabilityMonitor()
-        self.other_services = []
+def assert_state(host, state):
+    """Asserts that the decision, keepalived's script and the routes agree."""
+    can_serve = state is ServingState.PREFERRED
+    assert host.serving.state is state
+    assert host.serving.state.can_serve == host.passes_keepalived_script == can_serve
+    assert host.fault == (
+        None if state in (ServingState.PREFERRED, ServingState.NO_RULES) else f"{host.serving.reason}\n"
+    )
+    if isinstance(host, RoutedGateway):
+        assert host.metrics == ([1, 1, 3] if can_serve else [None] * 3)
+    elif isinstance(host, Gateway):
+        assert host.metrics == [1 if can_serve else None, None, None]
 
-    def observe(self, results, seconds):
-        """Returns the finding after each round of checks."""
-        findings = []
-        for _ in range(seconds):
-            self.check(results)
-            findings.append(self.monitor.find_fault([self.pool, *self.other_services], self.now_s))
-        return findings
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_every_kind_of_host_follows_a_situation_and_its_end(tmp_path, kind, situation):
+    changes, state = SITUATIONS[situation]
+    host = kind(tmp_path)
+    host.run()
+    healthy = {name: getattr(host, name) for name in changes}
+    vars(host).update(changes)
+    host.run()
+    assert_state(host, state)
+    vars(host).update(healthy)
+    host.run()
+    assert_state(host, ServingState.PREFERRED)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_fault_outlives_the_agent_until_it_is_known_to_have_ended(tmp_path, kind):
+    host = kind(tmp_path)
+    host.backend_path = ISOLATED
+    host.run()
+    host.backend_path = UNKNOWN
+    host.start_agent()
+    host.run()
+    assert_state(host, ServingState.PREVIOUS_FAULT)
+    assert host.serving.reason == ISOLATED.reason
+    host.backend_path = PASSED
+    host.run()
+    assert_state(host, ServingState.PREFERRED)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_host_that_has_not_been_tested_since_its_boot_has_no_fault_and_no_route(tmp_path, kind):
+    host = kind(tmp_path)
+    host.backend_path = UNKNOWN
+    host.run()
+    assert host.serving.state is ServingState.STARTING
+    assert host.passes_keepalived_script
+    assert not host.serving.routes
+
+
+def test_gateway_without_forwarding_withdraws_its_routes(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.run()
+    host.is_forwarding = False
+    host.run(1)
+    assert_state(host, ServingState.FORWARDING_DISABLED)
+    assert "set net.ipv4.ip_forward=1" in host.fault
 
 
 @pytest.mark.parametrize(
-    ("results", "verdicts", "fault"),
+    ("kind", "changes", "replication", "state", "metrics"),
     [
-        ("tt", {A: SUSPECT, B: SUSPECT}, DISPUTED),
-        ("rr", {A: DOWN, B: SUSPECT}, DISPUTED),
-        ("tt", {A: DOWN._replace(is_watched=False), B: DOWN}, DISPUTED),
-        ("tt", {A: DOWN, B: DOWN}, ""),
-        ("t+", {A: SUSPECT}, ""),
-        ("tt", {}, ISOLATED),
-        ("tr", {}, ""),
+        (RoutedGateway, {}, {}, ServingState.PREFERRED, [1, 1, 3]),
+        (RoutedPairMember, {}, {"is_standby": True}, ServingState.STANDBY, [2, 2, 3]),
+        (RoutedGateway, {}, {"finished_takeovers": 0, "has_all_flows": False}, ServingState.LAST_RESORT, [4, 4, 4]),
+        (RoutedGateway, {"gets_responses": False}, {}, ServingState.NO_RETURN_PATH, [None, 1, None]),
+        (RoutedPairMember, {"gets_responses": False}, {}, ServingState.PREFERRED, [1, 1, 3]),
     ],
 )
-def test_only_a_fault_of_this_host_keeps_it_from_serving(results, verdicts, fault):
-    host = Gateway()
-    host.hear(verdicts)
-    assert host.observe(results, 20)[-1] == fault
-    host.pool.record_disconnection()
-    assert set(host.observe(results, 20)) == {fault}
-    assert host.observe("++", 5)[-1] == ""
+def test_routes_follow_the_state_and_a_restart_keeps_them(tmp_path, kind, changes, replication, state, metrics):
+    host = kind(tmp_path)
+    vars(host).update(changes)
+    vars(host.replication).update(replication)
+    host.run()
+    assert (host.serving.state, host.metrics) == (state, metrics)
+    fault = host.fault
+    host.backend_path = UNKNOWN
+    host.replication.finished_takeovers = 0
+    host.replication.has_all_flows = False
+    host.start_agent()
+    host.decide()
+    assert (host.serving.state, host.metrics, host.fault) == (state, metrics, fault)
 
 
-def test_others_get_time_to_notice_a_common_failure_and_its_end():
-    host = Gateway()
-    for verdict, seconds in ((SUSPECT, 4), (DOWN, 60), (SUSPECT, 2)):
-        host.hear({A: verdict, B: verdict})
-        assert not any(host.observe("tt", seconds))
-    assert not any(host.observe("++", 5))
+def test_untested_return_address_is_announced_before_the_service(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.gets_responses = False
+    host.run(1)
+    assert host.serving.state is ServingState.TESTING_RETURN_PATH
+    assert host.metrics == [None, 1, None]
+    assert host.fault is None
 
 
-def test_host_with_one_working_service_still_serves():
-    host, other = Gateway(), Gateway()
-    other.check("++")
-    host.other_services.append(other.pool)
-    host.hear({A: SUSPECT, B: SUSPECT})
-    assert set(host.observe("tt", 20)) == {""}
+def test_routes_of_release_0_9_0_survive_the_upgrade(tmp_path):
+    routes = {"192.0.2.1": 1, "10.255.0.1": 1}
+    saved = {"routes": routes, "has_flows": True, "can_forward": True, "gets_responses": True}
+    (tmp_path / "control.routes").write_text(json.dumps(saved))
+    host = RoutedGateway(tmp_path)
+    assert host.metrics == [1, 1, None]
+    host.backend_path = UNKNOWN
+    host.decide()
+    assert host.metrics == [1, 1, None]
 
 
-def test_fault_outlives_the_agent_until_it_is_known_to_have_ended(tmp_path):
-    FaultFile(tmp_path / "control").update(None, ISOLATED)
-    successor = FaultFile(tmp_path / "control")
-    successor.update(None, "")
-    assert successor.fault == (tmp_path / "control.fault").read_text().strip() == ISOLATED
-    successor.update("", "")
-    assert not list(tmp_path.iterdir())
+def test_routes_are_withdrawn_if_the_rules_vanish_while_the_agent_is_stopped(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.run()
+    assert host.metrics == [1, 1, 3]
+    host.has_rules = False
+    host.now_s += 2
+    assert host.metrics == [1, 1, 3]
+    host.now_s += 1
+    assert host.metrics == [None] * 3
 
 
 def test_failed_write_is_reported_and_repeated(tmp_path):
     file = FaultFile(tmp_path / "run" / "control")
-    file.update(ISOLATED)
+    serving = Serving(ServingState.BACKENDS_UNREACHABLE, ISOLATED.reason)
+    file.update(serving)
     assert "cannot update" in file.problem
     (tmp_path / "run").mkdir()
-    file.update(ISOLATED)
+    file.update(serving)
     assert not file.problem
     assert (tmp_path / "run" / "control.fault").exists()

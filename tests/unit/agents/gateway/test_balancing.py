@@ -12,13 +12,15 @@ from typing import Any
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.balancer.forwarding import check_forwarding
+from rocinante.agents.balancer.serving import PASSED
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.data_plane import NftablesDataPlane, list_ending_filters
 from rocinante.agents.gateway.entry_filter import EntryFilter, get_route, merge_filters
-from rocinante.agents.gateway.prerequisites import find_missing_prerequisites, list_return_problems
+from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset, render_changes
 from rocinante.flows import TcpState
@@ -168,15 +170,15 @@ def test_backend_must_differ_from_the_listen_address() -> None:
     assert plane.explain_unsupported(PLAN["db"].config) == ""
 
 
-def test_prerequisites_name_their_remedy_and_only_forwarding_blocks() -> None:
+def test_prerequisites_name_their_remedy() -> None:
     ipv4, ipv6 = bytes(4), bytes(16)
     scope = ReplicationScope(local_addresses=frozenset({ipv6}))
-    assert find_missing_prerequisites([ipv6], scope, lambda version: version == 6, lacks_resets=False) == []
-    forwarding, address, resets = find_missing_prerequisites([ipv4, ipv6], scope, (4).__eq__, lacks_resets=True)
-    assert "net.ipv6.conf.all.forwarding=1" in forwarding.message
-    assert "0.0.0.0 is neither" in address.message
-    assert "CAP_NET_RAW" in resets.message
-    assert [item.blocks_traffic for item in (forwarding, address, resets)] == [True, False, False]
+    assert not list(list_missing_prerequisites([ipv6], scope, lacks_resets=False))
+    address, resets = list_missing_prerequisites([ipv4, ipv6], scope, lacks_resets=True)
+    assert "0.0.0.0 is neither" in address
+    assert "CAP_NET_RAW" in resets
+    assert check_forwarding([ipv6], (6).__eq__) == PASSED
+    assert "net.ipv6.conf.all.forwarding=1" in check_forwarding([ipv4, ipv6], (4).__eq__).reason
 
 
 def test_spared_backend_loses_only_its_unanswered_handshakes() -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from rocinante.agents.gateway.constants import RESET_RETENTION_S
-from rocinante.agents.gateway.strays import StrayTracker, are_links_current
+from rocinante.agents.gateway.strays import StrayTracker
 from rocinante.agents.gateway.tcp_reset import Probe, ProbeSchedule
-from rocinante.formats.datacenter_links import LinkState, LinkView
 
 PROBE = Probe(bytes(4), bytes(4), 1, 2)
 
@@ -33,10 +32,3 @@ def test_stray_is_reset_once_after_30_synchronized_seconds():
     tracker = StrayTracker()
     lost = [now_s for now_s in range(900) if tracker.select_lost([b"a"], now_s, is_synchronized=not 29 <= now_s < 600)]
     assert lost == [630]
-
-
-def test_entry_may_be_late_while_any_link_is_down_or_lags():
-    live = LinkView("dc2", "dc2", LinkState.LIVE)
-    assert are_links_current([live])
-    assert not are_links_current([live, LinkView("dc3", "dc3", LinkState.DOWN)])
-    assert not are_links_current([LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=60_000)])

@@ -1,19 +1,18 @@
-"""Tests what a routed gateway remembers, tests and announces."""
+"""Tests what a routed gateway remembers and tests."""
 
 from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.gateway.announcements import Announcements, GatewayCondition, open_route_file
+from rocinante.agents.balancer.serving import Outcome
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
 from rocinante.agents.gateway.return_check import ReturnPathCheck
-from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.return_rules import ReturnPaths, build_return_chains
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.cli.main import run
 from tests.support.gateway_plans import plan_service
 
-OWN, OTHER, LISTEN = map(parse_return_address, ("10.255.0.1", "10.255.0.2", "192.0.2.1"))
-HEALTHY = GatewayCondition(can_forward=True, gets_responses=True, has_flows=True, is_standby=False)
+OWN, OTHER = map(parse_return_address, ("10.255.0.1", "10.255.0.2"))
 
 
 def test_address_is_remembered_until_neither_the_cluster_nor_a_flow_has_it(tmp_path):
@@ -42,34 +41,20 @@ def test_route_is_broken_only_if_a_live_backend_fails_and_none_passes(results, i
     check = ReturnPathCheck([OWN], lambda _: responses)
     assert check.problem
     check.run_round({"db": service})
-    assert not check.is_broken
+    assert check.finding.outcome is not Outcome.FAILED
     for _ in range(10):
         check.run_round({"db": service})
-    assert check.is_broken == is_broken
+    assert check.finding.outcome is (Outcome.FAILED if is_broken else Outcome.PASSED)
     assert ("add a route for 10.255.0.1" in check.problem) == bool(check.problem) == is_named
 
 
-def announce(directory, **changes):
-    """Returns the metrics of the listen address, the own return address and another one, after a restart."""
-    file = open_route_file(directory / "control")
-    Announcements(file).update([LISTEN], ReturnPaths(frozenset({OWN}), frozenset({OTHER})), HEALTHY._replace(**changes))
-    return [file.read()["routes"].get(address) for address in ("192.0.2.1", "10.255.0.1", "10.255.0.2")]
-
-
-@pytest.mark.parametrize(
-    ("changes", "metrics"),
-    [
-        ({}, [1, 1, 3]),
-        ({"is_standby": True}, [2, 2, 3]),
-        ({"has_flows": False}, [4, 4, 4]),
-        ({"gets_responses": False}, [None, 1, None]),
-        ({"gets_responses": None}, [None, 1, None]),
-        ({"can_forward": False}, [None, None, None]),
-    ],
-)
-def test_routes_follow_the_condition_and_a_restart_keeps_them(tmp_path, changes, metrics):
-    assert announce(tmp_path, **changes) == metrics
-    assert announce(tmp_path, **changes | {"can_forward": None, "gets_responses": None, "has_flows": False}) == metrics
+@pytest.mark.parametrize("interfaces", [frozenset(), frozenset({7})])
+def test_forged_packet_from_a_return_address_is_dropped_after_the_transit_rules(interfaces):
+    plan = {"db": plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1})}
+    *passing, last = build_return_chains(plan, ReturnPaths(frozenset({OWN}), frozenset({OTHER}), interfaces))["transit"]
+    assert last == "iif != lo ip saddr { 10.255.0.1, 10.255.0.2 } drop"
+    assert bool(passing) == bool(interfaces)
+    assert all(rule.startswith("iif { 7 } ") for rule in passing if rule.endswith("accept"))
 
 
 @pytest.mark.parametrize(

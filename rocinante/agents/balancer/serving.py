@@ -1,0 +1,186 @@
+"""Decides whether a gateway or director can serve its clients. Performs no I/O.
+
+keepalived's fault file, the routes for BIRD, the metrics and the reports all come from the result of `decide_serving`.
+
+| State | Fault file | Own return address | Listen addresses |
+| --- | --- | --- | --- |
+| FORWARDING_DISABLED, BACKENDS_UNREACHABLE, PREVIOUS_FAULT | yes | withdrawn | withdrawn |
+| NO_RETURN_PATH | yes | announced | withdrawn |
+| NO_RULES, STARTING | no | withdrawn | withdrawn |
+| TESTING_RETURN_PATH | no | announced | withdrawn |
+| LAST_RESORT, STANDBY, PREFERRED | no | announced | announced |
+
+A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, IntEnum, StrEnum, auto
+from types import MappingProxyType
+from typing import Final, NamedTuple, Protocol
+
+
+class Outcome(Enum):
+    PASSED = auto()
+    FAILED = auto()
+    UNKNOWN = auto()
+
+
+class Finding(NamedTuple):
+    """The result of one test of a host. The reason is only displayed."""
+
+    outcome: Outcome
+    reason: str = ""
+
+    @classmethod
+    def failed(cls, reason: str) -> Finding:
+        return cls(Outcome.FAILED, reason)
+
+
+PASSED: Final = Finding(Outcome.PASSED)
+UNKNOWN: Final = Finding(Outcome.UNKNOWN)
+
+
+class FlowCopies(Enum):
+    """What a gateway has of the other gateways' flows."""
+
+    MISSING = auto()
+    """It has not received them since it booted."""
+    RECEIVED = auto()
+
+
+class RouteMetric(IntEnum):
+    """The metric of an announced route. Configurations of routing daemons depend on the numbers."""
+
+    PREFERRED = 1
+    STANDBY = 2
+    BACKUP = 3
+    """It is another gateway's return address."""
+    LAST_RESORT = 4
+
+
+Routes = Mapping[bytes, RouteMetric]
+
+
+class HostFacts(NamedTuple):
+    """The defaults describe a director, which announces no route and resets no client."""
+
+    has_rules: bool
+    forwarding: Finding
+    backend_path: Finding
+    return_path: Finding = PASSED
+    """Whether the backends' responses to the return address arrive."""
+    is_vrrp_member: bool = False
+    is_standby: bool = False
+    """Whether another gateway holds this one's virtual addresses."""
+    copies: FlowCopies = FlowCopies.RECEIVED
+    has_all_flows: bool = False
+    """Whether the kernel has every flow of the cluster at this moment."""
+    links: Finding = UNKNOWN
+    """Whether the cluster has every flow of the other datacenters."""
+    listen_addresses: frozenset[bytes] = frozenset()
+    own_return_addresses: frozenset[bytes] = frozenset()
+    other_return_addresses: frozenset[bytes] = frozenset()
+
+
+class ServingState(StrEnum):
+    FORWARDING_DISABLED = auto()
+    BACKENDS_UNREACHABLE = auto()
+    NO_RETURN_PATH = auto()
+    PREVIOUS_FAULT = auto()
+    """The previous process found a fault, and this one has not finished its tests."""
+    NO_RULES = auto()
+    STARTING = auto()
+    TESTING_RETURN_PATH = auto()
+    LAST_RESORT = auto()
+    STANDBY = auto()
+    PREFERRED = auto()
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether keepalived must give up the address. It tests the rules itself, also while the agent is stopped."""
+        return self in (self.FORWARDING_DISABLED, self.BACKENDS_UNREACHABLE, self.NO_RETURN_PATH, self.PREVIOUS_FAULT)
+
+    @property
+    def can_serve(self) -> bool:
+        return not self.is_fault and self is not ServingState.NO_RULES
+
+    @property
+    def attracts_clients(self) -> bool:
+        return self in (self.LAST_RESORT, self.STANDBY, self.PREFERRED)
+
+    @property
+    def attracts_responses(self) -> bool:
+        """The route of a return address can pass its test only while it is announced."""
+        return self.attracts_clients or self in (self.NO_RETURN_PATH, self.TESTING_RETURN_PATH)
+
+
+class Serving(NamedTuple):
+    state: ServingState
+    reason: str
+    routes: Routes = MappingProxyType({})
+    may_reset: bool = False
+    """Whether the host may reset a client for whose connection it has no entry."""
+
+
+_REASONS: Final = {
+    ServingState.NO_RULES: "the rules have not been applied yet",
+    ServingState.STARTING: "the host has not been tested yet",
+    ServingState.TESTING_RETURN_PATH: "the route of the return address has not been tested yet",
+    ServingState.LAST_RESORT: "this gateway lacks flows of the other gateways",
+    ServingState.STANDBY: "another gateway holds the virtual addresses",
+    ServingState.PREFERRED: "this host has no fault",
+}
+AFTER_BOOT: Final = Serving(ServingState.STARTING, _REASONS[ServingState.STARTING])
+
+
+class BalancerHost(Protocol):
+    """Adds the facts of one kind of host to those of the balancer. The methods must not block."""
+
+    def resume(self, previous: Serving) -> Serving:
+        """Completes the previous process' decision, of which the fault file has only a part."""
+
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+        """Returns the result of `decide_serving`, and publishes its routes."""
+
+
+def decide_serving(facts: HostFacts, previous: Serving) -> Serving:
+    """Returns what a host must do. `previous` is the last decision since it booted, or AFTER_BOOT."""
+    state, reason = _select_state(facts, previous)
+    is_synchronized = facts.has_all_flows and facts.links.outcome is Outcome.PASSED
+    return Serving(state, reason, _select_routes(state, facts), may_reset=state.attracts_clients and is_synchronized)
+
+
+def _select_state(facts: HostFacts, previous: Serving) -> tuple[ServingState, str]:
+    findings = {
+        ServingState.FORWARDING_DISABLED: facts.forwarding,
+        ServingState.BACKENDS_UNREACHABLE: facts.backend_path,
+        # A VRRP pair shares its return address, so moving the traffic within it would not repair that route.
+        ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path,
+    }
+    for fault, finding in findings.items():
+        if finding.outcome is Outcome.FAILED:
+            return fault, finding.reason
+    unknown = [fault for fault, finding in findings.items() if finding.outcome is Outcome.UNKNOWN]
+    if unknown and previous.state.is_fault:
+        return previous.state, previous.reason
+    if not facts.has_rules:
+        state = ServingState.NO_RULES
+    elif unknown and not previous.state.attracts_clients:
+        state = ServingState.TESTING_RETURN_PATH if unknown == [ServingState.NO_RETURN_PATH] else ServingState.STARTING
+    elif facts.copies is not FlowCopies.RECEIVED:
+        state = ServingState.LAST_RESORT
+    else:
+        state = ServingState.STANDBY if facts.is_standby else ServingState.PREFERRED
+    return state, _REASONS[state]
+
+
+def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
+    own = RouteMetric.STANDBY if facts.is_standby else RouteMetric.PREFERRED
+    routes: dict[bytes, RouteMetric] = {}
+    if state.attracts_responses:
+        routes |= dict.fromkeys(facts.own_return_addresses, own)
+    if state.attracts_clients:
+        routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
+        routes |= dict.fromkeys(facts.listen_addresses, own)
+    return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

@@ -1,0 +1,108 @@
+"""Collects a gateway's facts for `decide_serving`, and publishes the resulting routes. Performs no I/O of its own, and
+takes the time as an argument."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Protocol
+
+from rocinante.agents.balancer.forwarding import check_forwarding
+from rocinante.agents.balancer.serving import (
+    AFTER_BOOT,
+    UNKNOWN,
+    Finding,
+    FlowCopies,
+    HostFacts,
+    Serving,
+    decide_serving,
+)
+from rocinante.agents.gateway.announcements import Announcements
+from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.state_file import AgentStateStorage
+from rocinante.backends.flow_planner import Plan
+
+
+class ReplicationView(Protocol):
+    """The state of the gateway's replication. It is read from several threads."""
+
+    @property
+    def is_standby(self) -> bool: ...
+
+    @property
+    def has_all_flows(self) -> bool: ...
+
+    @property
+    def finished_takeovers(self) -> int: ...
+
+
+class RulesView(Protocol):
+    """What this process has applied. It is read from several threads."""
+
+    @property
+    def plan(self) -> Plan | None: ...
+
+    @property
+    def return_paths(self) -> ReturnPaths: ...
+
+
+class GatewayHost:
+    """Implements `BalancerHost`. The replication loop calls `observe`, and the balancer's thread `decide`."""
+
+    def __init__(
+        self,
+        gateway: ReplicationView,
+        rules: RulesView,
+        return_check: ReturnPathCheck,
+        route_file: AgentStateStorage,
+        is_forwarding_enabled: Callable[[int], bool],
+        *,
+        is_vrrp_member: bool,
+    ) -> None:
+        self._gateway = gateway
+        self._rules = rules
+        self._return_check = return_check
+        self._announcements = Announcements(route_file)
+        self._is_forwarding_enabled = is_forwarding_enabled
+        self._forwarding = UNKNOWN
+        self._copies = self._announcements.copies
+        self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=is_vrrp_member)
+        self.serving = AFTER_BOOT
+        """The last decision."""
+
+    def observe(self, configured_addresses: Collection[bytes], now_s: float) -> None:  # noqa: ARG002
+        """Reads the host's settings for the listen addresses of the file, and the progress of the replication."""
+        self._forwarding = check_forwarding(configured_addresses, self._is_forwarding_enabled)
+        if self._gateway.finished_takeovers:
+            self._copies = FlowCopies.RECEIVED
+
+    def resume(self, previous: Serving) -> Serving:
+        self.serving = self._announcements.resume(previous)
+        return self.serving
+
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+        paths = self._rules.return_paths
+        facts = self._facts = self._facts._replace(
+            has_rules=has_rules,
+            forwarding=self._forwarding,
+            backend_path=backend_path,
+            return_path=self._return_check.finding,
+            is_standby=self._gateway.is_standby,
+            copies=self._copies,
+            listen_addresses=self._list_listen_addresses(paths),
+            own_return_addresses=paths.own,
+            other_return_addresses=paths.others,
+        )
+        self.serving = decide_serving(facts, previous)
+        self._announcements.write(self.serving, facts.copies)
+        return self.serving
+
+    def may_reset(self, links: Finding) -> bool:
+        """Decides again with the facts that can change at any moment, because a reset cannot be undone."""
+        facts = self._facts._replace(links=links, has_all_flows=self._gateway.has_all_flows)
+        return decide_serving(facts, self.serving).may_reset
+
+    def _list_listen_addresses(self, paths: ReturnPaths) -> frozenset[bytes]:
+        if (plan := self._rules.plan) is None:  # the previous process' rules are still in effect
+            return self._announcements.addresses - paths.own - paths.others
+        return frozenset(item.address for service in plan.values() for item in service.config.listen)

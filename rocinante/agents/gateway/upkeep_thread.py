@@ -1,0 +1,72 @@
+"""Runs upkeep.py on the thread `gateway-upkeep`, with the real cluster and kernel."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Container, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.routes import find_transit_interfaces
+from rocinante.agents.gateway.ruleset import TABLE_NAME
+from rocinante.agents.gateway.upkeep import GatewayUpkeep
+from rocinante.client import Client
+from rocinante.formats.backends import ServiceStatus
+from rocinante.formats.datacenter_links import LinkView
+
+
+class SystemQueries:
+    """Implements `UpkeepQueries`."""
+
+    def __init__(self, get_client: Callable[[], Client]) -> None:
+        self._get_client = get_client
+        self._nftables = NftablesSocket()
+        self._kernel = CtnetlinkClient()
+
+    def read_service(self, name: str) -> Iterable[ServiceStatus]:
+        return self._get_client().backends.list(name, sessions=False, stale=True, timeout_s=constants.UPKEEP_TIMEOUT_S)
+
+    def list_links(self) -> Iterable[LinkView]:
+        return self._get_client().links(timeout_s=constants.UPKEEP_TIMEOUT_S)
+
+    def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]:
+        return find_transit_interfaces(return_addresses)
+
+    def list_strays(self) -> list[bytes]:
+        return [key for version in (4, 6) for key in self._nftables.list_keys(TABLE_NAME, f"strays{version}")]
+
+    def look_up(self, entries: Sequence[ConntrackEntry]) -> Container[int]:
+        return self._kernel.look_up(entries)
+
+    def close(self) -> None:
+        self._nftables.close()
+        self._kernel.close()
+
+
+class UpkeepThread:
+    def __init__(self, upkeep: GatewayUpkeep) -> None:
+        self._upkeep = upkeep
+        self._stopping = threading.Event()
+        self._result: Future[None] | None = None
+
+    def start(self) -> None:
+        executor = ThreadPoolExecutor(1, thread_name_prefix="gateway-upkeep")
+        self._result = executor.submit(self._run)
+        executor.shutdown(wait=False)
+
+    def raise_if_failed(self) -> None:
+        if self._result is not None and self._result.done():
+            self._result.result()
+
+    def stop(self) -> None:
+        self._stopping.set()
+        if self._result is not None:
+            self._result.exception()  # waits for the current round
+
+    def _run(self) -> None:
+        while not self._stopping.wait(constants.UPKEEP_INTERVAL_S):
+            self._upkeep.run_round(time.monotonic())

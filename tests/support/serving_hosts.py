@@ -1,0 +1,155 @@
+"""A VRRP gateway, a routed gateway and a director, with the real decisions and a fake kernel. The time is virtual."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from rocinante.agents.balancer.fault_file import FaultFile
+from rocinante.agents.balancer.serving import PASSED
+from rocinante.agents.gateway.announcements import open_route_file
+from rocinante.agents.gateway.announcer import RouteSelector
+from rocinante.agents.gateway.host import GatewayHost
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
+from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS
+from rocinante.agents.gateway.upkeep import GatewayUpkeep
+from rocinante.agents.ipvs.host import DirectorHost
+from rocinante.agents.state_file import JsonStateFile
+from rocinante.errors import Unavailable
+from rocinante.formats.backends import ServiceStatus
+from tests.support.gateway_plans import plan_service
+
+ADDRESSES = ("192.0.2.1", "10.255.0.1", "10.255.0.2")
+LISTEN, OWN, OTHER = map(parse_return_address, ADDRESSES)
+PLAN = {"db": plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1})}
+
+
+class Host:
+    """Its attributes are the situation. `run` lets the agent work, as `BalancerRunner` does."""
+
+    def __init__(self, directory):
+        self.control = directory / "control"
+        self.now_s = 1000.0
+        self.has_rules = self.is_forwarding = self.gets_responses = True
+        self.backend_path = PASSED
+        self.start_agent()
+
+    def start_agent(self):
+        self.host = self._create_host()
+        self._fault_file = FaultFile(self.control)
+        self.serving = self.host.resume(self._fault_file.load())
+
+    def decide(self):
+        self.serving = self.host.decide(self.serving, self.backend_path, has_rules=self.has_rules)
+        self._fault_file.update(self.serving)
+
+    def run(self, seconds=10):
+        for _ in range(seconds):
+            self.now_s += 1
+            self._observe()
+            self.decide()
+
+    @property
+    def fault(self):
+        path = self.control.with_name("control.fault")
+        return path.read_text() if path.exists() else None
+
+    @property
+    def passes_keepalived_script(self):
+        return self.has_rules and self.fault is None
+
+
+class Director(Host):
+    def _create_host(self):
+        return DirectorHost()
+
+    def _observe(self):
+        pass
+
+
+@dataclass
+class FakeReplication:
+    is_standby: bool = False
+    has_all_flows: bool = True
+    finished_takeovers: int = 1
+
+
+class Gateway(Host):
+    """Also stands in for the data plane and for the queries of its upkeep."""
+
+    own = frozenset()
+    is_vrrp_member = True
+
+    def __init__(self, directory):
+        self.replication = FakeReplication()
+        self.reaches_cluster = True
+        self.reported = ADDRESSES[1:]
+        self.links = []
+        self.strays = []
+        self.resets = []
+        self.used_return_addresses = frozenset()
+        super().__init__(directory)
+        self._selector = RouteSelector(open_route_file(self.control), self.now_s, has_routes=False)
+
+    def _create_host(self):
+        self.plan = None
+        self.return_paths = NO_RETURN_PATHS
+        self.return_check = ReturnPathCheck(self.own, lambda requests: dict.fromkeys(requests, self.gets_responses))
+        host = GatewayHost(
+            self.replication,
+            self,
+            self.return_check,
+            open_route_file(self.control),
+            lambda _: self.is_forwarding,
+            is_vrrp_member=self.is_vrrp_member,
+        )
+        addresses = KnownReturnAddresses(self.own, JsonStateFile(self.control.with_name("addresses")))
+        self.upkeep = GatewayUpkeep(self.replication, host, self, addresses, self.return_check, self)
+        return host
+
+    def _observe(self):
+        self.plan = PLAN
+        self.host.observe([LISTEN], self.now_s)
+        self.upkeep.run_round(self.now_s)
+
+    @property
+    def metrics(self):
+        """The announced metrics of the listen address, the own return address and another gateway's."""
+        routes = dict(self._selector.select(self.now_s, has_rules=self.has_rules))
+        return [routes.get(address) for address in ADDRESSES]
+
+    def set_return_paths(self, paths):
+        self.return_paths = paths
+
+    def reset_connections(self, deleted):
+        self.resets += deleted
+
+    def read_service(self, name):
+        self._check_cluster()
+        return [ServiceStatus(name, 1, (), (), return_addresses=self.reported)]
+
+    def list_links(self):
+        self._check_cluster()
+        return self.links
+
+    def _check_cluster(self):
+        if not self.reaches_cluster:
+            raise Unavailable("no node responds")
+
+    def find_transit_interfaces(self, _return_addresses):
+        return frozenset()
+
+    def list_strays(self):
+        return self.strays
+
+    def look_up(self, _entries):
+        return ()
+
+
+class RoutedGateway(Gateway):
+    own = frozenset({OWN})
+    is_vrrp_member = False
+
+
+class RoutedPairMember(RoutedGateway):
+    is_vrrp_member = True

@@ -1,0 +1,48 @@
+"""Tests which return addresses a gateway knows, and when it resets a client. The time is virtual."""
+
+from __future__ import annotations
+
+import pytest
+
+from rocinante.agents.balancer.reachability import DISPUTED
+from rocinante.formats.datacenter_links import LinkState, LinkView
+from tests.support.serving_hosts import LISTEN, OTHER, OWN, Gateway, RoutedGateway
+
+STRAY = bytes((203, 0, 113, 1, 0x30, 0x39, 0, 0)) + LISTEN + bytes((0, 80, 0, 0))
+LIVE = LinkView("dc2", "dc2", LinkState.LIVE)
+
+
+def test_first_rules_of_a_new_process_have_the_known_return_addresses(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.run()
+    host.reaches_cluster = False
+    host.start_agent()
+    assert host.return_paths.own == {OWN}
+    assert host.return_paths.others == {OTHER}
+
+
+@pytest.mark.parametrize("kind", [Gateway, RoutedGateway])
+@pytest.mark.parametrize(
+    ("changes", "has_all_flows"),
+    [
+        ({"links": [LIVE, LinkView("dc3", "dc3", LinkState.DOWN)]}, True),
+        ({"links": [LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=60_000)]}, True),
+        ({"reaches_cluster": False}, True),
+        ({"backend_path": DISPUTED}, True),
+        ({}, False),
+    ],
+)
+def test_client_is_reset_only_after_its_entry_could_have_arrived(tmp_path, kind, changes, has_all_flows):
+    host = kind(tmp_path)
+    host.links = [LIVE]
+    host.strays = [STRAY]
+    healthy = {name: getattr(host, name) for name in changes}
+    vars(host).update(changes)
+    host.replication.has_all_flows = has_all_flows
+    host.run(100)
+    vars(host).update(healthy)
+    host.replication.has_all_flows = True
+    host.run(30)
+    assert not host.resets
+    host.run(2)
+    assert [(entry.source_port, entry.destination) for entry in host.resets] == [(12345, LISTEN)]
