@@ -95,12 +95,12 @@ class FakeHostAddresses:
 class SimulatedWriter(ClusterWriter[LocalFlow]):
     """A `ClusterWriter` that advances the simulation while the agent waits for the cluster."""
 
-    def __init__(self, scheduler: Scheduler, client: FakeClusterClient, clock: Callable[[], float]) -> None:
+    def __init__(self, client: FakeClusterClient, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
         super().__init__(client, clock)
-        self._scheduler = scheduler
+        self._sleep = sleep
 
     def wait(self, timeout_s: float) -> None:
-        self._scheduler.run_until(self._scheduler.now + timeout_s)
+        self._sleep(timeout_s)
 
 
 @dataclass(slots=True)
@@ -149,8 +149,12 @@ class AgentProcess:
         self._scheduler.run_now(self, "start", self._start_gateway)
 
     def _start_gateway(self) -> None:
+        virtual = frozenset((INSIDE_VIP, self.host.netlink.kernel.snat_address)) | self._options.extra_virtual_addresses
+        self._create_gateway(ReplicationScope(virtual))
+        self._start_loop()
+
+    def _create_gateway(self, scope: ReplicationScope) -> None:
         scheduler, host = self._scheduler, self.host
-        virtual = frozenset((INSIDE_VIP, host.netlink.kernel.snat_address)) | self._options.extra_virtual_addresses
         self.client = FakeClusterClient(
             scheduler,
             self.site,
@@ -161,9 +165,9 @@ class AgentProcess:
         )
         self.addresses = FakeHostAddresses(host)
         self.gateway = Gateway(
-            ReplicationScope(virtual),
+            scope,
             self._options.install,
-            writer=SimulatedWriter(scheduler, self.client, self._monotonic),
+            writer=SimulatedWriter(self.client, self._monotonic, self._sleep),
             watcher=self.client,
             addresses=self.addresses,
             log_line=scheduler.record_trace,
@@ -175,7 +179,10 @@ class AgentProcess:
             state_store=host.state_store,
             read_free_entries=lambda: host.netlink.kernel.settings.max - len(host.netlink.kernel.entries),
         )
-        sockets = host.netlink.sockets
+
+    def _start_loop(self) -> None:
+        assert self.gateway is not None
+        sockets = self.host.netlink.sockets
         sources_by_fd: dict[int, PollableSource] = {
             self.addresses.fileno(): self.addresses,
             self.client.fileno(): self.client,
@@ -185,7 +192,7 @@ class AgentProcess:
             for source, read in self.gateway.get_poll_sources()
         ]
         self.gateway.start()
-        self._next_iteration_at = scheduler.now
+        self._next_iteration_at = self._scheduler.now
         self._run_iteration()
 
     def stop(self) -> None:
@@ -236,13 +243,19 @@ class AgentProcess:
         for source, read in self._sources:
             if source.ready:
                 read()
-        gateway.run_due_work()
+        self._run_due_work(gateway)
         self._next_iteration_at = now
         self._schedule_iteration(max(gateway.get_poll_timeout_s(), _ITERATION_MIN_S))
         for source, _ in self._sources:
             if source.ready:
                 self.wake()
                 break
+
+    def _run_due_work(self, gateway: Gateway) -> None:
+        gateway.run_due_work()
+
+    def _sleep(self, seconds: float) -> None:
+        self._scheduler.run_until(self._scheduler.now + seconds)
 
     def _monotonic(self) -> float:
         return self._scheduler.now + self.clock_offset

@@ -113,7 +113,7 @@ class _HostResolver:
         return addresses
 
 
-class _LogHandler(logging.Handler):
+class LogHandler(logging.Handler):
     """Fails the run if a thread logs an unexpected exception, and shows the agents' warnings in a full trace."""
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -128,7 +128,7 @@ class _LogHandler(logging.Handler):
             print(f"{self._scheduler.now:10.4f} {host.name:8} log: {record.getMessage()}")
 
 
-def _override(module: ModuleType, **replacements: object) -> ModuleType:
+def override(module: ModuleType, **replacements: object) -> ModuleType:
     """Returns a copy of a module with some names replaced."""
     copy = ModuleType(module.__name__)
     vars(copy).update(vars(module), **replacements)
@@ -140,7 +140,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
     rng = random.Random(scheduler.seed)
     env = RuntimeEnv(scheduler.monotonic, scheduler.wall_ms, scheduler.random)
     return {
-        "time": _override(
+        "time": override(
             time,
             monotonic=scheduler.monotonic,
             time=lambda: EPOCH_NS / 1e9 + scheduler.now,
@@ -148,11 +148,11 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
             thread_time=lambda: 0.0,
             sleep=lambda seconds: seconds and sleep(seconds),
         ),
-        "threading": _override(threading, Thread=AgentThread, Event=ClearableEvent, current_thread=getcurrent),
-        "random": _override(random, Random=lambda: scheduler.random),
-        "secrets": _override(secrets, token_bytes=lambda count=32: rng.randbytes(count), randbits=rng.getrandbits),
-        "socket": _override(socket, gethostname=lambda: current_host().facts.name),
-        "os": _override(os, getpid=lambda: getattr(scheduler.current_host, "pid", 0)),
+        "threading": override(threading, Thread=AgentThread, Event=ClearableEvent, current_thread=getcurrent),
+        "random": override(random, Random=lambda: scheduler.random),
+        "secrets": override(secrets, token_bytes=lambda count=32: rng.randbytes(count), randbits=rng.getrandbits),
+        "socket": override(socket, gethostname=lambda: current_host().facts.name),
+        "os": override(os, getpid=lambda: getattr(scheduler.current_host, "pid", 0)),
         "AgentAffinity": partial(AgentAffinity, env=env),
         "ProxySocketTable": lambda: current_host().sockets,
         "read_host_facts": lambda: current_host().facts,
@@ -175,7 +175,7 @@ def simulated_agents(scheduler: Scheduler) -> Iterator[None]:
     replacements = _build_replacements(scheduler)
     logger = logging.getLogger("rocinante")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(logger, "handlers", [_LogHandler(scheduler)])
+        patch.setattr(logger, "handlers", [LogHandler(scheduler)])
         patch.setattr(logger, "propagate", False)
         patch.setattr(agent_constants, "TICK_S", _TICK_S)
         patch.setattr(blocking_primitives, "current_task", _get_current_task)

@@ -104,9 +104,14 @@ class NetlinkSubsystem:
     """A simulated kernel and its netlink sockets. `wake` is called when a socket becomes readable."""
 
     def __init__(
-        self, now: Callable[[], float], snat_address: bytes, settings: KernelSettings, wake: Callable[[], None]
+        self,
+        now: Callable[[], float],
+        snat_address: bytes,
+        settings: KernelSettings,
+        wake: Callable[[], None],
+        kernel_type: type[KernelModel] = KernelModel,
     ) -> None:
-        self.kernel = KernelModel(now, snat_address, settings, self._broadcast_event, self._has_listeners)
+        self.kernel = kernel_type(now, snat_address, settings, self._broadcast_event, self._has_listeners)
         self.sockets: dict[int, SimulatedSocket] = {}
         self._ports = count(1001)
         self._now, self.wake = now, wake

@@ -181,16 +181,12 @@ class KernelModel:
             tcp = tcp_state.new_connection(packet, loose=self.settings.loose)
             if tcp is None:
                 return None  # ct state invalid
-        is_inbound = packet.destination in self.local_addresses and packet.destination_port == LOCAL_SERVICE_PORT
-        is_local = is_inbound or packet.source in self.local_addresses
-        if packet.destination in (self.snat_address, *self.snat_overrides.values()) and not is_local:
-            return None  # ct state new, from outside
-        address = packet.source if is_local else self.snat_overrides.get(packet.source, self.snat_address)
-        reply_prefix = (packet.protocol, packet.destination, address, packet.destination_port)
-        ports = chain((packet.source_port,), _NAT_PORTS)
-        port = next(port for port in ports if (0, (*reply_prefix, port)) not in self.by_tuple)
-        status = _NAT_DONE_MASK | CONFIRMED | (SRC_NAT if (address, port) != (packet.source, packet.source_port) else 0)
-        entry = self._new_entry(packet.ct_tuple, (*reply_prefix, port), status)
+        if (reply := self._choose_reply_tuple(packet)) is None:
+            return None
+        status = _NAT_DONE_MASK | CONFIRMED
+        status |= SRC_NAT if reply[2::2] != (packet.source, packet.source_port) else 0
+        status |= DST_NAT if reply[1::2] != (packet.destination, packet.destination_port) else 0
+        entry = self._new_entry(packet.ct_tuple, reply, status)
         entry.tcp, entry.stream_after_s = tcp, self.now() + UDP_STREAM_AFTER_S
         entry.policy_timeout_s = self.settings.policy_timeout_s
         if packet.ct_tuple in self.expectations:
@@ -213,6 +209,17 @@ class KernelModel:
         self.insert(entry)
         self.emit_event(ConntrackEvent.NEW | ConntrackEvent.PROTOINFO, entry)
         return _translate_packet(entry, packet, 0)
+
+    def _choose_reply_tuple(self, packet: Packet) -> ConntrackTuple | None:
+        """Applies the firewall and NAT rules to the first packet of a connection. Returns None if they drop it."""
+        is_inbound = packet.destination in self.local_addresses and packet.destination_port == LOCAL_SERVICE_PORT
+        is_local = is_inbound or packet.source in self.local_addresses
+        if packet.destination in (self.snat_address, *self.snat_overrides.values()) and not is_local:
+            return None  # ct state new, from outside
+        address = packet.source if is_local else self.snat_overrides.get(packet.source, self.snat_address)
+        reply_prefix = (packet.protocol, packet.destination, address, packet.destination_port)
+        ports = chain((packet.source_port,), _NAT_PORTS)
+        return *reply_prefix, next(port for port in ports if (0, (*reply_prefix, port)) not in self.by_tuple)
 
     def _track_packet(self, entry: KernelEntry, packet: Packet, direction: int) -> Verdict:
         """Updates an existing entry for a packet and returns the verdict."""

@@ -1,0 +1,197 @@
+"""The kernel of a balancing gateway, and fakes of the objects through which the agent changes its rules and entries.
+
+The kernel follows the plan and the return paths from which `ruleset.py` would render the rules. Its own firewall is the
+one in docs/tcp-udp.md."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterator, Sequence
+from functools import cache
+from operator import attrgetter
+from random import Random
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
+
+from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
+from rocinante.agents.gateway.constants import RETURN_PORTS, STRAY_RETENTION_S
+from rocinante.agents.gateway.entry_filter import EntryFilter
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE
+from rocinante.backends.flow_planner import Plan
+from rocinante.flows import Backend
+from tests.sim.conntrack.kernel.packet import ACK, RST, SYN, TCP, UDP, ConntrackTuple, Packet
+from tests.sim.conntrack.kernel.table import KernelEntry, KernelModel
+
+if TYPE_CHECKING:
+    from .host import RoutedGateway
+
+SERVICE_ADDRESS: Final = bytes((192, 0, 2, 1))
+SERVICE_PORT: Final = 7000
+SERVICE_NAMES: Final = {TCP: "stream", UDP: "datagram"}
+_STRAY_KEY: Final = struct.Struct(">4sH2x4sH2x")
+_PROBE: Final = struct.Struct(">12x4s4sHHII")
+_get_route: Final = attrgetter("protocol", "destination", "destination_port", "reply_source", "reply_source_port")
+
+
+class Rules(NamedTuple):
+    plan: Plan
+    paths: ReturnPaths
+
+
+@cache
+def _list_bucket_owners(targets: frozenset[tuple[Backend, int]]) -> list[Backend]:
+    return assign_buckets(dict(targets))
+
+
+def build_reset(packet: Packet) -> Packet:
+    """Returns the reset with which a host, or `reject with tcp reset`, responds to a segment."""
+    addresses = TCP, packet.destination, packet.source, packet.destination_port, packet.source_port
+    return (
+        Packet(*addresses, RST, packet.acknowledged)
+        if packet.flags & ACK
+        else Packet(*addresses, RST | ACK, 0, packet.end)
+    )
+
+
+class BalancingKernel(KernelModel):
+    rules: Rules | None = None
+    """The content of the agent's table, if that exists."""
+    random: Random
+    cut: set[ConntrackTuple]
+    strays: dict[ConntrackTuple, float]
+    """The time of each stray's last packet."""
+
+    def replace_table(self, rules: Rules | None) -> None:
+        self.rules = rules
+        self.cut = set()
+        self.strays = {}
+
+    def choose_backend(self, protocol: int, client: bytes) -> Backend | None:
+        targets = self.rules.plan[SERVICE_NAMES[protocol]].targets if self.rules else None
+        return _list_bucket_owners(frozenset(targets.items()))[crc32(client) % BUCKETS] if targets else None
+
+    def receive(self, packet: Packet) -> Packet | None:
+        """Returns the translated packet, or a reset for its sender, or None."""
+        forwarded = self.forward(packet)
+        if packet.protocol != TCP or self.rules is None or (forwarded is not None and packet.flags != SYN):
+            return forwarded
+        connection = packet.ct_tuple
+        if packet.flags & (SYN | RST):
+            self.cut.discard(connection)
+            self.strays.pop(connection, None)
+        elif connection in self.cut:
+            return build_reset(packet)
+        elif packet.destination == SERVICE_ADDRESS:
+            self.strays[connection] = self.now()
+        return forwarded
+
+    def _choose_reply_tuple(self, packet: Packet) -> ConntrackTuple | None:
+        backend = self.choose_backend(packet.protocol, packet.source) if packet.destination == SERVICE_ADDRESS else None
+        if backend is None or self.rules is None:
+            return None
+        (address,) = self.rules.paths.own
+        while True:
+            reply = packet.protocol, backend.address, address, backend.port, self.random.choice(RETURN_PORTS)
+            if (0, reply) not in self.by_tuple:
+                return reply
+
+
+class FakeNftables:
+    """Replaces `NftablesTable` and `NftablesSocket`."""
+
+    def __init__(self, host: RoutedGateway) -> None:
+        self._host = host
+        self._kernel = host.kernel
+        self._rules: Rules | None = None
+
+    def exists(self) -> bool:
+        return self._kernel.rules is not None
+
+    def is_intact(self) -> bool:
+        return self._rules is not None and self._kernel.rules is self._rules
+
+    def update(self, rules: Rules) -> bool:
+        is_replaced = not self.is_intact()
+        if is_replaced:
+            self._kernel.replace_table(rules)
+        self._kernel.rules = self._rules = rules
+        self._host.on_new_rules()
+        return is_replaced
+
+    def has_table(self, _name: str) -> bool:
+        return self.exists()
+
+    def read_generation(self) -> int:
+        return 0
+
+    def list_keys(self, _table: str, name: str) -> list[bytes]:
+        strays = self._kernel.strays.items() if name == "strays4" else ()
+        return [
+            _STRAY_KEY.pack(source, source_port, destination, destination_port)
+            for (_, source, destination, source_port, destination_port), seen_at in strays
+            if self._kernel.now() < seen_at + STRAY_RETENTION_S
+        ]
+
+    def close(self) -> None:
+        """The table stays."""
+
+
+class FakeFilteredTable:
+    """Replaces `FilteredTable`, because the netlink model has no filtered dumps."""
+
+    def __init__(self, host: RoutedGateway) -> None:
+        self._kernel = host.kernel
+        self.port = host.netlink.open().port
+
+    def list_entries(self, filters: Collection[EntryFilter]) -> Iterator[ConntrackEntry]:
+        now, protocols = self._kernel.now(), {item.protocol for item in filters}
+        entries = self._kernel.entries.values()
+        return iter(
+            [_convert(item, now) for item in entries if item.original[0] in protocols and item.deadline_s > now]
+        )
+
+    def delete_matching(self, filters: Collection[EntryFilter]) -> list[ConntrackEntry]:
+        entries = [entry for entry in self.list_entries(filters) if _get_route(entry) in filters]
+        self.delete(entries)
+        return entries
+
+    def delete(self, entries: Sequence[ConntrackEntry]) -> None:
+        for entry in entries:
+            if found := self._kernel.find((entry.protocol, *entry[:4])):
+                self._kernel.remove(found[0], self.port)
+
+    def close(self) -> None:
+        """The process' exit closes the socket."""
+
+
+def _convert(entry: KernelEntry, now: float) -> ConntrackEntry:
+    state = entry.tcp.state if entry.tcp else NO_STATE
+    timeout_s = int(entry.deadline_s - now)
+    return ConntrackEntry(
+        *entry.original[1:], *entry.reply[1:], entry.original[0], 0, entry.status, timeout_s, 0, state
+    )
+
+
+class FakeRawSocket:
+    """Passes the probes of `ResetSender` through the rules of the chain `output`."""
+
+    def __init__(self, host: RoutedGateway, family: int) -> None:
+        self._host = host
+        self.family = family
+
+    def sendto(self, data: bytes, _address: object) -> None:
+        source, destination, source_port, destination_port, sequence, is_repeated = _PROBE.unpack_from(data)
+        kernel = self._host.kernel
+        response = TCP, destination, source, destination_port, source_port
+        if kernel.rules is not None and sequence == PROBE_SEQUENCE:
+            if is_repeated and response not in kernel.cut:
+                raise PermissionError
+            kernel.cut.add(response)
+        self._host.send_probe(Packet(TCP, source, destination, source_port, destination_port, ACK))
+
+    def settimeout(self, *_: object) -> None:
+        """The socket never blocks, and has no options."""
+
+    setsockopt = close = settimeout

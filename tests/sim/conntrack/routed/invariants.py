@@ -1,0 +1,413 @@
+"""Checks what the clients see. The README states the four invariants.
+
+The checker knows which gateways *owe* a flow, and so must forward its packets. It derives that from the faults and the
+packets, and asks an agent only whether it is ready."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.record import CLOSED_STATES
+from rocinante.flows.value import STATE_OFFSET
+from tests.sim.conntrack.fake_cluster import read_deadline_ms
+from tests.sim.conntrack.kernel.packet import FIN, RST, SYN, TCP, Packet
+from tests.sim.scheduler import SimulationFailure
+
+from .firewall import SERVICE_ADDRESS
+from .traffic import CLIENTS, Flow, FlowState, Mapping
+
+if TYPE_CHECKING:
+    from .host import RoutedGateway
+    from .network import Server
+    from .world import World
+
+COPY_S: Final = 6.0
+"""Time in which a flow reaches a gateway, if both agents, their clusters and the link work."""
+RESTORE_S: Final = 15.0
+"""Time in which a gateway has a backend's flows again after that backend has returned."""
+SERVICE_S: Final = 20.0
+"""Time after the last change in which new flows work, and the routes lead to the gateways that have the flows."""
+ABSENCE_S: Final = 40.0
+"""Time after which a gateway without an agent attracts no flows that another one would forward."""
+RECOVERY_S: Final = 25.0
+"""Time after the last fault in which every gateway has every flow."""
+HANG_S: Final = 50.0
+"""Time in which a client that sends then gets a response or a reset. The gateway waits 30 s for a missing entry."""
+STALE_S: Final = 320.0
+"""Time after which a connection that has ended has neither an entry nor a record."""
+TCP_OUTAGE_S: Final = 28.0
+"""A TCP connection survives a shorter silence of its backend."""
+VERDICT_S: Final = 6.0
+"""Time in which a running agent notices that a backend has returned."""
+UDP_ENTRY_S: Final = 28.0
+UDP_COPY_S: Final = 15.0
+"""Times for which a UDP flow's entry and its copies outlive its last datagram."""
+SCAN_S: Final = 12.0
+"""Precision with which an agent knows the time of a flow's last packet."""
+
+
+@dataclass
+class Period:
+    """The time since which a condition has been true."""
+
+    since: float = inf
+
+    def update(self, is_true: bool, now: float) -> None:
+        self.since = min(self.since, now) if is_true else inf
+
+
+@dataclass
+class Outage:
+    """The last time in which a gateway's checks of a backend may have failed."""
+
+    began_at: float = -inf
+    ended_at: float = -inf
+    is_active: bool = False
+    noticed_at: float = -inf
+    """The time by which the agent knows of the end."""
+
+
+@dataclass
+class GatewayFacts:
+    running: Period = field(default_factory=Period)
+    absent: Period = field(default_factory=Period)
+    replicating: Period = field(default_factory=Period)
+    """Its agent runs without delay, and reaches its cluster."""
+    ready: Period = field(default_factory=Period)
+    synced_at: float = -inf
+    """The last time at which its agent could reach its cluster."""
+    outages: dict[tuple[Server, int], Outage] = field(default_factory=lambda: defaultdict(Outage))
+    disabled_at: dict[Server, float] = field(default_factory=dict)
+    """The last time at which its rules treated a backend as disabled."""
+
+
+@dataclass
+class FlowFacts:
+    origin: RoutedGateway | None = None
+    """The gateway at which the flow began, while that has its entry."""
+    started_at: float = 0.0
+    owed_until: dict[RoutedGateway, float] = field(default_factory=dict)
+    last_packet_at: dict[RoutedGateway, float] = field(default_factory=dict)
+    stored: dict[str, Period] = field(default_factory=lambda: defaultdict(Period))
+    is_cut: bool = False
+    """Whether an operator's command may end it."""
+    must_end: bool = False
+    witnesses: dict[RoutedGateway, float] = field(default_factory=dict)
+    """The gateways that have seen the connection end, and can still report that."""
+    is_end_known: bool = False
+
+
+class Invariants:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._scheduler = world.scheduler
+        self._gateways: dict[RoutedGateway, GatewayFacts] = defaultdict(GatewayFacts)
+        self._flows: dict[Flow, FlowFacts] = defaultdict(FlowFacts)
+
+    # --- what has happened
+
+    def note_faults(self) -> None:
+        world, now = self._world, self._scheduler.now
+        for gateway in world.gateways:
+            facts, agent = self._gateways[gateway], gateway.agent
+            is_running = agent.is_running and not agent.is_stopping
+            is_timely = is_running and gateway.options == world.plan.agent_options
+            facts.running.update(is_running, now)
+            facts.absent.update(not agent.exists, now)
+            facts.replicating.update(is_timely and gateway.reaches_cluster, now)
+            if agent.exists and gateway.reaches_cluster:
+                facts.synced_at = now
+            for server in world.network.servers.values():
+                is_silent = not world.network.has_round_trip(gateway, server)
+                for protocol in world.plan.protocols:
+                    is_failing = is_silent or (protocol != TCP and not server.is_listening)
+                    self._update_outage(facts.outages[server, protocol], is_failing, agent.paused)
+        for flow in world.traffic.list_open():
+            assert flow.mapping is not None
+            self._flows[flow].is_cut |= flow.mapping.server.is_disabled
+            for gateway in [item for item in self._flows[flow].owed_until if self._may_cut_until(item, flow) >= now]:
+                self._release(flow, gateway)
+
+    def _update_outage(self, outage: Outage, is_failing: bool, is_paused: bool) -> None:
+        now = self._scheduler.now
+        if is_failing and not outage.is_active and now > outage.noticed_at:
+            outage.began_at = now
+        if is_failing or outage.is_active:
+            outage.ended_at = now
+        if is_failing or outage.is_active or (is_paused and now <= outage.noticed_at):
+            outage.noticed_at = now + VERDICT_S
+        outage.is_active = is_failing
+
+    def _may_cut_until(self, gateway: RoutedGateway, flow: Flow) -> float:
+        """Returns the last time at which a gateway had a reason to end a flow for itself."""
+        assert flow.mapping is not None
+        facts = self._gateways[gateway]
+        outage = facts.outages[flow.mapping.server, flow.protocol]
+        is_long = flow.protocol != TCP or outage.ended_at - outage.began_at >= TCP_OUTAGE_S - VERDICT_S
+        return max(outage.noticed_at if is_long else -inf, facts.disabled_at.get(flow.mapping.server, -inf))
+
+    def note_disabled_backends(self, gateway: RoutedGateway) -> None:
+        """A gateway follows the last states that it has received."""
+        for plan in gateway.kernel.rules.plan.values() if gateway.kernel.rules else ():
+            for backend in plan.ending:
+                if (server := self._world.network.servers[backend.address]).state_changed_at is not None:
+                    self._gateways[gateway].disabled_at[server] = self._scheduler.now + VERDICT_S
+
+    def note_lost_table(self, gateway: RoutedGateway) -> None:
+        self._gateways[gateway] = GatewayFacts()
+        for flow, facts in self._flows.items():
+            self._release(flow, gateway)
+            facts.last_packet_at.pop(gateway, None)
+            facts.witnesses.pop(gateway, None)
+
+    def note_deletion(self, gateway: RoutedGateway, flow: Flow) -> None:
+        """Notes `conntrack -D`, which cuts a flow only at a gateway that carries it."""
+        facts = self._flows[flow]
+        latest_at = max(facts.last_packet_at.values(), default=inf)
+        facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
+        self._release(flow, gateway)
+        facts.witnesses.pop(gateway, None)
+        self._gateways[gateway].ready = Period(self._scheduler.now + RESTORE_S)
+
+    def note_cut(self, flow: Flow) -> None:
+        self._flows[flow].is_cut = True
+
+    def _release(self, flow: Flow, gateway: RoutedGateway) -> None:
+        facts = self._flows[flow]
+        facts.owed_until.pop(gateway, None)
+        if facts.origin is gateway:
+            facts.origin = None
+
+    def owes(self, gateway: RoutedGateway, flow: Flow) -> bool:
+        facts, now = self._flows[flow], self._scheduler.now
+        is_owed = flow.is_open and not facts.is_cut and facts.owed_until.get(gateway, -inf) > now
+        return is_owed and self._may_cut_until(gateway, flow) < now
+
+    # --- no harm, and survival
+
+    def check_packet(self, flow: Flow, gateway: RoutedGateway, packet: Packet, result: Packet | None) -> None:
+        """Checks what a gateway has made of a packet, and updates the flow's mapping."""
+        facts, now = self._flows[flow], self._scheduler.now
+        is_forwarded = result is not None and result.destination != packet.source
+        mapping = flow.mapping
+        if packet.destination != SERVICE_ADDRESS:
+            if mapping is None or mapping[1:] != (packet.destination, packet.destination_port):
+                return
+        elif result is not None and is_forwarded:
+            mapping = Mapping(self._world.network.servers[result.destination], result.source, result.source_port)
+        if self.owes(gateway, flow):
+            self._scheduler.count("packets that had to pass")
+            if not is_forwarded or mapping != flow.mapping:
+                action = f"moves it to {mapping}" if is_forwarded else "resets it" if result else "drops its packet"
+                invariant = "no harm" if gateway in facts.last_packet_at else "survival"
+                raise SimulationFailure(f"{invariant}: {flow} is healthy, but {gateway} {action}")
+        if not is_forwarded or mapping is None:
+            return
+        if mapping != flow.mapping:
+            if flow.protocol == TCP and not packet.flags & SYN:
+                return
+            self._scheduler.record_trace(f"{flow} begins at {gateway}, to {mapping}")
+            flow.mapping = mapping
+            facts = self._flows[flow] = FlowFacts(gateway, now, is_cut=facts.is_cut or mapping.server.is_disabled)
+        if gateway not in facts.last_packet_at and gateway is not facts.origin:
+            self._scheduler.count("flows that moved to a copy")
+        facts.last_packet_at[gateway] = now
+        if self._may_cut_until(gateway, flow) < now:
+            facts.owed_until[gateway] = inf if flow.protocol == TCP else now + UDP_ENTRY_S
+        if packet.flags & (FIN | RST):
+            facts.witnesses.setdefault(gateway, now)
+
+    def check_periodically(self) -> None:
+        world, now = self._world, self._scheduler.now
+        for gateway in world.gateways:
+            self.note_disabled_backends(gateway)
+            self._gateways[gateway].ready.update(gateway.agent.is_ready, now)
+        self.note_faults()
+        is_settled = now - world.changed_at >= SERVICE_S
+        for flow, facts in self._flows.items():
+            if flow.is_open and not facts.is_cut:
+                self._note_copies(flow, facts)
+                if is_settled:
+                    self._check_routes(flow)
+            elif not facts.is_end_known:
+                facts.is_end_known = any(
+                    now - max(seen_at, self._gateways[gateway].replicating.since) >= COPY_S
+                    for gateway, seen_at in facts.witnesses.items()
+                )
+        if is_settled:
+            self._check_service()
+
+    def _replicates(self, source: RoutedGateway, target: RoutedGateway) -> bool:
+        link = source.datacenter.flows.outgoing.get(target.datacenter.name)
+        since = max(self._gateways[source].replicating.since, self._gateways[target].replicating.since)
+        return max(since, link.live_since if link else 0.0) <= self._scheduler.now - COPY_S
+
+    def _note_copies(self, flow: Flow, facts: FlowFacts) -> None:
+        """A ready gateway owes a flow that its first gateway could replicate, or that is in its own cluster."""
+        now, origin = self._scheduler.now, facts.origin
+        for datacenter in self._world.datacenters:
+            facts.stored[datacenter.name].update(flow.protocol == TCP and _is_open(datacenter.flows.get(flow.key)), now)
+        for gateway in self._world.gateways:
+            host = self._gateways[gateway]
+            if max(host.ready.since, host.replicating.since, facts.started_at, flow.ended_at) > now - COPY_S:
+                continue
+            if self._may_cut_until(gateway, flow) > now - RESTORE_S:
+                continue
+            is_sent = origin is not None and self.owes(origin, flow) and self._replicates(origin, gateway)
+            if flow.protocol == TCP and (is_sent or facts.stored[gateway.datacenter.name].since <= now - COPY_S):
+                facts.owed_until[gateway] = inf
+            elif origin is not None and is_sent:
+                until = facts.last_packet_at[origin] + UDP_COPY_S
+                facts.owed_until[gateway] = max(until, facts.owed_until.get(gateway, until))
+
+    def _check_routes(self, flow: Flow) -> None:
+        """The routes must not pass over a ready gateway that has a flow in favor of one that cannot get it."""
+        world, now, mapping = self._world, self._scheduler.now, flow.mapping
+        assert mapping is not None
+        able = [
+            gateway
+            for gateway in world.gateways
+            if gateway.has_session and self._gateways[gateway].ready.since <= now - SERVICE_S
+            if self.owes(gateway, flow) and world.network.has_round_trip(gateway, mapping.server)
+        ]
+        if not able:
+            return
+        self._scheduler.count("routes checked")
+        for packets, gateway in (
+            ("requests", flow.find_request_gateway()),
+            ("responses", flow.find_response_gateway(mapping)),
+        ):
+            if gateway is None:
+                problem = "have no route"
+            elif gateway.kernel.find(flow.ct_tuple):
+                continue
+            elif self._gateways[gateway].absent.since <= now - ABSENCE_S:
+                problem = f"go to {gateway}, which has no agent"
+            elif self._gateways[gateway].synced_at < gateway.booted_at:
+                problem = f"go to {gateway}, which has not reached its cluster since it booted"
+            else:
+                continue
+            raise SimulationFailure(f"survival: {able[0]} is ready and has {flow}, but its {packets} {problem}")
+
+    # --- service
+
+    def _list_usable(self, gateway: RoutedGateway) -> list[Server]:
+        """Returns the backends in a gateway's file that work, and that it knows to be enabled."""
+        facts = self._gateways[gateway]
+        return [
+            server
+            for server in gateway.datacenter.servers
+            if server.is_enabled and server.is_listening and self._world.network.has_round_trip(gateway, server)
+            if server.state_changed_at is None or facts.replicating.since < inf
+        ]
+
+    def _check_service(self) -> None:
+        world = self._world
+        able = [
+            gateway
+            for gateway in world.gateways
+            if gateway.has_session and self._gateways[gateway].running.since < inf and self._list_usable(gateway)
+        ]
+        for number, client in enumerate(CLIENTS[:4] if able else ()):
+            for protocol in world.plan.protocols:
+                if problem := self._try_new_flow(client, protocol, number):
+                    raise SimulationFailure(f"service: {able[0]} can serve, but a new flow {problem}")
+        self._scheduler.count("service checked", bool(able))
+
+    def _try_new_flow(self, client: bytes, protocol: int, flow_hash: int) -> str:
+        """Returns why a new flow would fail, or "" if it would work or the manual says that it does not."""
+        network = self._world.network
+        if (gateway := network.route_request(client, flow_hash)) is None:
+            return "has no route"
+        if gateway.kernel.rules is None:
+            return f"goes to {gateway}, which has no rules"
+        if not gateway.agent.is_running:  # it follows its last rules
+            return ""
+        if not self._list_usable(gateway) and not self._can_fail_over(gateway):  # it keeps its routes
+            return ""
+        backend = gateway.kernel.choose_backend(protocol, client)
+        server = backend and network.servers[backend.address]
+        if server is None or not (server.is_listening and network.can_reach(gateway, server)):
+            return f"goes from {gateway} to the backend {server}, which does not work"
+        for response_hash in range(2):
+            other = network.route_response(server, gateway.return_address, response_hash)
+            if other is None or not (other is gateway or self._replicates(gateway, other)):
+                return f"begins at {gateway}, and its responses go to {other}, which cannot have its entry"
+        return ""
+
+    def _can_fail_over(self, gateway: RoutedGateway) -> bool:
+        return self._world.plan.has_failover and any(
+            self._list_usable(other) and self._replicates(other, gateway) for other in self._world.gateways
+        )
+
+    # --- recovery
+
+    def check_recovery(self) -> None:
+        """Call it `RECOVERY_S` after the last fault has ended."""
+        world, started_at = self._world, self._scheduler.now
+        for gateway in world.gateways:
+            if not gateway.agent.is_ready:
+                raise SimulationFailure(f"recovery: {gateway} is not ready")
+        self._check_copies()
+        self._check_service()
+
+        def list_waiting() -> list[Flow]:
+            return [
+                flow for flow in world.traffic.flows if flow.state is FlowState.OPEN and flow.answered_at < started_at
+            ]
+
+        while waiting := list_waiting():
+            if self._scheduler.now > started_at + HANG_S:
+                raise SimulationFailure(f"recovery: {waiting[0]} gets neither a response nor a reset")
+            for flow in waiting:
+                flow.send_request()
+            world.run_for(1.0)
+        for flow in world.traffic.flows:
+            self._scheduler.count(f"flows {flow.state.value} at the end")
+            if flow.is_open and flow.mapping and flow.mapping.server.is_disabled:
+                raise SimulationFailure(f"recovery: {flow} still works, although its backend is disabled")
+        self._check_stale_state()
+
+    def _check_copies(self) -> None:
+        now = self._scheduler.now
+        for flow, facts in self._flows.items():
+            if max(facts.started_at, flow.ended_at) > now - COPY_S or flow.mapping is None:
+                continue
+            if flow.protocol != TCP and max(facts.last_packet_at.values(), default=0.0) < now - UDP_COPY_S:
+                continue
+            if any(self.owes(gateway, flow) for gateway in facts.last_packet_at):
+                server, address, port = flow.mapping
+                for gateway in self._world.gateways:
+                    found = gateway.kernel.find(flow.ct_tuple)
+                    if found is None or found[0].reply != (
+                        flow.protocol,
+                        server.address,
+                        address,
+                        server.backend.port,
+                        port,
+                    ):
+                        raise SimulationFailure(f"recovery: {gateway} lacks {flow}")
+
+    def _check_stale_state(self) -> None:
+        now = self._scheduler.now
+        for flow, facts in self._flows.items():
+            if flow.protocol != TCP or not facts.is_end_known or flow.state is FlowState.OPEN:
+                continue
+            if max(facts.witnesses.values(), default=0.0) > now - RECOVERY_S:
+                continue
+            self._scheduler.count("ended connections checked")
+            for gateway in self._world.gateways:
+                if (found := gateway.kernel.find(flow.ct_tuple)) and found[0].deadline_s > now + STALE_S:
+                    raise SimulationFailure(f"recovery: {flow} has ended, but {gateway} keeps its entry for days")
+            for datacenter in self._world.datacenters:
+                value = datacenter.flows.get(flow.key)
+                if value and _is_open(value) and read_deadline_ms(value) > datacenter.flows.now_ms() + 1000 * STALE_S:
+                    raise SimulationFailure(f"recovery: {flow} has ended, but {datacenter} keeps its record for days")
+
+
+def _is_open(value: bytes | None) -> bool:
+    return value is not None and read_cut_time_ms(value) is None and value[STATE_OFFSET] not in CLOSED_STATES
