@@ -51,6 +51,11 @@ def test_permanent_failures_prevent_restart() -> None:
     assert {int(status) for status in match[1].split()} == {EXIT_USAGE, EXIT_DATA, EXIT_STORAGE}
 
 
+@pytest.mark.parametrize("unit", ["rocinante-conntrack.service", "rocinante-ipvs.service"])
+def test_fault_file_outlasts_a_stopped_agent(unit: str) -> None:
+    assert "RuntimeDirectoryPreserve=yes" in (UNIT_DIR / unit).read_text().splitlines()
+
+
 @pytest.mark.parametrize("unit", ["rocinante@.service", "rocinante-haproxy.service"])
 def test_unit_allows_host_identity_lookup(unit: str) -> None:
     """getifaddrs uses netlink, and the boot ID is in /proc/sys. Without them, the HAProxy agent exits immediately."""
