@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -120,6 +121,7 @@ RENDER_PLAYBOOK = """\
   tasks:
     - assert: {that: "query('rocinante.cluster.agent_problems', 'gateway') == []"}
     - assert: {that: "'198.51.100.131:1883' in lookup('rocinante.cluster.services', 'gateway_services')"}
+    - assert: {that: "rocinante_gateway_services.mqtt.failover"}
     - template: {src: "{{ source }}", dest: "{{ playbook_dir }}/bird.conf"}
 """
 
@@ -140,6 +142,11 @@ def test_routed_example_gets_the_bird_configuration_of_the_manual(tmp_path):
     shared = re.findall(r"(?ms)^(?:protocol kernel|protocol bfd|function|filter|template) .*?^\}", manual)
     assert len(shared) == 6
     assert [block for block in shared if block not in text] == []
+
+
+def test_gateway_role_has_the_networkd_configuration_of_the_manual():
+    template = Path(COLLECTION, "roles/gateway/templates/networkd.conf.j2").read_text()
+    assert template.endswith((ROOT / "docs/examples/networkd.conf").read_text())
 
 
 @pytest.mark.slow

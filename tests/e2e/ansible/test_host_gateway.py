@@ -16,6 +16,7 @@ SERVICES = "/etc/rocinante/gateway-services.yaml"
 OPTIONS = f"/etc/default/{AGENT}"
 KEEPALIVED = "/etc/keepalived/keepalived.conf"
 BIRD = "/etc/bird/bird.conf"
+NETWORKD = "/etc/systemd/networkd.conf.d/rocinante-gateway.conf"
 FORWARDING = "/proc/sys/net/ipv4/ip_forward"
 HEADER = "# Written by the gateway role.\n"
 HANDWRITTEN = "vrrp_instance database {\n  virtual_ipaddress { 192.0.2.10/24 }\n}\n"
@@ -159,6 +160,23 @@ def test_change_that_ends_bgp_is_restored(host):
     host.run_step("restore", request)
     assert host.read(BIRD) == HEADER
     assert host.actions == ["reload-or-restart bird"] * 2
+
+
+def test_router_without_bfd_is_named(host, monkeypatch):
+    monkeypatch.setattr(import_part("kernel_balancer"), "BFD_TIMEOUT_S", 0)
+    monkeypatch.setattr(import_part("kernel_balancer"), "list_routers_without_bfd", lambda: ["192.0.2.9"])
+    assert host.deploy(host.build_request(files={}, announces=True)) == []
+    (warning,) = host.deploy(host.build_request(files={BIRD: HEADER}, announces=True))
+    assert "the router 192.0.2.9 has no BFD session" in warning
+
+
+def test_running_networkd_needs_a_restart_for_its_new_setting(host):
+    (host.root / "etc/systemd").mkdir(exist_ok=True)
+    host.active.add("systemd-networkd")
+    request = host.build_request(files={NETWORKD: HEADER}, announces=True)
+    (warning,) = host.deploy(request)
+    assert "systemctl restart systemd-networkd" in warning
+    assert host.deploy(request) == []
 
 
 def test_daemons_that_leave_the_inventory_are_stopped(host):

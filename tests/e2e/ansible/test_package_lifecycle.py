@@ -336,6 +336,7 @@ REMOVED_PATHS: Final = (
     "/etc/systemd/system/rocinante@a.service.d/local.conf",
     "/etc/systemd/system/timers.target.wants/rocinante-backup.timer",
     "/etc/sysctl.d/60-rocinante-gateway.conf",
+    "/etc/systemd/networkd.conf.d/rocinante-gateway.conf",
     UNIT_SYMLINK,
 )
 

@@ -6,6 +6,7 @@ all:
     routed_service:
       listen: "{{ lab_service }}:7000"
       balance: connection
+      failover: true
       backends: [{group: "{{ rocinante_datacenter }}_app", port: "{{ routed_port | default(7000) }}"}]
 rocinante:
   vars:

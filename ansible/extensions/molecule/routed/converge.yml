@@ -24,12 +24,21 @@
   hosts: localhost
   gather_facts: false
   tasks:
+    - name: Write the manual's router configuration with the lab's sessions
+      ansible.builtin.copy:
+        content: |
+          {{ lookup('ansible.builtin.file', lab_source ~ '/docs/examples/bird-router.conf')
+             | replace('10.1.1.1;', '10.81.0.1;') | regex_replace('(?m)^protocol bgp .*$', '') }}
+          {{ lookup('ansible.builtin.file', '../files/router.conf') }}
+        dest: "{{ lab_directory }}/router.conf"
+        mode: "0644"
+
     - name: Start BGP on the router
       ansible.builtin.command:
         cmd: nsenter --net=/run/netns/rocl-{{ lab_name }}-router {{ item }}
       loop:
         - sysctl net.ipv4.fib_multipath_hash_policy=1
-        - nice -n -10 bird -c {{ lab_source }}/ansible/extensions/molecule/files/router.conf -s {{ lab_directory }}/router.ctl
+        - nice -n -10 bird -c {{ lab_directory }}/router.conf -s {{ lab_directory }}/router.ctl
       changed_when: true
 
     - name: Deploy the nodes and the gateways in one run

@@ -4,6 +4,7 @@ rocinante_gateway_services:
   mqtt:
     protocol: tcp
     listen: 203.0.113.1:1883
+    failover: true  # without a usable backend, use those of the other datacenter
     backends:
       - {group: "{{ rocinante_datacenter }}_brokers", port: 1883}
 rocinante_gateway_bgp:

@@ -16,6 +16,7 @@ VIRTUAL_SERVERS_FILE: Final = "/etc/keepalived/rocinante.conf"
 """What a director's own keepalived configuration includes."""
 BIRD_FILE: Final = "/etc/bird/bird.conf"
 UNITS_BY_FILE: Final = {KEEPALIVED_FILE: "keepalived", BIRD_FILE: "bird"}
+NETWORKD_FILE: Final = "/etc/systemd/networkd.conf.d/rocinante-gateway.conf"
 ANNOUNCE_UNIT: Final = "rocinante-announce"
 _VALIDATORS: Final = {KEEPALIVED_FILE: ("keepalived", "--config-test", "--use-file"), BIRD_FILE: ("bird", "-p", "-c")}
 
@@ -43,3 +44,13 @@ def read_bgp_sessions() -> dict[str, str]:
         sessions = re.findall(r"(?m)^(\S+) +BGP +\S+ +\S+ +\S+ *(.*)", run("birdc", "show", "protocols"))
         return {name: " ".join(state.split()) for name, state in sessions}
     return {}
+
+
+def list_routers_without_bfd() -> list[str]:
+    """Returns the addresses of the BGP neighbors whose session is established, but whose BFD session is not up."""
+    with suppress(HostProblem):
+        details = run("birdc", "show", "protocols", "all")
+        routers = re.findall(r"BGP state: +Established\s+Neighbor address: +([^\s%]+)", details)
+        watched = re.findall(r"(?m)^(\S+) +\S+ +Up ", run("birdc", "show", "bfd", "sessions"))
+        return [router for router in routers if router not in watched]
+    return []

@@ -16,8 +16,10 @@ from .balancer import Balancer, Change
 from .daemons import (
     ANNOUNCE_UNIT,
     KEEPALIVED_FILE,
+    NETWORKD_FILE,
     UNITS_BY_FILE,
     VIRTUAL_SERVERS_FILE,
+    list_routers_without_bfd,
     read_bgp_sessions,
     retire_daemon,
     validate_configs,
@@ -29,6 +31,8 @@ from .sockets import connect, send_get
 
 VERIFY_TIMEOUT_S = 30.0
 """Long enough for a restarted agent to check its backends, and for a BGP session to come up."""
+BFD_TIMEOUT_S = 5.0
+"""Long enough for a BFD session to follow its BGP session."""
 _FORWARDING: Final = "forwarding"
 _BGP: Final = "BGP"
 
@@ -61,6 +65,11 @@ class KernelBalancer(Balancer):
         warnings = []
         if KEEPALIVED_FILE not in files and is_active("keepalived") and not is_enabled("keepalived"):
             warnings.append("keepalived will not start at the next boot: systemctl enable keepalived")
+        if changed.get(NETWORKD_FILE) and is_active("systemd-networkd"):
+            warnings.append(
+                "systemd-networkd can delete the announced routes until it has read its new setting: "
+                "systemctl restart systemd-networkd"
+            )
         restarts = self.options_path in changed or not is_active(self.unit)
         units = (self.unit, *daemons)
         return Change(files, {"daemons": daemons}, units, restarts, tuple(dict.fromkeys(reloads)), warnings=warnings)
@@ -110,7 +119,7 @@ class KernelBalancer(Balancer):
             causes = [self._read_balancer().get("why"), *self._describe_failed_sessions(journal)]
             cause = "; ".join(filter(None, causes)) or f"journalctl -u {self.unit}"
             raise HostProblem(f"{' and '.join(self._list_failing(journal))} stopped working ({cause})")
-        return self._describe_failed_sessions(journal)
+        return self._describe_failed_sessions(journal) + self._describe_missing_bfd(journal)
 
     def query_agent(self, target: str) -> tuple[int, bytes]:
         """Returns the status and the body of the agent's response, or 0 if there is none."""
@@ -141,4 +150,15 @@ class KernelBalancer(Balancer):
         sessions = read_bgp_sessions() if "bird" in journal["record"]["daemons"] else {}
         return [
             f"the BGP session {name} is down: {state}" for name, state in sessions.items() if state != "Established"
+        ]
+
+    def _describe_missing_bfd(self, journal: Json) -> list[str]:
+        if "bird" not in journal["record"]["daemons"] or wait_until(
+            lambda: not list_routers_without_bfd(), BFD_TIMEOUT_S
+        ):
+            return []
+        return [
+            f"the router {router} has no BFD session with this gateway, so it would send clients to a dead gateway "
+            "for up to 9 s. Enable BFD on the router"
+            for router in list_routers_without_bfd()
         ]

@@ -60,7 +60,7 @@
     state: absent
   loop: >-
     {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
-       + ['/etc/sysctl.d/60-rocinante-director.conf'] }}
+       + ['/etc/sysctl.d/60-rocinante-director.conf', '/etc/systemd/networkd.conf.d/rocinante-gateway.conf'] }}
 
 - name: Reload systemd and reset the failed units # noqa: command-instead-of-module  (the module has no reset-failed)
   ansible.builtin.shell:
