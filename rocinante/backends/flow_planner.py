@@ -38,8 +38,8 @@ class ServicePlan:
     spared: frozenset[Backend] = frozenset()
     """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
     cannot spare them, because it moves persistent clients only by removing their server."""
-    disabled: frozenset[Backend] = frozenset()
-    """The ending backends that an operator has disabled. This host has only inferred the end of the others."""
+    commanded: frozenset[Backend] = frozenset()
+    """The ending backends that an operator has disabled or removed. The end of the others is only inferred."""
 
     @property
     def counted_frontends(self) -> tuple[Frontend, ...]:
@@ -102,9 +102,10 @@ class ServicePlanner:
             disabled = frozenset()
         responsive = (backend for backend in dead if find_loss(pool, pool.records[backend], now_s) < Loss.CONNECTIONS)
         spared = frozenset(responsive if self._config.protocol is Protocol.TCP else ())
-        ending = disabled.union(dead, self._removed)
+        commanded = disabled | self._removed
+        ending = commanded | dead
         kept = frozenset({*pool.records, *pool.states} - targets.keys() - ending)
-        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, spared, disabled)
+        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, spared, commanded)
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""

@@ -125,8 +125,8 @@ ENDS: Final = (
         "found here: a connection deleted with conntrack -D reappears at the next takeover",
         (
             "agents/conntrack/local_flows.py",
-            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_deleted_entry(flow, value)",
-            "self._removal_counts[_CAUSE_DELETED] += 1\n            self._handle_ended_entry(flow, value)",
+            "self._handle_deleted_entry(flow, value, entry, deleter_port)",
+            "self._handle_ended_entry(flow, value)",
         ),
         script=f"{_TESTS}test_teardown.py::test_manual_entry_deletion_propagates_to_other_gateways",
     ),

@@ -42,7 +42,7 @@ GATEWAY_BALANCING: Final = (
     _mutant(
         "the gateway's resets also come from a standby",
         "data_plane",
-        " and entry.destination in served",
+        " if entry.destination in served",
         "",
         "test_standby_cuts_its_copies_without_resets",
     ),

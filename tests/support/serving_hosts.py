@@ -69,6 +69,7 @@ class Director(Host):
 
 @dataclass
 class FakeReplication:
+    is_withdrawn: bool = False
     is_standby: bool = False
     has_all_flows: bool = True
     finished_takeovers: int = 1

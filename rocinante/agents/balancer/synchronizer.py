@@ -198,7 +198,7 @@ class DataPlaneSynchronizer:
                 kept=item.kept | (item.ending - ending),
                 ending=ending,
                 spared=ending & current.get(name, item).spared,
-                disabled=ending & current.get(name, item).disabled,
+                commanded=ending & current.get(name, item).commanded,
             )
             for name, item in applied.items()
             for ending in [item.ending & current[name].ending if name in current else frozenset[Backend]()]

@@ -5,6 +5,8 @@
 | agent, gateway | the process and its event loop; the replication logic |
 | roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
+| packet_times | when a connection last had a packet here, which decides who may end it |
+| local_balancer, withheld_flows | the interface to agents/gateway; the flows that it keeps from being installed |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
 | helper_monitor | finding the sequence number adjustments of NAT helpers, which cause no event |

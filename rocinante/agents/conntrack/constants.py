@@ -68,6 +68,19 @@ RECENT_FLOWS_MAX: Final = 65_536
 """Maximum number of recent record IDs in the saved state."""
 ENDED_FLOW_TIMEOUT_S: Final = 30
 """Timeout set on a local conntrack entry after its flow has ended on another gateway."""
+UNACKNOWLEDGED_TIMEOUT_S: Final = 300
+"""The kernel's timeout of an established connection while it has unacknowledged data."""
+DEADLINE_TOLERANCE_MS: Final = 2_000
+"""Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
+seconds."""
+CUT_HOLD_MS: Final = 4_000
+"""Time for which a gateway that may have lost a service's traffic keeps a deletion to itself. The client's next packets
+reach the gateway that carries the flow in that time, which then contests the cut."""
+CURRENT_PACKET_AGE_MS: Final = 30_000
+"""Age up to which a packet shows that a flow to a dead backend still arrives at this gateway. It equals the silence
+after which such a flow is cut."""
+WITHHELD_RECORD_RETENTION_MS: Final = 3_600_000
+"""Time for which a backend must be dead before a gateway ends the records of flows that it does not carry."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
 TAKEOVER_TIMEOUT_S: Final = 120.0

@@ -10,9 +10,16 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from rocinante.agents.conntrack.constants import COUNTER_REFRESH_S, ENDED_FLOWS_MAX, SCAN_INTERVAL_S, SHORT_TIMEOUT_S
+from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
+from rocinante.agents.conntrack.constants import (
+    COUNTER_REFRESH_S,
+    DEADLINE_TOLERANCE_MS,
+    ENDED_FLOWS_MAX,
+    SCAN_INTERVAL_S,
+    SHORT_TIMEOUT_S,
+)
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
 from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
@@ -29,13 +36,10 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
+from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, read_cut_time_ms, read_last_packet_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
-DEADLINE_TOLERANCE_MS: Final = 2_000
-"""Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
-seconds."""
 _CLOCK_TOLERANCE_MS: Final = 1_000
 """Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
 
@@ -58,6 +62,8 @@ class DirtyFlows:
         """Flows that were removed from the kernel and whose final record has not been written yet."""
         self._orphans: dict[bytes, OrphanedFlow] = {}
         """Flows whose record was deleted from the cluster although the kernel still has their entry."""
+        self.flows_to_verify: list[LocalFlow] = []
+        """Flows that were kept although they may have been closed. The caller has the balancer verify them."""
         self._scan_number = 0
         """Sequence number of the latest table scan."""
         self.role = GatewayRole.UNMANAGED
@@ -71,6 +77,10 @@ class DirtyFlows:
         being read."""
         self._takeover_scan = -1
         """Number of the last table scan before this gateway took over the traffic."""
+        self.active_since_ms = 0
+        """Time at which this gateway took over the traffic, or 0 if it has never been a standby."""
+        self.is_withdrawn = False
+        """Whether this gateway has withdrawn the routes of its services."""
         self.has_stale_events = False
         """Whether the queued events predate a pause of this process, so that other gateways may have newer records."""
         self.was_sole_forwarder = False
@@ -94,6 +104,7 @@ class DirtyFlows:
         `mark_events_drained` after reading them."""
         if role.ends_flows and self._is_standby:
             self._takeover_scan = self._scan_number
+            self.active_since_ms = self.now_ms
         elif not role.ends_flows:
             self._epoch += not self._is_standby
             self._events_epoch = self._epoch - has_event_backlog
@@ -112,8 +123,31 @@ class DirtyFlows:
     def is_routed_here(self, flow: LocalFlow) -> bool:
         """Returns whether this gateway holds the address to which the flow's packets are sent, even if none has arrived
         yet."""
+        if self.is_sole_forwarder or not self._scope.held_virtual:
+            return self.is_sole_forwarder
         entry = record_to_entry(flow.key, flow.value, 0)
-        return self.is_sole_forwarder or (entry is not None and entry.reply_destination in self._scope.held_virtual)
+        return entry is not None and entry.reply_destination in self._scope.held_virtual
+
+    def get_evidence(self, flow: LocalFlow) -> TrafficEvidence:
+        """Returns what proves that the flow's packets pass through this gateway. An unmanaged one has no copies."""
+        if self._is_standby:
+            return TrafficEvidence(flow.packet_ms, holds_address=True, is_withdrawn=flow.epoch != self._epoch)
+        holds_address = self.role is GatewayRole.UNMANAGED or self.is_routed_here(flow)
+        return TrafficEvidence(flow.packet_ms, holds_address, self.is_withdrawn)
+
+    def _may_carry(self, flow: LocalFlow) -> bool:
+        """Returns whether this gateway must keep a flow that another one has given up. That needs no proof, so an entry
+        that is older than the agent qualifies."""
+        has_packets = flow.packet_ms != NO_PACKET and not self._is_standby
+        return has_packets or self.is_forwarding(flow) or self.is_routed_here(flow)
+
+    def _contests_cut(self, cut_record: bytes, packet_ms: int) -> bool:
+        """Returns whether the gateway that has cut a flow did not carry it, because this one had a later packet at
+        `packet_ms`. A takeover after the cut does not undo it."""
+        last_packet_ms = read_last_packet_ms(cut_record)
+        if last_packet_ms is None or self._is_standby or self.active_since_ms > (read_cut_time_ms(cut_record) or 0):
+            return False
+        return not carries_flow(TrafficEvidence(last_packet_ms, holds_address=True), packet_ms)
 
     def is_expected_in_cluster(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster is expected to have the current state of the flow."""
@@ -200,6 +234,7 @@ class DirtyFlows:
         """Shifts the timestamps of all flows after the cluster time was found to be `delta_ms` ahead of `now_ms`."""
         if abs(delta_ms) < _CLOCK_TOLERANCE_MS:
             return
+        self.active_since_ms = self.active_since_ms and self.active_since_ms + delta_ms
         for flow in self._flows.values():
             is_written = flow.key not in self._dirty and (
                 flow.written_ms >= 0 or self._get_remote(flow.key) is not None
@@ -246,14 +281,28 @@ class DirtyFlows:
         return True
 
     def handle_stale_end_record(self, key: bytes, end_record: bytes) -> bool:
-        """Returns whether `end_record`, the final record of a closed connection, belongs to an earlier connection with
-        the same tuple as the local flow. If it overwrote the local flow's record, queues the flow for rewriting."""
+        """Returns whether the local flow outlives `end_record`, another gateway's final record. It does if that belongs
+        to an earlier connection with the same tuple, or if the other gateway has only given up an open connection."""
         (ended_ms, updated_ms), flow = times_ms(end_record), self._flows.get(key)
-        if flow is None or not flow.is_created_after(ended_ms):
+        if flow is None:
             return False
-        if flow.written_ms < updated_ms:
-            self.mark_dirty(flow)
+        if flow.is_created_after(ended_ms):
+            if flow.written_ms < updated_ms:
+                self.mark_dirty(flow)
+            return True
+        if self._is_standby or end_record[STATE_OFFSET] in CLOSED_STATES or not self._is_long_lived(flow):
+            return False
+        self.handle_deleted_records([key])
         return True
+
+    def handle_expired_records(self, keys: Iterable[bytes]) -> None:
+        """Handles expired records. An entry normally times out by itself. If it has long to live, another datacenter
+        has ended the flow while the link was down, and only the tombstone has arrived."""
+        flows = (flow for key in keys if (flow := self._flows.get(key)) is not None and self._is_long_lived(flow))
+        self.handle_deleted_records([flow.key for flow in flows if self._get_remote(flow.key) is None])
+
+    def _is_long_lived(self, flow: LocalFlow) -> bool:
+        return times_ms(flow.value)[0] > self.now_ms + 1000 * SHORT_TIMEOUT_S
 
     def has_pending_write(self, flow: LocalFlow) -> bool:
         """Returns whether a write of the flow is queued or in flight."""
@@ -261,12 +310,13 @@ class DirtyFlows:
 
     def handle_deleted_records(self, keys: Iterable[bytes]) -> None:
         """Handles records that an operator deleted or whose connections ended in another datacenter. The gateway that
-        forwards such a connection rewrites its record."""
+        may carry such a connection rewrites its record, unless it has already applied the end."""
         for key in keys:
-            if (flow := self._flows.get(key)) is None:
+            if (flow := self._flows.get(key)) is None or flow.written_ms == ENDED_REMOTELY:
                 continue
-            if self.is_forwarding(flow) or self.is_routed_here(flow):
+            if self._may_carry(flow):
                 self.mark_dirty(flow)
+                self.flows_to_verify.append(flow)
             else:  # an in-flight write from this gateway may have been deleted too
                 self._orphans[key] = OrphanedFlow(self._scan_number, self.now_ms)
 
@@ -289,7 +339,12 @@ class DirtyFlows:
         unrecorded = [
             flow for key in idle_keys if self._get_remote(key) is None and (flow := self._flows.get(key)) is not None
         ]
-        ended = [flow.key for flow in unrecorded if not self.is_routed_here(flow)]
+        ended = []
+        for flow in unrecorded:
+            if not self._may_carry(flow):
+                ended.append(flow.key)
+            elif not self.is_routed_here(flow):  # only the scans since the deletion have shown its packets
+                self.mark_dirty(flow)
         for key in due:
             del self._orphans[key]
         return ended
@@ -402,10 +457,11 @@ class DirtyFlows:
         if len(self._ended) > ENDED_FLOWS_MAX:
             del self._ended[next(iter(self._ended))]
 
-    def _queue_cut_record(self, flow: LocalFlow, value: bytes, after_ms: int) -> None:
+    def _queue_cut_record(self, flow: LocalFlow, cut_ms: int, after_ms: int, last_packet_ms: int | None) -> None:
         """Queues a record that marks the flow as cut (forcibly terminated). `after_ms` is the update time of the record
         that it must supersede."""
-        value = mark_as_cut(flow.key, value, self.now_ms, max(self.now_ms, after_ms + 1), KERNEL_CUT_RETENTION_MS)
+        updated_ms = max(self.now_ms, after_ms + 1)
+        value = mark_as_cut(flow.key, flow.value, cut_ms, updated_ms, KERNEL_CUT_RETENTION_MS, last_packet_ms)
         self._queue_final_record(flow, value)
         self._remote_flows.retain_local_record(flow.key, value)  # take effect locally before the watch delivers it
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from rocinante.agents.authority import NO_PACKET
 from rocinante.agents.conntrack.record_conversion import with_update_time
 from rocinante.flows.value import times_ms
 
@@ -55,6 +56,10 @@ class LocalFlow:
     """Deadline that the entry keeps as long as it receives no packets."""
     installed_deadline_ms: int = 0
     """Deadline that a scan observes if no packet has arrived since the agent installed or updated the entry."""
+    packet_ms: int = NO_PACKET
+    """Time of the last packet that is known to have passed through this gateway (packet_times.py)."""
+    quiet_deadline_ms: int = 0
+    """The entry's deadline if the agent has set it, or found it at its start. 0 if a packet has set it."""
     base_counters: tuple[int, ...] | None = None
     """Counters that other gateways had reached when the entry was created in the local kernel."""
     is_liberal: bool = False
@@ -118,6 +123,8 @@ class LocalFlow:
         self.created_ms += delta_ms
         self.idle_deadline_ms += delta_ms
         self.installed_deadline_ms += delta_ms
+        self.packet_ms = self.packet_ms and self.packet_ms + delta_ms
+        self.quiet_deadline_ms = self.quiet_deadline_ms and self.quiet_deadline_ms + delta_ms
         if not is_written:
             deadline_ms, updated_ms = times_ms(self.value)
             self.value = (deadline_ms + delta_ms).to_bytes(8) + (updated_ms + delta_ms).to_bytes(8) + self.value[16:]

@@ -20,10 +20,11 @@ from rocinante.agents.conntrack.ctnetlink import (
     NetlinkSocketFactory,
     open_netfilter_socket,
 )
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
@@ -38,6 +39,7 @@ from rocinante.agents.conntrack.saved_state import (
 )
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
+from rocinante.agents.conntrack.withheld_flows import WithheldFlows
 from rocinante.agents.constants import WATCH_QUEUE_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
@@ -75,8 +77,6 @@ class Gateway:
     """Whether the bulk install after the start or a takeover has yet to finish."""
     finished_takeovers = 0
     """Number of times that this bulk install has finished."""
-    on_deleted: Callable[[ConntrackEntry, int], None] | None = None
-    """Receives each entry that a process has deleted, with the netlink port ID of that process."""
 
     def __init__(
         self,
@@ -138,6 +138,7 @@ class Gateway:
             None if queue is None else ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic)
         )
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
+        self._withheld_flows = WithheldFlows(local_flows, remote_flows)
         self._auditor = FlowAuditor(self._local_flows)
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         self._probe = ClusterProbe(writer.look_up, clock, monotonic())
@@ -148,6 +149,19 @@ class Gateway:
         """Role to assume while other gateways hold the virtual addresses."""
         self._last_iteration_at = monotonic()
         self._flush_at = self._cluster_full_until = self._scan_at = self._scan_cpu_s = self._save_at = 0.0
+
+    def attach_balancer(self, balancer: LocalBalancer) -> None:
+        """Connects the balancer of a gateway with services. Call it before `start`."""
+        self._local_flows.balancer = balancer
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether this gateway has withdrawn the routes of its services, so that it carries no flow."""
+        return self._local_flows.is_withdrawn
+
+    @is_withdrawn.setter
+    def is_withdrawn(self, is_withdrawn: bool) -> None:
+        self._local_flows.is_withdrawn = is_withdrawn
 
     def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
@@ -184,6 +198,7 @@ class Gateway:
                 self._saved_state is not None and self._saved_state.has_all and self._scope.holds_all_virtual_addresses
             )
             self.take_over("this gateway holds the virtual address")
+            self._local_flows.active_since_ms -= int(1000 * (self._monotonic() - acquired_at_s))
         elif self._scope.virtual:
             self._saved_state = None
         self._was_active_at_start = self._is_active
@@ -199,6 +214,8 @@ class Gateway:
         if self._scope.held_virtual and not self._is_active and not self._has_event_backlog:
             self.take_over("this gateway holds the virtual address")
         self._helper_monitor.check_due_entries(now)
+        self._local_flows.release_held_cuts()
+        self._withheld_flows.update()
         if now >= self._flush_at:  # flush first, because other gateways depend on it
             self._flush_pending_flows(now)
         self._flow_installer.run_step()
@@ -253,6 +270,7 @@ class Gateway:
         Stops after a time limit, or as soon as `should_abort()` returns True."""
         if self._reply_holder is not None:
             self._reply_holder.close()
+        self._local_flows.release_held_cuts(releases_all=True)
         deadline = self._monotonic() + constants.FINAL_FLUSH_S
         while (now := self._monotonic()) < deadline and not should_abort():
             self._flush_pending_flows(now)
@@ -367,7 +385,9 @@ class Gateway:
         """Starts installing the remote flows that the kernel lacks.
 
         TCP window checks are first disabled for existing entries, because other gateways may have forwarded some of
-        their packets."""
+        their packets. Withheld flows are installed too, so that the balancer cuts them again and resets their
+        clients."""
+        self._local_flows.withheld.clear()
         self._flow_installer.start_window_check_disabling()
         self._flow_installer.start_bulk_install()
 
@@ -505,7 +525,7 @@ class Gateway:
         return self._writer.is_failing or not self._watcher.is_live
 
     def _read_conntrack_events(self) -> None:
-        self._has_event_backlog = True
+        had_backlog, self._has_event_backlog = self._has_event_backlog, True
         self._update_addresses()  # event handling depends on the gateway's role
         if self._monotonic() - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:
             # The process was paused, so other gateways may have newer records.
@@ -513,8 +533,9 @@ class Gateway:
         on_update = (
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
-        on_destroy = self._local_flows.on_destroy if self.on_deleted is None else self._handle_observed_destroy
-        event_count = self._events.read(on_update, on_destroy, self._helper_monitor.on_expectation)
+        self._local_flows.is_input_delayed = had_backlog or self._local_flows.has_stale_events
+        event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
+        self._local_flows.is_input_delayed = False
         self._local_flows.counters.events += event_count
         self._has_event_backlog = event_count == constants.READ_EVENTS_MAX
         if not self._has_event_backlog:
@@ -523,11 +544,6 @@ class Gateway:
         if self._events.overrun:
             self._events.overrun = False
             self._scan_at = self._monotonic() + constants.RESCAN_DELAY_S  # wait for the event rate to drop
-
-    def _handle_observed_destroy(self, entry: ConntrackEntry, deleter_port: int) -> None:
-        self._local_flows.on_destroy(entry, deleter_port)
-        if deleter_port and self.on_deleted is not None:
-            self.on_deleted(entry, deleter_port)
 
     def _is_scan_due(self, now: float) -> bool:
         """Returns whether a table scan should start now.
@@ -560,9 +576,11 @@ class Gateway:
     def _read_table_dump(self) -> None:
         self._update_clock()
         cpu_start_s = self._cpu_time()
+        self._local_flows.is_input_delayed = self._monotonic() - self._last_iteration_at > constants.PAUSE_THRESHOLD_S
         self._dump.read(
             self._local_flows.on_scanned_entry, 1 if self._has_event_backlog else constants.DUMP_DATAGRAMS_MAX
         )
+        self._local_flows.is_input_delayed = False
         lost_count = 0
         if not self._dump.running and self._dump.is_complete:
             lost_count = self._local_flows.finish_scan()
@@ -575,7 +593,7 @@ class Gateway:
         self._local_flows.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
         self._scan_at = now + interval_s
         if not self._has_scanned:
-            self._end_missing_flows()
+            self._handle_missing_flows()
             self._flow_installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
             if self._is_active:
                 self._install_missing_flows()
@@ -595,9 +613,8 @@ class Gateway:
             interval_s *= min(max(self._timeouts.shortest_udp_s, 1) / constants.DEFAULT_UDP_TIMEOUT_S, 1)
         return max(interval_s, constants.SCAN_INTERVAL_FACTOR * self._scan_cpu_s)
 
-    def _end_missing_flows(self) -> None:
-        """Ends the flows whose connections closed while no agent was running, that is, those that the kernel had when
-        the previous agent exited and no longer has."""
+    def _handle_missing_flows(self) -> None:
+        """Handles the flows that the kernel had when the previous agent exited, and no longer has."""
         saved_state, self._saved_state = self._saved_state, None
         role = self._local_flows.role
         if saved_state is None or not (
@@ -606,8 +623,7 @@ class Gateway:
             return
         for key, value in list(self._flow_installer.iter_missing_flows()):
             if saved_state.had_record(key, value, may_be_delayed=self._remote_flows.is_from_other_datacenter(key)):
-                self._local_flows.end_missing_flow(key, value)
-                self._remote_flows.remove(key)
+                self._local_flows.handle_missing_flow(key, value)
 
     def _update_addresses(self) -> None:
         self._update_clock()
@@ -667,6 +683,8 @@ class Gateway:
                     self._flow_installer.start_bulk_install()
         else:
             self._remote_flows.apply_deletes(change.origin, change.keys)
-            if change.kind is EventKind.DELETE:  # on expiry, the local entry times out by itself
+            if change.kind is EventKind.DELETE:
                 self._local_flows.handle_deleted_records(change.keys)
+            else:
+                self._local_flows.handle_expired_records(change.keys)
         return []

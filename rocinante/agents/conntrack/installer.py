@@ -6,7 +6,8 @@ than replaced as long as its NAT mapping is correct. Its TCP windows become stal
 and would block the connection, so the agent disables window checks for it (liberal mode).
 
 When another gateway reports the end of a connection, the local entry is kept with a short timeout. If packets still
-arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted."""
+arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted. A flow that
+this gateway's balancer has cut is *withheld*: it is installed only when its backend is usable again."""
 
 from __future__ import annotations
 
@@ -19,6 +20,7 @@ from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_B
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
+from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS,
@@ -33,7 +35,7 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
+from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions, read_last_packet_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
@@ -97,6 +99,7 @@ class FlowInstaller:
             or self._uncounted
             or self._local_flows.entries_to_delete
             or self._local_flows.entries_to_recheck
+            or self._local_flows.keys_to_restore
         )
 
     def start_bulk_install(self) -> None:
@@ -124,6 +127,12 @@ class FlowInstaller:
     def run_step(self) -> None:
         """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
         self._delete_terminated_entries()
+        if self._local_flows.keys_to_restore:
+            self._restore_copies()
+        if self._local_flows.flows_to_verify and not self.is_installing:
+            flows, self._local_flows.flows_to_verify = self._local_flows.flows_to_verify, []
+            entries = (record_to_entry(flow.key, flow.value, 0) for flow in flows)
+            self._local_flows.balancer.verify_connections([entry for entry in entries if entry is not None])
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)
@@ -152,15 +161,23 @@ class FlowInstaller:
             if count < INSTALL_BATCH_SIZE:
                 self._uncounted, self.missing_count = None, self._rejected_count
 
+    def _restore_copies(self) -> None:
+        keys = self._local_flows.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        del self._local_flows.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        if self._local_flows.role.installs_flows:
+            self.apply_remote_changes([key for key in keys if self._local_flows.get(key) is None], create=True)
+
     def apply_remote_changes(self, keys: Iterable[bytes], *, create: bool) -> None:
         """Applies remote changes to the flows in `keys` by updating or ending their local entries. With `create`, also
         installs missing entries."""
         changes: list[EntryChange] = []
+        cuts: list[tuple[LocalFlow, bytes]] = []
         for key in keys:
             value = self._remote_flows.get(key)
             local_flow = self._get_current_flow(key, value)
             if value is not None and read_cut_time_ms(value) is not None:
-                self._local_flows.apply_cut(key, value)
+                if local_flow is not None:
+                    cuts.append((local_flow, value))
             elif local_flow is not None and value is not None and _is_stale_end_record(value, local_flow):
                 continue
             elif local_flow is not None:
@@ -170,8 +187,22 @@ class FlowInstaller:
                     self._local_flows.reconcile_remote_record(local_flow, value)
             elif create and value is not None and (change := self._plan_entry_creation(key, value)) is not None:
                 changes.append(change)
+        if cuts:
+            self._apply_cuts(cuts)
         self._apply_changes(changes)
         self._delete_terminated_entries()
+
+    def _apply_cuts(self, cuts: list[tuple[LocalFlow, bytes]]) -> None:
+        """Applies cut records. It first reads the entries, because a packet since the last scan may contest a cut."""
+        contestable = [
+            (flow, entry)
+            for flow, value in cuts
+            if read_last_packet_ms(value) is not None and (entry := record_to_entry(flow.key, flow.value, 0))
+        ]
+        for index, current in self._ctnetlink.look_up([entry for _, entry in contestable]).items():
+            self._local_flows.observe_entry(contestable[index][0], current)
+        for flow, value in cuts:
+            self._local_flows.apply_cut(flow.key, value)
 
     def _get_current_flow(self, key: bytes, value: bytes | None) -> LocalFlow | None:
         """Returns the local flow for a key, or None if there is none or it is outdated.
@@ -240,6 +271,8 @@ class FlowInstaller:
         if (entry := record_to_entry(key, value, self._local_flows.now_ms)) is None or not self._scope.is_replicated(
             entry
         ):
+            return None
+        if key in self._local_flows.withheld and get_route(entry) in self._local_flows.balancer.ending_routes.all:
             return None
         return key, value, self._promote_half_open(entry)
 
@@ -384,9 +417,9 @@ class FlowInstaller:
         if created and rejected and self._local_flows.role.installs_flows:
             self._rejected_count += sum(error in _TABLE_FULL_ERRNOS for error in rejected.values())
             self.missing_count = max(self.missing_count, self._rejected_count)
-        for index, (key, value, _) in enumerate(changes):
+        for index, (key, value, entry) in enumerate(changes):
             if index not in rejected:
-                self._local_flows.mark_installed(key, value, created=created)
+                self._local_flows.mark_installed(key, value, created=created, timeout_s=entry.timeout_s)
 
 
 def _is_stale_end_record(value: bytes, local_flow: LocalFlow) -> bool:

@@ -5,26 +5,40 @@ A flow is written when it starts, when it ends, and when its state, mark or NAT 
 its deadline has advanced by half its timeout, its record is about to expire, or its counters are stale. Changes are
 coalesced, so only the latest state is written.
 
-An entry can be removed from the kernel while its connection is still alive, so the effect depends on the cause:
+An entry can be removed from the kernel while its connection is still alive. Only a gateway that carries the connection
+(agents/authority.py) tells the others, and what it writes depends on the cause:
 
 - The entry expired: the gateway that last wrote the flow writes its end. On any other gateway, expiry only means that
   no packets arrived there.
-- A process deleted it (`conntrack -D`): the connection is cut on all gateways (flows/extensions.py).
+- A process deleted it (`conntrack -D`): the connection is cut on all gateways (flows/extensions.py), unless one of them
+  has seen a later packet. A deleted copy is installed again.
+- This gateway's balancer deleted it because its backend is dead: the flow ends if its packets still arrive here. Any
+  other gateway decides for itself.
 - The kernel evicted it because the table was full or an interface was removed: the record is retained.
-- The gateway is a standby: its old entries belong to connections that other gateways forward, so their removal is
-  ignored unless packets have arrived here since.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Final
+from itertools import takewhile
+from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, ONE_WAY_IDLE_TIMEOUT_S, SHORT_TIMEOUT_S
-from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyFlows
+from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
+from rocinante.agents.conntrack.constants import (
+    CURRENT_PACKET_AGE_MS,
+    CUT_HOLD_MS,
+    DEADLINE_TOLERANCE_MS,
+    ENDED_FLOW_TIMEOUT_S,
+    ONE_WAY_IDLE_TIMEOUT_S,
+    SHORT_TIMEOUT_S,
+    UNACKNOWLEDGED_TIMEOUT_S,
+)
+from rocinante.agents.conntrack.dirty_flows import DirtyFlows
 from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
+from rocinante.agents.conntrack.local_balancer import NO_BALANCER, LocalBalancer, get_route
+from rocinante.agents.conntrack.packet_times import estimate_packet_ms, observe_packets
 from rocinante.agents.conntrack.record_conversion import (
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
@@ -50,8 +64,9 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.extensions import read_cut_time_ms, read_last_packet_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
@@ -59,7 +74,7 @@ _IMMINENT_EXPIRY_MS = 5_000
 """The end of a flow is not written if its record expires within this time anyway."""
 _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 """An established connection has more than this time left, unless it has unacknowledged data."""
-_UNACKNOWLEDGED_TIMEOUT_S: Final = 300
+_TIMEOUT_RESOLUTION_MS: Final = 1_000
 _ASSURED = int(ConntrackStatus.ASSURED)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
@@ -67,6 +82,11 @@ _TCP: Final = 6
 _CAUSE_ENDED = "ended"
 _CAUSE_DELETED = "deleted"
 _CAUSE_EVICTED = "lost"
+
+
+class _HeldCut(NamedTuple):
+    flow: LocalFlow
+    deleted_ms: int
 
 
 class LocalFlows(DirtyFlows):
@@ -96,6 +116,16 @@ class LocalFlows(DirtyFlows):
         self._pending_deletes: dict[bytes, int] = {}
         """Flows whose entry is being deleted, mapped to the number of the preceding scan. A flow is removed on its
         destroy event or after the next scan, because the kernel does not report every deletion."""
+        self.balancer: LocalBalancer = NO_BALANCER
+        self.is_input_delayed = False
+        """Whether the entries that the caller passes have waited, so that their timeouts do not show when they had a
+        packet."""
+        self._held_cuts: dict[bytes, _HeldCut] = {}
+        """Deletions that the other gateways learn after `CUT_HOLD_MS`, oldest first."""
+        self.keys_to_restore: list[bytes] = []
+        """Flows whose copies a process has deleted. The caller must install them again."""
+        self.withheld: dict[bytes, int] = {}
+        """The time at which the balancer has cut each flow whose record stays, oldest first (withheld_flows.py)."""
         self.entries_to_delete: list[ConntrackEntry] = []
         """Entries that the caller must delete from the kernel."""
         self.entries_to_recheck: list[ConntrackEntry] = []
@@ -110,7 +140,7 @@ class LocalFlows(DirtyFlows):
         """Open connections with a NAT helper, which the caller must look up in turns (helper_monitor.py)."""
         self.helper_zones: set[bytes] = set()
         """The zones in which there have been such connections, as they appear in a key."""
-        self._deleted_before_scan: dict[bytes, bytes] | None = {}
+        self._deleted_before_scan: dict[bytes, LocalFlow] | None = {}
         """Deleted entries whose flows may still be in the cluster. Used only until the first scan ends."""
         self._scan_started_ms = self.last_full_scan_ms = 0
         """A scanned entry for which there was no event was created after this time."""
@@ -158,6 +188,10 @@ class LocalFlows(DirtyFlows):
         flow.last_scan = self._scan_number
         if not from_event and entry.timeout_s >= SHORT_TIMEOUT_S and self._is_unchanged_since_write(flow, value):
             return
+        if from_event:
+            flow.packet_ms, flow.quiet_deadline_ms = self.now_ms, 0
+        else:
+            self.observe_entry(flow, entry)
         if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:
@@ -168,12 +202,12 @@ class LocalFlows(DirtyFlows):
             remaining_s = min(
                 (times_ms(flow.value)[0] - self.now_ms) // 1000, self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
             )
-            self.timeouts_to_extend.append((entry, remaining_s))
+            self._extend_timeout(flow, entry, remaining_s)
             # The next scan must not mistake the new deadline for traffic.
             value = (self.now_ms + 1000 * remaining_s + self.grace_ms).to_bytes(8) + value[8:]
         elif not from_event and self._scope.return_addresses and self._awaits_unseen_ack(flow, entry):
             timeout_s = self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
-            self.timeouts_to_extend.append((entry, timeout_s))
+            self._extend_timeout(flow, entry, timeout_s)
             value = (self.now_ms + 1000 * timeout_s + self.grace_ms).to_bytes(8) + value[8:]
         if from_event:
             flow.epoch = self._events_epoch
@@ -187,6 +221,23 @@ class LocalFlows(DirtyFlows):
             # would make two gateways keep extending each other's record of a dead connection.
             value = flow.value[:8] + value[8:]
         self._update_flow(flow, key, value, entry, from_event)
+
+    def observe_entry(self, flow: LocalFlow, entry: ConntrackEntry) -> None:
+        """Updates the time of the flow's last packet."""
+        if not self.is_input_delayed:
+            observe_packets(flow, entry, self.now_ms, self._default_timeouts_s)
+
+    def _observe_unknown_entry(self, flow: LocalFlow, entry: ConntrackEntry, *, is_original: bool = False) -> None:
+        """Handles an entry for which there was no event. A previous agent may have installed it, so its timeout proves
+        a packet only if the flow began here."""
+        if is_original or entry.reply_destination in self._scope.return_addresses:
+            self.observe_entry(flow, entry)
+        else:
+            flow.quiet_deadline_ms = self.now_ms + 1000 * entry.timeout_s
+
+    def _extend_timeout(self, flow: LocalFlow, entry: ConntrackEntry, timeout_s: int) -> None:
+        self.timeouts_to_extend.append((entry, timeout_s))
+        flow.quiet_deadline_ms = self.now_ms + 1000 * timeout_s
 
     def _update_flow(self, flow: LocalFlow, key: bytes, value: bytes, entry: ConntrackEntry, from_event: bool) -> None:
         """Merges a new value into a known flow, and marks the flow dirty if the cluster needs the result."""
@@ -242,13 +293,11 @@ class LocalFlows(DirtyFlows):
 
         A gateway that sees one direction never sees the ACK, so the connection would end after five idle minutes. An
         even shorter timeout follows a reset, or the end of the flow at another gateway."""
-        if entry.tcp_state != _ESTABLISHED or not ENDED_FLOW_TIMEOUT_S < entry.timeout_s <= _UNACKNOWLEDGED_TIMEOUT_S:
+        if entry.tcp_state != _ESTABLISHED or not ENDED_FLOW_TIMEOUT_S < entry.timeout_s <= UNACKNOWLEDGED_TIMEOUT_S:
             return False
         recorded_s = (times_ms(flow.value)[0] - self.grace_ms - self.now_ms) // 1000
         is_record_due = recorded_s < self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX] // 2
-        return recorded_s > 2 * _UNACKNOWLEDGED_TIMEOUT_S and (
-            entry.timeout_s < ONE_WAY_IDLE_TIMEOUT_S or is_record_due
-        )
+        return recorded_s > 2 * UNACKNOWLEDGED_TIMEOUT_S and (entry.timeout_s < ONE_WAY_IDLE_TIMEOUT_S or is_record_due)
 
     def _can_ignore_idle_entry(self, flow: LocalFlow, value: bytes, *, is_stale: bool) -> bool:
         """Returns whether a standby gateway can ignore an entry because it receives no packets.
@@ -274,7 +323,7 @@ class LocalFlows(DirtyFlows):
         remote_value, created_ms = self._get_remote(key), self.now_ms if from_event else 0
         if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
             # The first event of a new TCP connection always includes its state.
-            if (not from_event or lacks_state) and not self._is_created_after_cut(key, remote_value):
+            if (not from_event or lacks_state) and not self._outlives_cut(key, entry, remote_value):
                 self._queue_entry_deletion(key, entry)
                 return
             remote_value, created_ms = None, created_ms or max(self.last_full_scan_ms, cut_ms + 1)
@@ -307,6 +356,10 @@ class LocalFlows(DirtyFlows):
         value = value if needs_write or is_idle else remote_value or value
         epoch = NO_TRAFFIC_EPOCH if is_idle else self._events_epoch
         self._flows[key] = flow = LocalFlow(key, value, self._scan_number, created_ms, epoch)
+        if from_event:
+            flow.packet_ms = self.now_ms
+        else:
+            self._observe_unknown_entry(flow, entry, is_original=needs_write)
         self._ended.pop(key, None)
         if len(value) > WIDE_BYTES:
             self._track_helper(flow)
@@ -324,9 +377,13 @@ class LocalFlows(DirtyFlows):
         else:
             self.helper_flows.pop(flow.key, None)
 
-    def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
-        """Returns whether a scanned conntrack entry was created after the given record forcibly terminated its
-        connection, which would have removed any older entry."""
+    def _outlives_cut(self, key: bytes, entry: ConntrackEntry, cut_record: bytes) -> bool:
+        """Returns whether a scanned conntrack entry stays although a record has cut its connection. It does if it had
+        later packets, or if it was created after the cut, which would have removed any older entry."""
+        # The timeout of a copy can exceed that of the original by the grace time.
+        packet_ms = estimate_packet_ms(entry, self.now_ms, self._default_timeouts_s) - self.grace_ms
+        if self._contests_cut(cut_record, packet_ms):
+            return True
         return (
             times_ms(cut_record)[1] <= self.last_full_scan_ms
             if self.had_cut_record is None
@@ -354,15 +411,18 @@ class LocalFlows(DirtyFlows):
             return
         key, value = entry_to_record(entry, self.now_ms, 0)
         if self._pending_deletes.pop(key, None) is not None:
+            is_contestable = read_last_packet_ms(self._get_remote(key) or b"") is not None
+            self._reset_connection(entry, is_contestable=is_contestable and self._may_see_one_direction)
             return
         if (flow := self._flows.get(key)) is None:
-            if deleter_port and not self._is_standby and self._scope.is_replicated(entry):
-                self._handle_untracked_deletion(key, value)
+            if deleter_port and not self._is_standby:
+                self._handle_untracked_deletion(key, value, entry, deleter_port)
             return
         value = inherit_omitted_fields(add_base_counters(value, flow.base_counters), flow.value)
         if deleter_port:
             self._removal_counts[_CAUSE_DELETED] += 1
-            self._handle_deleted_entry(flow, value)
+            self.observe_entry(flow, entry)
+            self._handle_deleted_entry(flow, value, entry, deleter_port)
         # Before Linux 5.11, destroy events have neither timeout nor state. Established connections rarely expire, so
         # assume an eviction.
         elif entry.timeout_s or (entry.tcp_state == NO_STATE and value[STATE_OFFSET] == _ESTABLISHED):
@@ -371,28 +431,94 @@ class LocalFlows(DirtyFlows):
         else:
             self._handle_ended_entry(flow, value)
 
-    def _handle_deleted_entry(self, flow: LocalFlow, value: bytes) -> None:
-        """Handles a conntrack entry that a process deleted, by terminating its connection on all gateways. `value` is
-        its last known state."""
-        is_new = flow.key in self._dirty
+    def _handle_deleted_entry(self, flow: LocalFlow, value: bytes, entry: ConntrackEntry, deleter_port: int) -> None:
+        """Handles a conntrack entry that a process deleted. `value` is its last known state."""
+        evidence = self.get_evidence(flow)
+        route, ending = get_route(entry), self.balancer.ending_routes
+        has_current_packet = self.now_ms - flow.packet_ms < CURRENT_PACKET_AGE_MS
         if value[STATE_OFFSET] in CLOSED_STATES:
             self._handle_ended_entry(flow, value)
-        elif self.remove(flow):
-            remote_value = self._remote_flows.get_live(flow.key)
-            if flow.written_ms >= 0 or remote_value is not None or not is_new or flow.is_replica:
-                self._queue_cut_record(flow, value, times_ms(remote_value)[1] if remote_value is not None else 0)
-            elif self._deleted_before_scan is not None:
-                self._deleted_before_scan[flow.key] = value
+        elif not deleter_port or deleter_port != self.balancer.deleter_port:
+            self._handle_foreign_deletion(flow, value, entry, evidence)
+        elif route in ending.commanded and not self._is_standby:
+            self._cut_flow(flow, value, is_held=False)
+        elif carries_flow(evidence) and (has_current_packet or route not in ending.all):
+            self._handle_ended_entry(flow, value, early=True)
         else:
-            self._retain_record(flow)
+            self._handle_evicted_entry(flow)
+            self.withheld.pop(flow.key, None)
+            self.withheld[flow.key] = self.now_ms
 
-    def _handle_untracked_deletion(self, key: bytes, value: bytes) -> None:
-        """Handles an entry that a process deleted before any scan had found it."""
-        if self._remote_flows.get_live(key) is not None:
-            self._flows[key] = flow = LocalFlow(key, value, self._scan_number, 0, self._epoch)
-            self._handle_deleted_entry(flow, inherit_omitted_fields(value, b""))
-        elif self._deleted_before_scan is not None:
-            self._deleted_before_scan[key] = value
+    def _handle_foreign_deletion(
+        self, flow: LocalFlow, value: bytes, entry: ConntrackEntry, evidence: TrafficEvidence
+    ) -> None:
+        """Handles a deletion by another program, such as `conntrack -D`."""
+        if carries_flow(evidence):
+            is_held = self.balancer is not NO_BALANCER and self._may_see_one_direction
+            self._cut_flow(flow, value, is_held=is_held)
+            self._reset_connection(entry, is_contestable=is_held)
+        else:
+            self._handle_evicted_entry(flow)
+            self.keys_to_restore.append(flow.key)
+
+    @property
+    def _may_see_one_direction(self) -> bool:
+        """Whether packets can arrive here although the client's go to another gateway."""
+        return bool(self._scope.return_addresses) or self.role is GatewayRole.ACTIVE_ACTIVE
+
+    def _reset_connection(self, entry: ConntrackEntry, *, is_contestable: bool) -> None:
+        is_contestable = is_contestable and get_route(entry) not in self.balancer.ending_routes.all
+        self.balancer.reset_connections([entry], is_contestable=is_contestable)
+
+    def _cut_flow(self, flow: LocalFlow, value: bytes, *, is_held: bool) -> None:
+        """Removes a flow, and cuts it on all gateways unless they have never had it."""
+        is_unknown = flow.key in self._dirty and flow.written_ms < 0 and not flow.is_replica
+        self.remove(flow)
+        if is_unknown and self._remote_flows.get_live(flow.key) is None:
+            if self._deleted_before_scan is not None:
+                self._deleted_before_scan[flow.key] = flow
+            return
+        flow.value = flow.value[:8] + value[8:]
+        if is_held:
+            self._held_cuts.pop(flow.key, None)
+            self._held_cuts[flow.key] = _HeldCut(flow, self.now_ms)
+        else:
+            self._publish_cut(flow, self.now_ms)
+
+    def release_held_cuts(self, *, releases_all: bool = False) -> None:
+        """Queues the cuts whose hold has ended. If this gateway has turned out to be withdrawn, it restores their
+        entries instead."""
+        due_ms = self.now_ms - CUT_HOLD_MS
+        due = list(takewhile(lambda cut: releases_all or cut.deleted_ms <= due_ms, self._held_cuts.values()))
+        for flow, deleted_ms in due:
+            del self._held_cuts[flow.key]
+            if self.has_flow(flow.key):  # a new connection has the tuple
+                continue
+            if carries_flow(self.get_evidence(flow)):
+                self._publish_cut(flow, deleted_ms)
+            else:
+                self._retain_record(flow)
+                self.keys_to_restore.append(flow.key)
+
+    def _publish_cut(self, flow: LocalFlow, cut_ms: int) -> None:
+        remote_value = self._remote_flows.get_live(flow.key)
+        last_packet_ms = flow.packet_ms and min(flow.packet_ms + _TIMEOUT_RESOLUTION_MS, cut_ms)
+        self._queue_cut_record(flow, cut_ms, 0 if remote_value is None else times_ms(remote_value)[1], last_packet_ms)
+
+    def is_end_pending(self, key: bytes) -> bool:
+        return key in self._held_cuts or super().is_end_pending(key)
+
+    def _handle_untracked_deletion(self, key: bytes, value: bytes, entry: ConntrackEntry, deleter_port: int) -> None:
+        """Handles an entry that a process deleted before any scan had found it, or that is not replicated."""
+        flow = LocalFlow(key, inherit_omitted_fields(value, b""), self._scan_number, 0, self._epoch)
+        self._observe_unknown_entry(flow, entry)
+        if self._remote_flows.get_live(key) is not None and self._scope.is_replicated(entry):
+            self._flows[key] = flow
+            self._handle_deleted_entry(flow, flow.value, entry, deleter_port)
+        elif deleter_port != self.balancer.deleter_port:
+            self._reset_connection(entry, is_contestable=self._may_see_one_direction)
+            if self._deleted_before_scan is not None and self._scope.is_replicated(entry):
+                self._deleted_before_scan[key] = flow
 
     def _handle_evicted_entry(self, flow: LocalFlow) -> None:
         """Handles an entry that the kernel evicted before it expired."""
@@ -402,7 +528,7 @@ class LocalFlows(DirtyFlows):
     def _handle_ended_entry(self, flow: LocalFlow, value: bytes, *, early: bool = False) -> None:
         """Handles an entry that expired or, with `early`, one that was removed after its connection had ended. `value`
         is its last known state."""
-        is_unwritten = flow.key in self._dirty
+        is_unwritten = flow.key in self._dirty or (flow.is_in_flight and value[STATE_OFFSET] in CLOSED_STATES)
         if not self.remove(flow):
             self._retain_record(flow)
             return
@@ -416,7 +542,11 @@ class LocalFlows(DirtyFlows):
             self._retain_record(flow)
             return
         if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _IMMINENT_EXPIRY_MS:
-            self._queue_final_record(flow, make_end_record(value, self.now_ms))
+            self._queue_end_record(flow, value)
+
+    def _queue_end_record(self, flow: LocalFlow, value: bytes) -> None:
+        self._queue_final_record(flow, make_end_record(value, self.now_ms))
+        self._remote_flows.remove(flow.key)  # or it could be installed again while the write is in flight
 
     def end_out_of_scope_flows(self) -> None:
         """Ends the records of connections that turn out not to be replicated, based on new information about the host's
@@ -434,19 +564,27 @@ class LocalFlows(DirtyFlows):
         self._dirty.pop(flow.key, None)
         return not self._is_standby or flow.epoch == self._epoch
 
-    def end_missing_flow(self, key: bytes, value: bytes) -> None:
-        """Queues the record that reports the end of a flow whose conntrack entry was removed while no agent was
-        running. `value` is its current record."""
-        if times_ms(value)[0] - self.grace_ms > self.now_ms:  # otherwise it may simply have expired
-            self._queue_final_record(
-                LocalFlow(key, value, self._scan_number, 0, self._epoch), make_end_record(value, self.now_ms)
-            )
+    def handle_missing_flow(self, key: bytes, value: bytes) -> None:
+        """Handles a flow whose conntrack entry was removed while no agent was running. `value` is its current record.
+
+        The connection has ended if its packets can only have come here. Otherwise the entry may have been a copy."""
+        flow = LocalFlow(key, value, self._scan_number, 0, self._epoch)
+        if not carries_flow(self.get_evidence(flow)):
+            self.flows_to_verify.append(flow)
+        elif times_ms(value)[0] - self.grace_ms > self.now_ms:
+            self.end_remote_flow(key, value)
+        else:  # it may simply have expired
+            self._remote_flows.remove(key)
+
+    def end_remote_flow(self, key: bytes, value: bytes) -> None:
+        """Queues the final record of a flow that has no entry. `value` is its current record."""
+        self._queue_end_record(LocalFlow(key, value, self._scan_number, 0, self._epoch), value)
 
     # --- Changes from other gateways
 
-    def mark_installed(self, key: bytes, value: bytes, *, created: bool = True) -> None:
+    def mark_installed(self, key: bytes, value: bytes, *, created: bool = True, timeout_s: int | None = None) -> None:
         """Records that a remote flow was installed in the kernel. `created` means that its entry is new, so its
-        counters start at 0."""
+        counters start at 0. `timeout_s` is the requested timeout, if it is not that of the record."""
         flow = self._flows.get(key)
         if flow is None:
             flow = self._flows[key] = LocalFlow(
@@ -470,6 +608,7 @@ class LocalFlows(DirtyFlows):
                 self._dirty.pop(key, None)
         deadline_ms = compute_installed_deadline_ms(key, value, self._default_timeouts_s, self.now_ms)
         flow.installed_deadline_ms = deadline_ms + self.grace_ms
+        flow.quiet_deadline_ms = deadline_ms if timeout_s is None else min(deadline_ms, self.now_ms + 1000 * timeout_s)
         if created:
             flow.base_counters = get_counters(flow.value)
         if flow.epoch < 0:
@@ -480,18 +619,19 @@ class LocalFlows(DirtyFlows):
 
     def apply_cut(self, key: bytes, value: bytes) -> None:
         """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A
-        later connection with the same tuple is kept."""
+        later connection with the same tuple is kept, and so is one that this gateway carries instead of the other."""
         cut_ms, flow = read_cut_time_ms(value), self._flows.get(key)
         if flow is None or cut_ms is None:
             return
-        if flow.is_created_after(cut_ms):
+        packet_ms = max(flow.packet_ms, self.active_since_ms if self.is_routed_here(flow) else NO_PACKET)
+        if flow.is_created_after(cut_ms) or self._contests_cut(value, packet_ms):
             if flow.written_ms < times_ms(value)[1]:
                 self.mark_dirty(flow)
             return
         self.remove(flow)
         self._queue_entry_deletion(key, record_to_entry(key, flow.value, 0))
         if flow.is_in_flight or flow.written_ms >= times_ms(value)[1]:  # our own record would revive the connection
-            self._queue_cut_record(flow, flow.value, flow.written_ms)
+            self._queue_cut_record(flow, self.now_ms, flow.written_ms, read_last_packet_ms(value))
 
     def _queue_entry_deletion(self, key: bytes, entry: ConntrackEntry | None) -> None:
         self._pending_deletes[key] = self._scan_number
@@ -550,9 +690,10 @@ class LocalFlows(DirtyFlows):
             elif is_first_scan and flow.epoch != self._epoch:
                 self._handle_evicted_entry(flow)
                 lost_count += 1
-            elif cause == _CAUSE_DELETED:
-                self._handle_deleted_entry(flow, flow.value)
-            elif cause == _CAUSE_EVICTED:
+            elif cause == _CAUSE_DELETED and (entry := record_to_entry(flow.key, flow.value, 0)) is not None:
+                is_ending = get_route(entry) in self.balancer.ending_routes.all
+                self._handle_deleted_entry(flow, flow.value, entry, self.balancer.deleter_port if is_ending else 0)
+            elif cause == _CAUSE_EVICTED or not carries_flow(self.get_evidence(flow)):
                 self._handle_evicted_entry(flow)
             else:
                 self._handle_ended_entry(flow, flow.value, early=True)
@@ -562,9 +703,10 @@ class LocalFlows(DirtyFlows):
             key: scan_number for key, scan_number in self._pending_deletes.items() if scan_number == self._scan_number
         }
         deleted, self._deleted_before_scan = self._deleted_before_scan or {}, None
-        for key, value in deleted.items():
-            if key not in self._flows:
-                self._handle_untracked_deletion(key, value)
+        for key, flow in deleted.items():
+            is_recorded = key not in self._flows and self._remote_flows.get_live(key) is not None
+            if is_recorded and carries_flow(self.get_evidence(flow)):
+                self._publish_cut(flow, self.now_ms)
         self.last_full_scan_ms = self.last_written_ms = self._scan_started_ms
         self.had_cut_record = None
         self._removal_counts = {_CAUSE_ENDED: 0, _CAUSE_DELETED: 0, _CAUSE_EVICTED: 0}

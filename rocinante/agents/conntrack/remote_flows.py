@@ -184,8 +184,11 @@ class RemoteFlows:
                     self._unconfirmed_cuts.discard(key)
                 else:
                     records[key] = value
-            elif self.is_stale_end(key, value):
-                continue
+            else:
+                if len(self._records) > 1:  # the cluster deletes them only when this record expires
+                    self._drop_older_records(key, updated_ms)
+                if self.is_stale_end(key, value):
+                    continue
             remote_keys[key] = None
         return list(remote_keys)
 
@@ -212,8 +215,8 @@ class RemoteFlows:
         return timed_out
 
     def _drop_older_records(self, key: bytes, updated_ms: int) -> bool:
-        """Removes other datacenters' records of a flow that are older than this gateway's. Returns whether a newer one
-        exists, which happens when a gateway in another datacenter wrote concurrently."""
+        """Removes other datacenters' records of a flow that are not newer than `updated_ms`. Returns whether a newer
+        one exists, which happens when a gateway in another datacenter wrote concurrently."""
         has_later = False
         for records in self._records.values():
             if (value := records.get(key)) is None:

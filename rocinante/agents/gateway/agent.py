@@ -50,7 +50,7 @@ class BalancingGatewayAgent(ConntrackAgent):
         own = options.scope.return_addresses
         self._cluster = cluster
         self._plane = NftablesDataPlane(self.gateway, table, FilteredTable(), ResetSender())
-        self.gateway.on_deleted = self._plane.on_deleted
+        self.gateway.attach_balancer(self._plane)
         directory = options.state_directory or options.control.parent
         storage = JsonStateFile(directory / f"{options.control.name}-return-addresses.json")
         self._return_check = ReturnPathCheck(own)

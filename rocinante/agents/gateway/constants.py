@@ -22,6 +22,9 @@ RESET_RETENTION_S: Final = 900
 """Time after a cut during which the packets of the connection get a reset."""
 RESET_PAUSES_S: Final = (1, 1, 1, 2, 2, 4, 4, 4, 8, 8, 16, 32, *[60] * 13)
 """The pauses between the probes for one end of a cut connection. They last almost `RESET_RETENTION_S`."""
+DELAYED_PROBE_S: Final = 7
+"""Delay of a probe that needs the other gateways' entries to be settled. It exceeds `CUT_HOLD_MS` by the time in which
+they contest a cut, and this gateway installs the entry again."""
 RESET_REPEATS_PER_S: Final = 10_000
 """Maximum rate of repeated probes, so that a large cut does not delay replication."""
 RESET_BUFFER_BYTES: Final = 32 * MIB

@@ -2,21 +2,23 @@
 the conntrack table.
 
 Counts come from a dump, not from the agent's mirror of the table, which lacks the connections that are not replicated
-and can miss events. A cut deletes entries as `conntrack -D` does, so the replication logic writes the records that end
-these flows on all other gateways."""
+and can miss events. A cut deletes this gateway's entries, and the replication logic decides whether other gateways
+learn of that (agents/conntrack/local_flows.py)."""
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final, Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.local_balancer import EndingRoutes, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
-from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, get_route
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
@@ -52,7 +54,7 @@ class GatewayView(Protocol):
 
 
 class NftablesDataPlane:
-    """Implements `DataPlane`."""
+    """Implements `DataPlane` for the balancer, and `LocalBalancer` for replication."""
 
     def __init__(self, gateway: GatewayView, table: NftablesTable, entries: FilteredTable, resets: ResetSender) -> None:
         self._gateway = gateway
@@ -66,6 +68,7 @@ class NftablesDataPlane:
         self._table_lock = threading.Lock()
         self.plan: Plan | None = None
         """The last applied plan. Any thread may read it and the following attributes."""
+        self.ending_routes = EndingRoutes()
         self.return_paths = NO_RETURN_PATHS
         self.used_return_addresses: frozenset[bytes] | None = None
         """Those that flows had in the last count, or None if that is unknown."""
@@ -76,6 +79,10 @@ class NftablesDataPlane:
     def addresses(self) -> frozenset[bytes]:
         """The IP addresses that the rules balance. Thread-safe."""
         return frozenset(frontend.address for frontend in self._frontends)
+
+    @property
+    def deleter_port(self) -> int:
+        return self._entries.port
 
     @property
     def lacks_resets(self) -> bool:
@@ -111,9 +118,12 @@ class NftablesDataPlane:
     def apply(self, plan: Plan) -> None:
         frontends = frozenset(_make_filter(item) for service in plan.values() for item in service.config.frontends)
         with self._table_lock:
+            if not self._table.is_intact():
+                self._resets.cancel_repetitions()
             if self._table.update(build_ruleset(plan, self.return_paths)):
                 self._swept = frozenset()
             self.plan = plan
+        self.ending_routes = _collect_ending_routes(plan, frontends)
         self._frontends = frontends
         self._delete_unbalanced_entries(frontends - self._swept)
         self._swept = frontends
@@ -161,36 +171,37 @@ class NftablesDataPlane:
         deleted = [entry for entry in entries if entry.tcp_state == TcpState.SYN_SENT and get_route(entry) in spared]
         self._entries.delete(deleted)
         deleted += self._entries.delete_matching(set(list_ending_filters(plan)))
-        self.reset_connections(deleted)
+        self._resets.submit(self._select_open(deleted))
         return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
 
-    def on_deleted(self, entry: ConntrackEntry, deleter_port: int) -> None:
-        """Resets a connection that something else has cut, such as `flow cut`. Thread-safe."""
-        if deleter_port == self._entries.port:
-            return
-        if EntryFilter(entry.protocol, entry.destination, entry.destination_port) in self._frontends:
-            self.reset_connections([entry])
+    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
+        if entries := self._select_open(filter(self._is_balanced, deleted)):
+            self._resets.submit(entries, delays_backends=is_contestable)
+
+    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
+        self._resets.submit_keepalives(self._select_open(filter(self._is_balanced, entries)))
+
+    def take_reset_connections(self) -> Collection[ConntrackEntry]:
+        return self._resets.take_confirmations()
 
     def close(self) -> None:
         for resource in (self._resets, self._entries, self._table):
             resource.close()
 
-    def reset_connections(self, deleted: list[ConntrackEntry]) -> None:
-        """Resets both ends of the open TCP connections among these, which have no entry. Thread-safe."""
-        served = set(filter(self._gateway.carries_traffic, {entry.destination for entry in deleted}))
-        self._resets.submit(
-            [
-                entry
-                for entry in deleted
-                if entry.protocol == _TCP and entry.tcp_state not in _NO_CLIENT_STATES and entry.destination in served
-            ]
-        )
+    def _is_balanced(self, entry: ConntrackEntry) -> bool:
+        return EntryFilter(entry.protocol, entry.destination, entry.destination_port) in self._frontends
+
+    def _select_open(self, entries: Iterable[ConntrackEntry]) -> list[ConntrackEntry]:
+        """Returns the open TCP connections whose packets may arrive at this gateway."""
+        opened = [entry for entry in entries if entry.protocol == _TCP and entry.tcp_state not in _NO_CLIENT_STATES]
+        served = set(filter(self._gateway.carries_traffic, {entry.destination for entry in opened}))
+        return [entry for entry in opened if entry.destination in served]
 
     def _delete_unbalanced_entries(self, frontends: Iterable[EntryFilter]) -> None:
         """Deletes the entries of flows that began while their frontend had no rule. Only the first packet of a flow
         passes the rules, so a client that keeps sending would never get a backend. A TCP connection that some other
         server has accepted stays."""
-        filters = {item._replace(target_address=item.address, target_port=item.port) for item in frontends}
+        filters = set(map(_make_unbalanced_filter, frontends))
         self._entries.delete(
             [
                 entry
@@ -209,6 +220,20 @@ def list_ending_filters(plan: Plan, *, are_spared: bool = False) -> Iterator[Ent
                 is_same_family = len(target.address) == len(frontend.address.address)
                 if is_same_family and service.identify_backend(frontend, target) in service.ending:
                     yield _make_filter(frontend)._replace(target_address=target.address, target_port=target.port)
+
+
+def _collect_ending_routes(plan: Plan, frontends: Iterable[EntryFilter]) -> EndingRoutes:
+    """Treats the UDP flows without a backend as commanded, because a copy would keep its client from getting one."""
+    unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != _TCP]
+    commanded = {name: replace(service, ending=service.commanded) for name, service in plan.items()}
+    return EndingRoutes(
+        frozenset(list_ending_filters(plan)).union(unbalanced),
+        frozenset(list_ending_filters(commanded)).union(unbalanced),
+    )
+
+
+def _make_unbalanced_filter(frontend: EntryFilter) -> EntryFilter:
+    return frontend._replace(target_address=frontend.address, target_port=frontend.port)
 
 
 def _make_filter(frontend: Frontend) -> EntryFilter:

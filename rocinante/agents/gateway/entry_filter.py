@@ -10,7 +10,6 @@ import socket
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
@@ -18,6 +17,7 @@ from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
 from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, CT_NEW, ConntrackEntry, EntryDecoder
+from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
@@ -31,17 +31,14 @@ _DESTINATION_PORT: Final = 0x20
 
 
 class EntryFilter(NamedTuple):
-    """The entries that lead from an address and port to a target. An empty address or port 0 matches any."""
+    """The entries that lead from an address and port to a target. An empty address or port 0 matches any. A complete
+    filter equals the `Route` of its entries."""
 
     protocol: int
     address: bytes
     port: int
     target_address: bytes = b""
     target_port: int = 0
-
-
-get_route: Final = attrgetter("protocol", "destination", "destination_port", "reply_source", "reply_source_port")
-"""Returns the fields of a conntrack entry as a tuple that equals its complete `EntryFilter`."""
 
 
 class FilteredTable:

@@ -24,7 +24,9 @@ from rocinante.backends.flow_planner import Plan
 
 
 class ReplicationView(Protocol):
-    """The state of the gateway's replication. It is read from several threads."""
+    """The state of the gateway's replication. It is used from several threads."""
+
+    is_withdrawn: bool
 
     @property
     def is_standby(self) -> bool: ...
@@ -94,6 +96,7 @@ class GatewayHost:
             other_return_addresses=paths.others,
         )
         self.serving = decide_serving(facts, previous)
+        self._gateway.is_withdrawn = not (facts.is_vrrp_member or self.serving.state.attracts_clients)
         self._announcements.write(self.serving, facts.copies)
         return self.serving
 

@@ -7,7 +7,10 @@ connection to the set that this rule matches (ruleset.py), so the host's next pa
 drops the probe.
 
 Probes are repeated, because a backend may be unreachable for now, and a client's response may still be routed to a dead
-gateway. Once a host has confirmed the end with a reset of its own, the rules refuse the next probe."""
+gateway. Once a host has confirmed the end with a reset of its own, the rules refuse the next probe.
+
+A *keepalive* is a probe that the rules ignore, for a connection that has an entry. Only a host that has closed the
+connection responds with a reset, which then closes the entry."""
 
 from __future__ import annotations
 
@@ -16,8 +19,9 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack.constants import FINAL_FLUSH_S
@@ -25,6 +29,7 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 
 PROBE_SEQUENCE: Final = 0x526F6369
+_KEEPALIVE_SEQUENCE: Final = PROBE_SEQUENCE + 1
 _SEGMENT: Final = struct.Struct(">HHIIBBHHH")
 _IPV4_HEADER: Final = struct.Struct(">BxH4xBBxx4s4s")
 _IPV6_HEADER: Final = struct.Struct(">B3xHBB16s16s")
@@ -44,6 +49,8 @@ class Probe(NamedTuple):
     source_port: int
     destination_port: int
     is_repeated: bool = False
+    is_for_client: bool = False
+    sequence: int = PROBE_SEQUENCE
 
 
 class ProbeSchedule:
@@ -71,13 +78,107 @@ class ProbeSchedule:
                     self.add(probe, now_s, attempt + 1)
 
 
-class ResetSender:
-    """Sends probes on a thread of its own, so that a large cut delays neither replication nor the next plan."""
+class ProbeQueue:
+    """Decides when each probe is sent. Takes the time as an argument.
 
-    def __init__(self) -> None:
+    `send` raises PermissionError if the rules refuse a probe, and another OSError if there is no route. One thread
+    calls `send_next`, and any thread may call the other methods."""
+
+    def __init__(self, send: Callable[[Probe], object]) -> None:
+        self._send = send
         self._clients: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         self._backends: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         """The connections whose client, or whose backend, has not been sent a probe yet."""
+        self._delayed: deque[tuple[float, Probe]] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
+        self._schedule = ProbeSchedule()
+        self._confirmations: deque[Probe] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._clients or self._backends or self._delayed or self._schedule)
+
+    def add(self, entries: Collection[ConntrackEntry], now_s: float, *, delays_backends: bool = False) -> None:
+        """Queues the probes of connections that have no entry any more.
+
+        A stray, which has no reply tuple, gets a single one, because its address may be forged. A backend's response
+        can arrive here although another gateway carries the client's packets, so `delays_backends` first lets that
+        gateway restore the entry."""
+        self._clients.extend(entries)
+        backends = [entry for entry in entries if entry.reply_source]
+        if delays_backends:
+            self._delay(map(_make_backend_probe, backends), now_s)
+        else:
+            self._backends.extend(backends)
+
+    def add_keepalives(self, entries: Collection[ConntrackEntry], now_s: float) -> None:
+        probes = (make(entry) for entry in entries for make in (_make_client_probe, _make_backend_probe))
+        self._delay((probe._replace(sequence=_KEEPALIVE_SEQUENCE) for probe in probes), now_s)
+
+    def _delay(self, probes: Iterable[Probe], now_s: float) -> None:
+        self._delayed.extend([(now_s + constants.DELAYED_PROBE_S, probe) for probe in probes])
+
+    def cancel_repetitions(self) -> None:
+        """Call it before the rules are replaced. They then refuse every repetition, which would confirm nothing."""
+        self._schedule = ProbeSchedule()
+
+    def take_confirmations(self) -> list[ConntrackEntry]:
+        """Returns the original tuples of the connections whose clients have closed them since the last call."""
+        probes = [self._confirmations.popleft() for _ in range(len(self._confirmations))]
+        return [
+            ConntrackEntry(
+                probe.destination, probe.source, probe.destination_port, probe.source_port, protocol=socket.IPPROTO_TCP
+            )
+            for probe in probes
+        ]
+
+    def send_next(self, now_s: float) -> bool:
+        """Sends the next first probe and returns True, or else repeats a limited number of those that are due."""
+        schedule = self._schedule
+        if self._clients:
+            entry = self._clients.popleft()
+            probe, is_repeatable = _make_client_probe(entry), bool(entry.reply_source)
+        elif self._backends:
+            probe, is_repeatable = _make_backend_probe(self._backends.popleft()), True
+        elif self._delayed and self._delayed[0][0] <= now_s:
+            probe = self._delayed.popleft()[1]
+            is_repeatable = probe.sequence == PROBE_SEQUENCE
+        else:
+            limit = int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S)
+            schedule.repeat_due(partial(self._attempt, schedule), now_s, limit)
+            return False
+        if (repetition := self._attempt(schedule, probe)) and is_repeatable:
+            schedule.add(repetition, now_s)
+        return True
+
+    def _attempt(self, schedule: ProbeSchedule, probe: Probe) -> Probe | None:
+        """Returns the probe for the next attempt, if one is needed."""
+        try:
+            self._send(probe)
+        except PermissionError:  # the connection has ended, or the firewall forbids the probe
+            if probe.is_repeated and probe.is_for_client and schedule is self._schedule:
+                self._confirmations.append(probe)
+            return None
+        except OSError:  # the rules have not seen it
+            return probe
+        return probe._replace(is_repeated=True)
+
+
+def _make_client_probe(entry: ConntrackEntry) -> Probe:
+    return Probe(entry.destination, entry.source, entry.destination_port, entry.source_port, is_for_client=True)
+
+
+def _make_backend_probe(entry: ConntrackEntry) -> Probe:
+    return Probe(entry.reply_destination, entry.reply_source, entry.reply_destination_port, entry.reply_source_port)
+
+
+class ResetSender:
+    """Sends probes on a thread of its own, so that a large cut delays neither replication nor the next plan. The
+    methods are thread-safe, and those of `ProbeQueue` describe them."""
+
+    def __init__(self) -> None:
+        self._queue = ProbeQueue(self._send)
+        self.cancel_repetitions = self._queue.cancel_repetitions
+        self.take_confirmations = self._queue.take_confirmations
         self._wakeup = threading.Event()
         self._is_closed = False
         self._sockets: dict[int, socket.socket] = {}
@@ -97,16 +198,16 @@ class ResetSender:
         """Whether the process may send raw packets."""
         return bool(self._sockets)
 
-    def submit(self, entries: Collection[ConntrackEntry]) -> None:
-        """Queues the probes of connections that have no entry any more. Thread-safe.
+    def submit(self, entries: Collection[ConntrackEntry], *, delays_backends: bool = False) -> None:
+        self._queue.add(entries, time.monotonic(), delays_backends=delays_backends)
+        self._wakeup.set()
 
-        A stray, which has no reply tuple, gets a single one, because its address may be forged."""
-        self._clients.extend(entries)
-        self._backends.extend([entry for entry in entries if entry.reply_source])
+    def submit_keepalives(self, entries: Collection[ConntrackEntry]) -> None:
+        self._queue.add_keepalives(entries, time.monotonic())
         self._wakeup.set()
 
     def close(self) -> None:
-        """Sends the queued probes for a limited time, and closes the sockets."""
+        """Sends the probes that are due for a limited time, and closes the sockets."""
         self._is_closed = True
         self._wakeup.set()
         self._thread.join(FINAL_FLUSH_S)
@@ -114,40 +215,25 @@ class ResetSender:
             sock.close()
 
     def _send_probes(self) -> None:
-        schedule = ProbeSchedule()
-        while self._clients or self._backends or not self._is_closed:
-            if self._clients:
-                entry = self._clients.popleft()
-                probe = Probe(entry.destination, entry.source, entry.destination_port, entry.source_port)
-            elif self._backends:
-                entry = self._backends.popleft()
-                ports = entry.reply_destination_port, entry.reply_source_port
-                probe = Probe(entry.reply_destination, entry.reply_source, *ports)
-            else:
-                schedule.repeat_due(self._send, time.monotonic(), int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S))
-                self._wakeup.wait(_REPEAT_TICK_S if schedule else None)
-                self._wakeup.clear()
-                continue
-            if (repetition := self._send(probe)) and entry.reply_source:
-                schedule.add(repetition, time.monotonic())
+        while True:
+            is_last_round = self._is_closed
+            while self._queue.send_next(time.monotonic()):
+                pass
+            if is_last_round:
+                return
+            self._wakeup.wait(None if self._queue.is_empty else _REPEAT_TICK_S)
+            self._wakeup.clear()
 
-    def _send(self, probe: Probe) -> Probe | None:
-        """Returns the probe for the next attempt, if one is needed."""
+    def _send(self, probe: Probe) -> None:
         if (sock := self._sockets.get(len(probe.source))) is None:
-            return None
-        try:
-            sock.sendto(encode_probe(probe), (socket.inet_ntop(sock.family, probe.destination), 0))
-        except PermissionError:  # the connection has ended, or the firewall forbids the probe
-            return None
-        except OSError:  # there is no route, so the rules have not seen it
-            return probe
-        return probe._replace(is_repeated=True)
+            raise PermissionError("no raw socket")
+        sock.sendto(encode_probe(probe), (socket.inet_ntop(sock.family, probe.destination), 0))
 
 
 def encode_probe(probe: Probe) -> bytes:
     """Encodes the IP packet of a probe. The kernel completes an IPv4 header."""
     source, destination = probe.source, probe.destination
-    fields = probe.source_port, probe.destination_port, PROBE_SEQUENCE, probe.is_repeated, _DATA_OFFSET, _ACK, 0
+    fields = probe.source_port, probe.destination_port, probe.sequence, probe.is_repeated, _DATA_OFFSET, _ACK, 0
     # The ones' complement sum of 16-bit words is the remainder of a division by 0xFFFF.
     total = int.from_bytes(source + destination + _SEGMENT.pack(*fields, 0, 0)) + socket.IPPROTO_TCP + _SEGMENT.size
     segment = _SEGMENT.pack(*fields, -total % 0xFFFF, 0)

@@ -218,10 +218,10 @@ def test_always_install_mode_applies_remote_flow_changes_to_kernel(
         wait_until(has_final_timeout, "the entry has its short final timeout")
 
 
-def test_externally_deleted_conntrack_entry_is_not_reinstalled(
+def test_externally_deleted_entry_is_reinstalled_only_if_it_is_a_copy(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
-    """This also holds with `InstallMode.ALWAYS`. A new connection with the same tuple is not affected."""
+    """A new connection with the tuple of the cut one is not affected."""
     local, remote = make_entries(2)
     with run_agent(flow_server, tmp_path, InstallMode.ALWAYS) as agent:
         external_client.create([local])
@@ -229,14 +229,14 @@ def test_externally_deleted_conntrack_entry_is_not_reinstalled(
         wait_until(lambda: len(dump_table()) == 2, "both entries exist")
         flow_server.wait_for(lambda texts: len(texts) == 2)
         external_client.delete([local, remote])
-        flow_server.wait_for(lambda texts: all("CLOSE" in text for text in texts))
+        flow_server.wait_for(lambda texts: sum("CLOSE" in text for text in texts) == 1)
         scan_number = agent.gateway._local_flows._scan_number
         wait_until(lambda: agent.gateway._local_flows._scan_number > scan_number + 3, "several more table scans")
-        assert not dump_table()
+        assert [item[:4] for item in dump_table()] == [remote[:4]]
         external_client.create([local])
-        flow_server.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 1)
+        flow_server.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 2)
         flow_server.client.flows.put(make_cut_record(remote_record(local)))
-        wait_until(lambda: not dump_table(), "the remote cut is applied")
+        wait_until(lambda: len(dump_table()) == 1, "the remote cut is applied")
         assert agent.cut == 1
 
 

@@ -49,22 +49,22 @@ def test_only_disabling_ends_flows_even_of_an_unlisted_backend(state, ending):
     host.pool.apply_states({B: state, C: state})
     assert host.plan().targets == {A: 1}
     assert host.plan().ending == ending
-    assert host.plan().disabled == ending
+    assert host.plan().commanded == ending
 
 
 def test_saved_state_ends_no_flow():
     host = Gateway(A, B)
     host.pool.apply_states({B: BackendState.DISABLED})
     assert host.plan(has_loaded_states=False).kept == {B}
-    assert not host.plan(has_loaded_states=False).disabled
+    assert not host.plan(has_loaded_states=False).commanded
 
 
-def test_dead_backend_is_not_listed_as_disabled():
+def test_end_of_a_dead_backend_is_not_commanded():
     host = Gateway(A, B)
     host.hear({B: DOWN})
     host.check("+r", times=2)
     assert host.plan().ending == {B}
-    assert not host.plan().disabled
+    assert not host.plan().commanded
 
 
 def test_flows_of_a_dead_backend_end_when_the_observers_agree():
@@ -101,6 +101,7 @@ def test_removed_backend_ends_until_its_flows_are_gone():
     assert host.plan().kept == {B}
     host.miss_listing(B, times=1)
     assert host.plan().ending == {B}
+    assert host.plan().commanded == {B}
     host.planner.record_count([], ended=[])
     host.planner.record_count([B], ended=[B])
     assert host.plan().ending == {B}

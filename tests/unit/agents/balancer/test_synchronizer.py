@@ -295,7 +295,7 @@ async def test_cut_lists_only_backends_that_are_still_disabled(gateway, monkeypa
         await gateway.set_states({B: DISABLED, C: DISABLED})
         async with gateway.pause_in("apply"):
             await gateway.set_states({C: DISABLED})
-        assert [plan.disabled for plan in plans] == [{C}]
+        assert [plan.commanded for plan in plans] == [{C}]
 
 
 @on_event_loop

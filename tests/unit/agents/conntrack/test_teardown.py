@@ -208,7 +208,7 @@ def test_standby_does_not_replicate_entry_until_it_sees_packets() -> None:
 def test_record_expires_if_connection_closed_while_agent_was_down() -> None:
     first, second = active_and_standby(entry())
     (key,) = (key for key, _ in second.remote_flows.items())
-    first.local_flows.end_missing_flow(key, second.remote_flows.get(key) or b"")
+    first.local_flows.handle_missing_flow(key, second.remote_flows.get(key) or b"")
     (record,) = first.flush()
     assert record.deadline_ms == NOW
 

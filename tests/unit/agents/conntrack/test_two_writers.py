@@ -284,7 +284,7 @@ def test_deletion_supersedes_in_flight_record() -> None:
     assert first.local_flows.is_orphaned(key), "the audit must not write the flow again"
     orphans = []
     for _ in range(4):
-        first.scan(entry())
+        first.scan(entry(timeout_s=315))  # as it was installed, so it has had no packet
         orphans += first.local_flows.take_ended_orphans()
     assert orphans == [key]
 

@@ -15,11 +15,12 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.forwarding import check_forwarding
 from rocinante.agents.balancer.serving import PASSED
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.data_plane import NftablesDataPlane, list_ending_filters
-from rocinante.agents.gateway.entry_filter import EntryFilter, get_route, merge_filters
+from rocinante.agents.gateway.entry_filter import EntryFilter, merge_filters
 from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset, render_changes
@@ -58,7 +59,13 @@ class FakeKernel:
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         self.entries = [item for item in self.entries if item not in entries]
 
-    def submit(self, entries: Iterable[ConntrackEntry]) -> None:
+    def is_intact(self) -> bool:
+        return not self.was_lost
+
+    def cancel_repetitions(self) -> None:
+        self.resets.clear()
+
+    def submit(self, entries: Iterable[ConntrackEntry], *, delays_backends: bool = False) -> None:
         self.resets += entries
 
 
@@ -131,10 +138,27 @@ def test_standby_cuts_its_copies_without_resets() -> None:
 def test_foreign_deletion_resets_only_the_clients_of_a_frontend() -> None:
     kernel = FakeKernel()
     kernel.plane.apply(PLAN)
-    kernel.plane.on_deleted(flow(FIRST), kernel.port)
-    kernel.plane.on_deleted(flow(SECOND), 99)
-    kernel.plane.on_deleted(flow(SECOND, "192.0.2.1:81"), 99)
+    kernel.plane.reset_connections([flow(SECOND), flow(SECOND, "192.0.2.1:81")])
     assert kernel.resets == [flow(SECOND)]
+
+
+def test_replaced_rules_cancel_the_repeated_probes() -> None:
+    kernel = FakeKernel(flow(FIRST))
+    kernel.plane.cut(PLAN)
+    kernel.plane.apply(PLAN)
+    assert kernel.resets
+    kernel.was_lost = True
+    kernel.plane.apply(PLAN)
+    assert not kernel.resets
+
+
+def test_ending_routes_tell_commands_from_inferences() -> None:
+    service = plan_service("udp", [FRONTEND], {str(THIRD): 1}, ending=[str(FIRST), str(SECOND)])
+    plane = FakeKernel().plane
+    plane.apply({"dns": replace(service, commanded=frozenset({SECOND}))})
+    dead, disabled, unbalanced = (get_route(flow(target, protocol=17)) for target in (FIRST, SECOND, FRONTEND))
+    assert plane.ending_routes.all == {dead, disabled, unbalanced}
+    assert plane.ending_routes.commanded == {disabled, unbalanced}
 
 
 def test_extra_port_is_not_cut_while_its_host_has_a_usable_backend() -> None:

@@ -1,0 +1,62 @@
+"""The interface between replication and the balancer on the same gateway (agents/gateway)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence, Set
+from operator import attrgetter
+from typing import Final, NamedTuple, Protocol
+
+from rocinante.agents.conntrack.entry import ConntrackEntry
+
+Route = tuple[int, bytes, int, bytes, int]
+"""The protocol, a frontend's address and port, and a backend's address and port."""
+get_route: Final = attrgetter("protocol", "destination", "destination_port", "reply_source", "reply_source_port")
+"""Returns the `Route` of a conntrack entry."""
+
+
+class EndingRoutes(NamedTuple):
+    """The routes whose flows the balancer cuts."""
+
+    all: Set[Route] = frozenset()
+    commanded: Set[Route] = frozenset()
+    """Those that end because of an operator's command. The balancer has only inferred the others."""
+
+
+class LocalBalancer(Protocol):
+    """Runs on other threads, so each member must be thread-safe."""
+
+    @property
+    def deleter_port(self) -> int:
+        """The netlink port ID in the events of its own deletions."""
+
+    @property
+    def ending_routes(self) -> EndingRoutes: ...
+
+    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
+        """Resets the open TCP connections of its services among these, which have no entry. `is_contestable` means that
+        another gateway may turn out to carry them."""
+
+    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
+        """Makes the ends of those connections reset them if they have closed them."""
+
+    def take_reset_connections(self) -> Collection[ConntrackEntry]:
+        """Returns the original tuples of the connections whose clients have confirmed a reset since the last call."""
+
+
+class NoBalancer:
+    """The `LocalBalancer` of a gateway without services."""
+
+    deleter_port = 0
+    ending_routes = EndingRoutes()
+
+    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
+        """Does nothing, because only the clients of services are reset."""
+
+    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
+        """Does nothing, because only the clients of services are probed."""
+
+    def take_reset_connections(self) -> Collection[ConntrackEntry]:
+        return ()
+
+
+NO_BALANCER: Final = NoBalancer()
