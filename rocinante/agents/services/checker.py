@@ -1,18 +1,33 @@
-"""Decides when to check a service's backends, and records the results in its `BackendPool`."""
+"""Decides when to check a service's backends, and records the results in its `BackendPool`.
+
+Checks of one backend overlap, and a round is recorded only when its slowest check ends. A result is *outdated* if a
+recorded check that ended after it began had another outcome, or if the backend has been enabled since. A round discards
+such a result. Any other check is repeated once, because somebody waits for it."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
+from itertools import count
+from typing import NamedTuple
 
 from rocinante.agents.services.backend_tls import TrustLoader
 from rocinante.agents.services.health_check import CheckPacer, check_backend
-from rocinante.backends.backend_record import PASSED, BackendRecord, CheckResult, Health
+from rocinante.backends.backend_record import PASSED, BackendRecord, CheckOutcome, CheckResult, Health
 from rocinante.backends.pool import BackendPool, CheckKind, Instant
 from rocinante.backends.settings import TCP_CHECK, HealthCheckConfig, Protocol
 from rocinante.flows import Backend
+from rocinante.formats.backends import BackendState
+
+
+class _Observation(NamedTuple):
+    result: CheckResult
+    start_tick: int
+    end_tick: int
+    was_enabled: bool
+    """Whether the backend was enabled when the check began."""
 
 
 class BackendChecker:
@@ -25,6 +40,10 @@ class BackendChecker:
         self.trust = TrustLoader(pool.config.name)
         self._running: dict[tuple[Backend, CheckKind], asyncio.Task[CheckResult]] = {}
         """The checks outside the rounds. Concurrent callers share one."""
+        self._ticks = count()
+        """Orders the starts and ends of checks."""
+        self._last_seen: dict[Backend, dict[CheckOutcome, int]] = {}
+        """The tick at which the latest recorded check with each outcome ended."""
 
     @property
     def _connection_check(self) -> HealthCheckConfig | None:
@@ -42,6 +61,7 @@ class BackendChecker:
         config = self._pool.config
         trust = await self.trust.load(config.check or TCP_CHECK)
         self._pool.record_ca(trust.ca_digest if trust else "")
+        self._last_seen = {backend: seen for backend, seen in self._last_seen.items() if backend in self._pool}
         if config.check is None:
             if records and all(map(_is_settled, self._pool.records.values())):
                 return
@@ -56,8 +76,9 @@ class BackendChecker:
             for backend in backends:
                 await self._pacer.wait_for_turn()
                 checks.append(group.create_task(self._check(backend, config.check or TCP_CHECK)))
-        results = {backend: check.result() for backend, check in zip(backends, checks, strict=True)}
-        self._pool.record_checks(results, CheckKind.REGULAR, _read_clocks())
+        observed = {backend: check.result() for backend, check in zip(backends, checks, strict=True)}
+        current = {backend: item for backend, item in observed.items() if not self._is_outdated(backend, item)}
+        self._record(current, CheckKind.REGULAR)
         self._on_results()
 
     def check_reported(self, backends: Iterable[Backend]) -> None:
@@ -80,27 +101,49 @@ class BackendChecker:
 
     def _start_check(self, backend: Backend, kind: CheckKind, check: HealthCheckConfig) -> asyncio.Task[CheckResult]:
         async def run() -> CheckResult:
-            started_s = time.monotonic()
             try:
-                result = await self._check(backend, check)
-                record = self._pool.records.get(backend)
-                if result.is_failure and record is not None and record.recovered_s > started_s:
-                    result = await self._check(backend, check)  # the result may be from the outage that has just ended
+                observation = await self._check(backend, check)
+                if self._is_outdated(backend, observation):
+                    observation = await self._check(backend, check)
             finally:
                 del self._running[backend, kind]
-            self._pool.record_checks({backend: result}, kind, _read_clocks())
+            # A second failure counts in any case: the service's check may use a port that still works.
+            if observation.result.is_failure or not self._is_outdated(backend, observation):
+                self._record({backend: observation}, kind)
             self._on_results()
-            return result
+            return observation.result
 
         if (backend, kind) not in self._running:
             self._running[backend, kind] = asyncio.create_task(run())
         return self._running[backend, kind]
 
-    async def _check(self, backend: Backend, check: HealthCheckConfig) -> CheckResult:
+    async def _check(self, backend: Backend, check: HealthCheckConfig) -> _Observation:
         record = self._pool.records.get(backend) if not check.only_connects else None
         host = str(record.config.address) if record and record.config else ""
         trust = await self.trust.get(check) if check.protocol.uses_tls else None
-        return await check_backend(backend, check, host, trust.context if trust else None)
+        start_tick = next(self._ticks)
+        was_enabled = self._is_enabled(backend)
+        result = await check_backend(backend, check, host, trust.context if trust else None)
+        return _Observation(result, start_tick, next(self._ticks), was_enabled)
+
+    def _is_enabled(self, backend: Backend) -> bool:
+        return self._pool.states.get(backend, BackendState.ENABLED) is BackendState.ENABLED
+
+    def _is_outdated(self, backend: Backend, observation: _Observation) -> bool:
+        if self._is_enabled(backend) and not observation.was_enabled:  # the process may have been replaced
+            return True
+        return any(
+            outcome is not observation.result.outcome and end_tick > observation.start_tick
+            for outcome, end_tick in self._last_seen.get(backend, {}).items()
+        )
+
+    def _record(self, observations: Mapping[Backend, _Observation], kind: CheckKind) -> None:
+        for backend, (result, _, end_tick, _) in observations.items():
+            if result.is_failure or (result.is_pass and kind is not CheckKind.CONNECTION):  # the others prove nothing
+                seen = self._last_seen.setdefault(backend, {})
+                seen[result.outcome] = max(end_tick, seen.get(result.outcome, end_tick))
+        results = {backend: observation.result for backend, observation in observations.items()}
+        self._pool.record_checks(results, kind, _read_clocks())
 
 
 def _is_settled(record: BackendRecord) -> bool:
