@@ -13,6 +13,7 @@ from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_rules import BACKEND_RULES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_bypass import BYPASS
+from tests.mutation.mutants_caddy import CADDY_RULES
 from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
@@ -39,6 +40,7 @@ from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_nginx_relay import NGINX_RELAY
 from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_outdated_checks import OUTDATED_CHECKS
 from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
@@ -82,6 +84,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *GATEWAY_BALANCING,
         *ROUTED_GATEWAYS,
         *PROXY_REQUESTS,
+        *CADDY_RULES,
+        *OUTDATED_CHECKS,
         *ENDS,
         *BALANCERS,
         *LOST_PROXIES,

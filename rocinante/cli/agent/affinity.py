@@ -256,7 +256,7 @@ subcommand(
     "rocinante agent affinity config nginx --part upstreams > /etc/nginx/conf.d/rocinante.conf",
     "rocinante agent affinity config nginx --part stream > /etc/nginx/rocinante-stream.conf",
     "rocinante agent affinity config nginx --part script > /etc/nginx/rocinante-stream.js",
-    "rocinante agent affinity config caddy > /etc/caddy/rocinante.caddy",
+    "rocinante agent affinity config caddy --fallback --no-guess > /etc/caddy/rocinante.caddy",
     "rocinante agent affinity config envoy --service web --bind 192.0.2.21:80",
     cls=OfflineCliCommand,
 )(print_proxy_config)

@@ -1,7 +1,11 @@
 """Generates the snippets with which Caddy routes an issued cookie by itself: the fallback, and the handover file.
 
 Caddy expands an upstream's placeholder again for each attempt. A `map` of the last attempt's settings thus selects the
-second backend. A response handler sets the marker, because no header can depend on which backend has responded."""
+second backend. A response handler sets the marker, because no header can depend on which backend has responded.
+
+The handover's reverse_proxy is outside any `route`, so that the site's rules run first. Its matcher is the path `/{_}`,
+which matches everything or nothing. A named one could not be defined both in a site and in one of its blocks, and Caddy
+sorts the site's proxies for longer paths before this one."""
 
 from __future__ import annotations
 
@@ -22,6 +26,9 @@ HANDOVER_HEAD: Final = ConfigTemplate("""\
 #         lb_policy cookie
 #         import rocinante_%name:mark
 #     }
+#
+# Write these lines last in their block. A `handle` or `route` block around them must also contain your `respond`,
+# `abort` and `error` rules.
 """)
 
 _FIND_COOKIE: Final = ConfigTemplate("""\
@@ -78,8 +85,11 @@ _COOKIE: Final = ConfigTemplate("""
         ~^1000000007[|].*[|](.*) ${1}
         ~[|](.*)[|] ${1}
     }
-    @rocinante_is_named not vars rocinante_first ""
-    reverse_proxy @rocinante_is_named {rocinante_target} {
+    map {vars.rocinante_first} {_} {
+        ~. *
+        default ..    # no path matches, so a request without a named backend passes
+    }
+    reverse_proxy /{_} {rocinante_target} {
         unhealthy_request_count 1000000007    # shows the map that this reverse_proxy has made an attempt
         max_fails 1
         lb_retries 1
@@ -146,8 +156,8 @@ _HANDOVER: Final = ConfigTemplate("""
 (rocinante_%name:handover) {
     route {
         import rocinante_%name:read_cookie
-        import rocinante_%name:by_cookie
     }
+    import rocinante_%name:by_cookie
 }
 """)
 

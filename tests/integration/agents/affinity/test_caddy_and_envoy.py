@@ -72,7 +72,7 @@ def test_caddy_retries_with_the_routes_and_settings_of_the_site(site, client, ki
 def test_caddy_passes_small_bodies_and_repeats_no_received_request(site, client, kind):
     app, login = site.start_apps(2)
     agent = site.start_agent(client.endpoints, web_service([app], issued=True))
-    routes = f"forward_auth /app/private {login.address} {{\nuri /\n}}\nrequest_body /app/limited {{\nmax_size 100\n}}"
+    routes = f"forward_auth /private {login.address} {{\nuri /\n}}\nrequest_body /app/limited {{\nmax_size 100\n}}"
     settings = f"@missing status 404\nhandle_response @missing {{\nreverse_proxy 127.0.0.1:{free_port()}\n}}"
     port = start_caddy(site, kind, agent, load_own_block(routes, settings))
     for path in ("/private", "/limited"):
@@ -92,6 +92,7 @@ def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, clien
         f"reverse_proxy /{name} {{\nheader_up Host {name}\nimport rocinante_{name}:backend\n}}\n"
         for name in apps
     )
+    routes = f"@services path /web /a.b-c\nhandle @services {{\n{routes}}}"
     text = load_own_block(routes).replace("web:recover", "web:recover\nimport rocinante_a.b-c:recover")
     port = start_caddy(site, kind, agent, text, "--fallback")
     for name, app in apps.items():
