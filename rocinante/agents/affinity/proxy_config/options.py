@@ -57,6 +57,9 @@ class ConfigTemplate(Template):
 
     delimiter = "%"
 
+    def __repr__(self) -> str:
+        return f"ConfigTemplate({self.template!r})"
+
 
 class QueueTarget(NamedTuple):
     """What nginx must know of all backends of a UDP service to queue datagrams during the lookup."""

@@ -10,7 +10,7 @@ import pytest
 from rocinante.agents.services import checker
 from rocinante.agents.services.checker import BackendChecker
 from rocinante.agents.services.health_check import CheckPacer
-from rocinante.backends.backend_record import CheckOutcome, CheckResult, Health
+from rocinante.backends.backend_record import CheckResult, Health
 from rocinante.backends.settings import HealthCheckConfig
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
@@ -154,7 +154,7 @@ async def test_second_failed_connection_counts_although_the_check_passes(checks)
         await checks.run_round("+")
         await checks.complete(A, "t")
     assert not await attempt
-    assert checks.record.failure.outcome is CheckOutcome.UNREACHABLE
+    assert checks.record.health is Health.DEAD
 
 
 @on_event_loop
