@@ -3,7 +3,7 @@
 A site uses either the generated reverse_proxy (`:route`), or its own (`:choose`, `:transport` and `:backend`).
 
 Caddy sorts a block's directives: `route` runs before a site's `abort`, `error`, `respond` and other proxies. A `route`
-in `:route` therefore only prepares the request. The lookup and the proxy are plain `reverse_proxy` directives without a
+in `:route` therefore only prepares the request. The lookup and the proxy are plain reverse_proxy directives without a
 matcher, which run where the site's own one would.
 
 Caddy runs no handler between two attempts of a request, so a refused connection is retried from the error handler. By
