@@ -7,6 +7,7 @@ from typing import Final
 from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_affinity import AFFINITY
 from tests.mutation.mutants_agent_files import AGENT_FILES
+from tests.mutation.mutants_authority import AUTHORITY
 from tests.mutation.mutants_backend_agents import BACKEND_AGENTS
 from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
@@ -83,6 +84,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *TAKE_OVERS,
         *GATEWAY_BALANCING,
         *ROUTED_GATEWAYS,
+        *AUTHORITY,
         *PROXY_REQUESTS,
         *CADDY_RULES,
         *OUTDATED_CHECKS,

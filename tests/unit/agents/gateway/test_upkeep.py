@@ -46,3 +46,11 @@ def test_client_is_reset_only_after_its_entry_could_have_arrived(tmp_path, kind,
     assert not host.resets
     host.run(2)
     assert [(entry.source_port, entry.destination) for entry in host.resets] == [(12345, LISTEN)]
+
+
+def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path):
+    gateway = RoutedGateway(tmp_path)
+    for gets_responses in (True, False, True):
+        gateway.gets_responses = gets_responses
+        gateway.run(120)
+        assert gateway.replication.is_withdrawn != gets_responses
