@@ -178,7 +178,7 @@ AUTHORITY: Final = (
     ),
     _mutant(
         "a takeover resets no client of a withheld flow",
-        "conntrack/gateway",
+        "conntrack/role_switch",
         "self._local_flows.withheld.clear()",
         "pass",
         f"{_SIMULATED}takeover_installs_a_withheld_flow_so_that_its_client_is_reset",
@@ -234,7 +234,7 @@ AUTHORITY: Final = (
     ),
     _mutant(
         "a tombstone is ignored",
-        "conntrack/gateway",
+        "conntrack/cluster_sync",
         "self._local_flows.handle_expired_records(change.keys)",
         "pass",
         f"{_SIMULATED}tombstone_ends_only_the_flows_that_no_gateway_carries",

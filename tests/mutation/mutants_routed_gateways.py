@@ -21,7 +21,7 @@ ROUTED_GATEWAYS: Final = (
     mutant(
         "scans are too rare for a short UDP timeout",
         "found here",
-        ("agents/conntrack/gateway.py", "max(self._timeouts.shortest_udp_s, 1)", "30"),
+        ("agents/conntrack/table_scanner.py", "max(self._timeouts.shortest_udp_s, 1)", "30"),
         script=_UDP_TEST,
     ),
     mutant(

@@ -2,7 +2,8 @@
 
 | Modules | Purpose |
 | --- | --- |
-| agent, gateway | the process and its event loop; the replication logic |
+| agent, gateway | the process and its event loop; the replication loop, and its readiness |
+| role_switch, table_scanner, cluster_sync | its three jobs: takeovers, scans, and the exchange with the cluster |
 | roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
 | packet_times | when a connection last had a packet here, which decides who may end it |

@@ -3,7 +3,7 @@ kernel.
 
 Each loop iteration waits for conntrack events, address changes, table dump data or changes from other gateways. The
 loop never blocks on the cluster, and traffic never blocks on the agent. Writes run on the client's threads, and the
-`flow-watch` thread watches the cluster (`flow_watcher.py`). All replication logic is in `gateway.py`."""
+`flow-watch` thread watches the cluster (`flow_watcher.py`). The replication logic begins in `gateway.py`."""
 
 from __future__ import annotations
 

@@ -251,7 +251,8 @@ def test_restarted_agent_keeps_live_flows_and_removes_closed_ones(
         gateway = agent.gateway
         wait_until(lambda: not agent.waiting, "all flows are written")
         wait_until(
-            lambda: gateway._has_scanned and not gateway._flow_installer.is_installing, "all flows are installed"
+            lambda: gateway._scanner.has_scanned and not gateway._flow_installer.is_installing,
+            "all flows are installed",
         )
     external_client.delete(ending)
     created, destroyed = list[ConntrackEntry](), list[ConntrackEntry]()
@@ -311,7 +312,7 @@ def test_rescan_recovers_events_lost_to_overflow(
     monkeypatch.setattr(ctnetlink, "EVENTS_BUFFER_BYTES", 4_096)
     with run_agent(flow_server, tmp_path) as agent:
         monkeypatch.setattr(constants, "SCAN_INTERVAL_S", 1000.0)
-        wait_until(lambda: agent.gateway._scan_at > time.monotonic() + 500, "the long scan interval takes effect")
+        wait_until(lambda: agent.gateway._scanner.due_s > time.monotonic() + 500, "the long scan interval takes effect")
         external_client.create(make_entries(2_000))
         wait_until(lambda: agent.overruns, "the event buffer overflows")
         wait_until(lambda: flow_server.client.flows.count().flows == 2_000, "all flows are written")
