@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.conntrack.constants import CUT_HOLD_MS, WITHHELD_RECORD_RETENTION_MS
+from rocinante.agents.conntrack.constants import CUT_HOLD_MS, ENDED_FLOW_TIMEOUT_S, WITHHELD_RECORD_RETENTION_MS
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_balancer import EndingRoutes
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -201,12 +201,14 @@ def test_own_return_address_gives_authority_after_a_restart(monkeypatch):
     gateways.assert_ended()
 
 
-def test_held_cut_is_not_undone_by_a_scan_nor_lost_at_a_stop(gateways):
-    gateways.wait(6)  # the next scan is due during the hold
-    gateways.delete(gateways.first)
+@pytest.mark.parametrize("scan_phase_s", [0, 3, 6, 9])
+def test_held_cut_is_not_undone_by_a_scan_nor_lost_at_a_stop(gateways, scan_phase_s):
+    gateways.wait(scan_phase_s)
+    assert gateways.exchange(gateways.remote)
+    gateways.delete(gateways.remote)
     gateways.wait(CUT_HOLD_MS / 1000 - 0.5)
-    assert gateways.list_holders() == [gateways.second, gateways.remote]
-    gateways.first.agent.stop()
+    assert gateways.list_holders() == [gateways.first, gateways.second]
+    gateways.remote.agent.stop()
     gateways.assert_ended()
 
 
@@ -222,7 +224,9 @@ def test_gateway_with_a_later_packet_contests_a_deletion(gateways, is_stopped):
     gateways.assert_unharmed()
 
 
-def test_packet_during_the_hold_contests_a_deletion(gateways):
+@pytest.mark.parametrize("scan_phase_s", [0, 5])
+def test_packet_during_the_hold_contests_a_deletion(gateways, scan_phase_s):
+    gateways.wait(scan_phase_s)
     assert gateways.exchange(gateways.first)
     gateways.delete(gateways.first)
     gateways.wait(3)
@@ -359,6 +363,10 @@ def test_close_at_one_gateway_ends_the_flow_at_its_former_carrier(gateways):
     gateways.exchange(gateways.remote, RST | ACK, 0)
     gateways.wait(40)
     gateways.remote.agent.client.set_reachable(True)
+    gateways.wait(5)
+    assert not gateways.has_record()
+    gateways.wait(ENDED_FLOW_TIMEOUT_S)
+    assert not gateways.list_holders()
     gateways.assert_ended()
 
 
