@@ -18,8 +18,8 @@ from tests.support.namespaces import enter_namespace
 
 PORT: Final = 7000
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
-_IDENTIFY: Final = b"who"
-"""The server responds with its own address and the one that it sees for the client."""
+IDENTIFY: Final = b"who"
+"""The server responds with its own address and the address and port that it sees for the client."""
 _RETRANSMIT_S: Final = 0.3
 _message_numbers = itertools.count()
 
@@ -61,7 +61,7 @@ class EchoServer:
         _shut_down([*self._sockets, *self.connections])
 
     def _respond(self, data: bytes, peer: tuple[str, int]) -> bytes:
-        return f"{self._address} {peer[0]}".encode() if data == _IDENTIFY else data
+        return f"{self._address} {peer[0]} {peer[1]}".encode() if data == IDENTIFY else data
 
     def _accept(self, listener: socket.socket) -> None:
         while True:
@@ -99,23 +99,23 @@ def _shut_down(sockets: Iterable[socket.socket]) -> None:
 class Flow:
     """One TCP connection or UDP flow."""
 
-    def __init__(self, host: NamespaceHost, kind: int, source: str) -> None:
+    def __init__(self, host: NamespaceHost, kind: int, source: str, port: int = 0) -> None:
         self.kind = kind
         self.source = source
         self.retransmissions = 0
-        self.socket = open_socket(host, kind, source)
+        self.socket = open_socket(host, kind, source, port)
         self.socket.settimeout(TIMEOUT_S if kind == TCP else _RETRANSMIT_S)
         self.socket.connect((SERVICE_V6 if ":" in source else SERVICE, PORT))
-        self.backend, self.seen_as = self.identify()
+        self.backend, self.seen_as, self._seen_port = self.identify()
 
     def identify(self) -> list[str]:
-        return self._request(_IDENTIFY, lambda response: b" " in response).decode().split()
+        return self._request(IDENTIFY, lambda response: b" " in response).decode().split()
 
     def assert_works(self, size: int = 10) -> None:
         """Asserts that data passes both ways, and that the backend and its view of the client have not changed."""
         message = str(next(_message_numbers)).encode().ljust(size, b".")
         self._request(message, message.__eq__)
-        assert self.identify() == [self.backend, self.seen_as]
+        assert self.identify() == [self.backend, self.seen_as, self._seen_port]
 
     def _request(self, message: bytes, is_complete: Callable[[bytes], bool]) -> bytes:
         response = b""
@@ -150,11 +150,31 @@ class Flow:
         self.socket.close()
 
 
+class Caller:
+    """Keeps UDP flows from expiring, by sending a datagram on each twice a second until it is closed."""
+
+    def __init__(self, flows: Sequence[Flow]) -> None:
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._send, args=(flows,), name="test-caller", daemon=True)
+        self._thread.start()
+
+    def _send(self, flows: Sequence[Flow]) -> None:
+        while not self._closed.wait(0.5):
+            for flow in flows:
+                with suppress(OSError):
+                    flow.socket.send(b".")
+                    flow.socket.recv(65_536)
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join()
+
+
 def open_flows(
-    stack: ExitStack, host: NamespaceHost, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP)
+    stack: ExitStack, host: NamespaceHost, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP), port: int = 0
 ) -> list[Flow]:
     host.run_ip_batch(*(f"address replace {source} dev eth0{' nodad' * (':' in source)}" for source in sources))
-    return [stack.enter_context(closing(Flow(host, kind, source))) for source in sources for kind in kinds]
+    return [stack.enter_context(closing(Flow(host, kind, source, port))) for source in sources for kind in kinds]
 
 
 def assert_all_work(flows: Iterable[Flow], size: int = 10) -> None:

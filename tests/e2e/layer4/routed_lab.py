@@ -9,11 +9,15 @@ The internet prefers dc1, and has no route to a return address. 10.A.B.C also ha
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import subprocess
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
+
+import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4.sites import DOCS, SERVICE, SERVICE_V6, Gateway, Node, SiteLab, enable_forwarding, read_example
@@ -22,13 +26,10 @@ from tests.support.delayed_link import DelayedLink
 CLIENT_PREFIX: Final = "10.100.0."
 GATEWAYS: Final = ((1, 1), (1, 2), (2, 1))
 """The site of each gateway, and its number there."""
-_ROUTER_CONFIG: Final = """
-log stderr all;
-protocol device {}
+GATEWAY_NUMBERS: Final = range(1, 6)
+"""Each router has sessions for these gateways, so that hosts can be replaced."""
+_BACKBONE_CONFIG: Final = """
 protocol direct { ipv4; ipv6; interface "lan*"; }
-protocol kernel { merge paths; ipv4 { export where source = RTS_BGP; }; }
-protocol kernel { merge paths; ipv6 { export where source = RTS_BGP; }; }
-protocol bfd { interface "*" { interval 200 ms; multiplier 4; }; }
 function is_return_address() {
     if net.type = NET_IP4 then return net ~ [ 10.255.0.0/16+ ];
     return net ~ [ 2001:db8:255::/48+ ];
@@ -46,13 +47,24 @@ def _attach(bridge: str, address: str) -> tuple[str, ...]:
     return bridge, f"{address}/24", f"{to_ipv6(address)}/64"
 
 
-def _format_sessions(name: str, local_as: int, address: str, remote_as: int, export: str) -> str:
+def read_router_config(router_id: str, local_as: int) -> str:
+    """Returns the manual's configuration of a router, without the sessions to its two gateways."""
+    config = re.sub(r"(?m)^protocol bgp .*\n", "", (DOCS / "examples" / "bird-router.conf").read_text())
+    return config.replace("10.1.1.1;", f"{router_id};").replace("65001", str(local_as))
+
+
+def _format_sessions(name: str, address: str, remote_as: int, export: str) -> str:
     return "".join(
-        f"protocol bgp {name}_{version} {{ local as {local_as}; neighbor {neighbor} as {remote_as}; bfd; "
-        f"graceful restart off; connect delay time 1; connect retry time 2; error wait time 1, 2; "
+        f"protocol bgp {name}_{version} from site_peer {{ neighbor {neighbor} as {remote_as}; "
         f"ipv{version} {{ import all; export {export}; }}; }}\n"
         for version, neighbor in ((4, address), (6, to_ipv6(address)))
     )
+
+
+def read_site_settings() -> dict[str, Any]:
+    """Returns the settings that the manual adds to a service if there are two datacenters."""
+    (service,) = yaml.safe_load(read_example("/etc/rocinante/services.yaml in dc2"))["services"].values()
+    return {name: value for name, value in service.items() if name not in ("protocol", "listen", "backends")}
 
 
 class RoutedLab(SiteLab):
@@ -74,10 +86,10 @@ class RoutedLab(SiteLab):
         if self._wan_delay_s:
             self.enter_context(closing(DelayedLink(self.routers[1], self.routers[2], "wan0", self._wan_delay_s)))
         sessions = (
-            _format_sessions(f"dc{site}", 64500, f"10.{site}.8.2", 65000 + site, "where source = RTS_DEVICE")
+            _format_sessions(f"dc{site}", f"10.{site}.8.2", 65000 + site, "where source = RTS_DEVICE")
             for site in (1, 2)
         )
-        self._start_router(self.internet, f"{CLIENT_PREFIX}1", "".join(sessions))
+        self._start_router(self.internet, f"{CLIENT_PREFIX}1", 64500, "".join(sessions))
         for site in (1, 2):
             self._configure_router(site)
         addresses = {f"dc{site}": f"10.{site}.2.10" for site in (1, 2)}
@@ -106,21 +118,21 @@ class RoutedLab(SiteLab):
             f"address add {address}/24 dev wan0",
             f"address add {to_ipv6(address)}/64 dev wan0 nodad",
         )
-        sessions = _format_sessions("uplink", 65000 + site, f"10.{site}.8.1", 64500, f"filter public{site}")
-        sessions += _format_sessions("wan", 65000 + site, f"10.9.9.{3 - site}", 65003 - site, "all")
-        for number in (number for other, number in GATEWAYS if other == site):
-            sessions += _format_sessions(f"gateway{number}", 65000 + site, f"10.{site}.1.1{number}", 65010, "none")
-        self._start_router(self.routers[site], address, sessions)
+        sessions = _format_sessions("uplink", f"10.{site}.8.1", 64500, f"filter public{site}")
+        sessions += _format_sessions("wan", f"10.9.9.{3 - site}", 65003 - site, "all")
+        for number in GATEWAY_NUMBERS:
+            sessions += _format_sessions(f"gateway{number}", f"10.{site}.1.1{number}", 65010, "none")
+        self._start_router(self.routers[site], address, 65000 + site, sessions)
 
-    def _start_router(self, host: NamespaceHost, router_id: str, sessions: str) -> None:
+    def _start_router(self, host: NamespaceHost, router_id: str, local_as: int, sessions: str) -> None:
         enable_forwarding(host)
-        self._start_bird(host, f"router id {router_id};{_ROUTER_CONFIG}{sessions}")
+        self.start_bird(host, read_router_config(router_id, local_as) + _BACKBONE_CONFIG + sessions)
 
-    def _start_bird(self, host: NamespaceHost, config: str) -> None:
+    def start_bird(self, host: NamespaceHost, config: str) -> subprocess.Popen[bytes]:
         base = self.directory / f"{host.name}-bird"
         base.with_suffix(".conf").write_text(config)
         command = ["nice", "-n", "-10", "bird", "-f", "-c", f"{base}.conf", "-s", f"{base}.ctl"]  # BFD must be on time
-        host.start(*command, log=base.with_suffix(".log"))
+        return host.start(*command, log=base.with_suffix(".log"))
 
     def add_backends(self) -> None:
         for site in (1, 2):
@@ -137,7 +149,7 @@ class RoutedLab(SiteLab):
         gateway = Gateway(host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)])
         config = (DOCS / "examples" / "bird.conf").read_text().replace("65001", str(65000 + site))
         config = config.replace("10.1.1.11;", f"{address};").replace("10.1.1.1;", f"10.{site}.1.1;")
-        self._start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
+        self.start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
         self.gateways.append(gateway)
         return gateway
 
@@ -186,6 +198,10 @@ class RoutedLab(SiteLab):
         self.wait_for_route(self.internet, SERVICE, f"10.{site}.8.2")
         if self.list_next_hops(self.routers[site], SERVICE_V6):
             self.wait_for_route(self.internet, SERVICE_V6, to_ipv6(f"10.{site}.8.2"))
+
+    def set_announcing(self, gateway: Gateway, *, is_announcing: bool) -> None:
+        """Ends a gateway's BGP sessions, as before maintenance, or starts them again."""
+        self.run_birdc(gateway.host, f'{"enable" if is_announcing else "disable"} "router*"')
 
     def partition_clusters(self, *, is_partitioned: bool) -> None:
         self.nodes[2].host.run_ip_batch(f"route {'add' if is_partitioned else 'delete'} blackhole 10.1.2.10")

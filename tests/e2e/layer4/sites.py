@@ -49,6 +49,20 @@ def enable_forwarding(host: NamespaceHost) -> None:
     host.run("sysctl", "-qw", *settings)
 
 
+def drop_packets(host: NamespaceHost, name: str, *, arriving: str = "", leaving: str = "") -> None:
+    """Silently drops the packets that match these nftables expressions, until `pass_packets` is called with `name`."""
+    chains = "".join(
+        f"chain {hook} {{ type filter hook {hook} priority -500; {match} drop; }};"
+        for hook, match in (("prerouting", arriving), ("postrouting", leaving))
+        if match
+    )
+    host.run("nft", f"table inet {name} {{ {chains} }}")
+
+
+def pass_packets(host: NamespaceHost, name: str) -> None:
+    host.run("nft", f"delete table inet {name}")
+
+
 class Node:
     """The one node of a datacenter. `addresses` has those of all datacenters, by name."""
 
@@ -134,6 +148,7 @@ class Gateway:
         files = [f"--control={self.control}", f"--services={self.directory}/services.yaml"]
         options = ["--quiet", f"--state-dir={self.directory}/state", *files, *self.options]
         self.agent = self.host.start(
+            *("unshare", "--uts", "sh", "-c", f'echo {self.host.name} >/proc/sys/kernel/hostname && exec "$@"', "-"),
             *("setpriv", "--bounding-set=-all,+net_admin,+net_raw", sys.executable, "-m", "rocinante"),
             *("-c", self.node.endpoint, "agent", "conntrack", *options),
             log=self.directory / "agent.log",
