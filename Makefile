@@ -204,7 +204,7 @@ ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU 
 	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest $(ARGS)
 
-operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only balancers")
+operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only routed")
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt conntrack
 	nice $(PY) -m tests.e2e.operator $(ARGS)

@@ -18,10 +18,12 @@ from tests.sim.runner import RunResult, build_parser, run_from_args
 
 from .balancers import BalancerDeployment
 from .gateways import GatewayDeployment
+from .routed.deployment import RoutedDeployment
 
 DEPLOYMENTS: Final[Mapping[str, scenario.DeploymentFactory]] = {
     "gateways": GatewayDeployment,
     "balancers": BalancerDeployment,
+    "routed": RoutedDeployment,
 }
 
 

@@ -257,6 +257,9 @@ class BalancerDeployment:
     def perform_action(self) -> str:
         return self._random.choice(self._actions)()
 
+    def wait(self, seconds: float) -> None:
+        time.sleep(seconds)
+
     def heal_and_check(self) -> None:
         self._clients.stop()
         if unexpected := self._clients.outcomes.keys() - {"200", "no answer"}:

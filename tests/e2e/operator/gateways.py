@@ -97,6 +97,9 @@ class GatewayDeployment:
     def perform_action(self) -> str:
         return self._random.choice(self._actions)()
 
+    def wait(self, seconds: float) -> None:
+        time.sleep(seconds)
+
     def heal_and_check(self) -> None:
         for resume in self._resume_callbacks.values():
             resume()

@@ -31,8 +31,12 @@ class Deployment(Protocol):
         """Performs one operator action or injects one fault, and returns its description. Raises
         `UserVisibleFailure`."""
 
-    def heal_and_check(self) -> None:
-        """Repairs all faults, waits for the system to converge, and checks it. Raises `UserVisibleFailure`."""
+    def wait(self, seconds: float) -> None:
+        """Lets the clients work between two actions. Raises `UserVisibleFailure`."""
+
+    def heal_and_check(self) -> str | None:
+        """Repairs all faults, waits for the system to converge, and checks it. May return a summary of what it has
+        checked. Raises `UserVisibleFailure`."""
 
     def collect_logs(self) -> str:
         """Returns the logs to print when a scenario fails."""
@@ -51,10 +55,11 @@ def run_scenario(factory: DeploymentFactory, seed: int, directory: Path, log: Ca
         started_s = time.monotonic()
         try:
             for _ in range(random.choice(ACTION_COUNTS)):
-                log(f"{time.monotonic() - started_s:6.1f} s  {deployment.perform_action()}")
-                time.sleep(random.choice(PAUSES_S))
-            deployment.heal_and_check()
-            log(f"{time.monotonic() - started_s:6.1f} s  all checks passed")
+                action = deployment.perform_action()
+                log(f"{time.monotonic() - started_s:6.1f} s  {action}")
+                deployment.wait(random.choice(PAUSES_S))
+            summary = deployment.heal_and_check()
+            log(f"{time.monotonic() - started_s:6.1f} s  all checks passed{f' ({summary})' if summary else ''}")
         except Exception:
             log(deployment.collect_logs())
             raise
