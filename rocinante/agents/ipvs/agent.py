@@ -135,7 +135,9 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._read_reports()
         self._read_changes()
         if self._balancer is not None:  # before the next reading, which may already lack an ending server
-            table.set_ending_servers(self._balancer.ending, is_active=self._is_active)
+            table.set_ending_servers(
+                self._balancer.ending, is_active=self._is_active, commanded=self._balancer.commanded
+            )
             self._balancer.has_shared_templates = self._is_replicated
         if now_s >= self._check_due_s:
             self._check_due_s = now_s + constants.KERNEL_CHECK_INTERVAL_S

@@ -13,7 +13,8 @@ The backup daemon overwrites a live connection with whatever it receives, so thr
 
 A real server is *ending* if the balancer has found it disabled or dead. The kernel silently drops the entries of a
 removed server, except those that were installed while it lacked the server. So the table also removes the connections
-of such a server from the kernel, and the active director ends their records."""
+of such a server from the kernel. It ends their records only if this director carries them, or by an operator's
+command: with ECMP or anycast, every director holds the address, and may be alone in not reaching the server."""
 
 from __future__ import annotations
 
@@ -24,7 +25,13 @@ from collections.abc import Collection, Iterable, Iterator
 from enum import Enum, auto
 from typing import Final
 
-from rocinante.agents.ipvs.constants import ENDED_LIFETIME_MS, KERNEL_REPORT_DELAY_MS, TEMPLATE_EXPIRY_MS
+from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
+from rocinante.agents.ipvs.constants import (
+    ENDED_LIFETIME_MS,
+    KERNEL_REPORT_DELAY_MS,
+    SCAN_TOLERANCE_MS,
+    TEMPLATE_EXPIRY_MS,
+)
 from rocinante.agents.ipvs.record_conversion import (
     FlowPair,
     has_same_server,
@@ -88,6 +95,9 @@ class ConnectionTable:
         removes its key."""
         self._cuts: dict[bytes, bytes] = {}
         """The latest record of each connection that an operator has cut."""
+        self._disputed: set[bytes] = set()
+        """Keys of the local records that another director has ended. The next sweep writes them again. An immediate
+        write would make a director before 0.10.0 end them again, in a loop."""
         self._unconfirmed: set[bytes] = set()
         """Keys of the local records that the current snapshot has not delivered yet."""
         self._changes: dict[bytes, KernelAction] = {}
@@ -101,6 +111,7 @@ class ConnectionTable:
         """A heap of the times at which templates are sent again, with their keys and values."""
         self._keys_to_sweep: list[bytes] = []
         self._ending: frozenset[RealServer] = frozenset()
+        self._commanded: frozenset[RealServer] = frozenset()
         self._ending_addresses: set[bytes] = set()
         self._absent: frozenset[RealServer] = frozenset()
         """The ending servers that the kernel lacked from the start, so that it does not drop their entries."""
@@ -151,7 +162,8 @@ class ConnectionTable:
                 self._changes[key] = _CUT
                 continue
             if known is not None:
-                is_newer = value[_DEADLINE] > known[_DEADLINE] if is_open(known) else began_here
+                tolerance_ms = 0 if began_here else SCAN_TOLERANCE_MS
+                is_newer = times_ms(value)[0] > times_ms(known)[0] + tolerance_ms if is_open(known) else began_here
                 if not (is_newer and is_open(value)):
                     if key in self.remote and not has_same_server(value, known):
                         self._backlog[key] = _REPLACE
@@ -205,11 +217,19 @@ class ConnectionTable:
 
     # --- from the balancer
 
-    def set_ending_servers(self, servers: frozenset[RealServer], *, is_active: bool) -> None:
-        """Sets the servers whose connections must end. `is_active` means that the director holds a virtual address."""
-        if is_active == self._is_active and servers is self._ending:
+    def set_ending_servers(
+        self, servers: frozenset[RealServer], *, is_active: bool, commanded: frozenset[RealServer] = frozenset()
+    ) -> None:
+        """Sets the servers whose connections must end, and those among them that an operator has disabled or removed.
+        `is_active` means that the director holds a virtual address."""
+        if is_active == self._is_active and servers is self._ending and commanded == self._commanded:
             return
-        added = servers if is_active and not self._is_active else servers - self._ending
+        changed = (servers - self._ending) | (commanded - self._commanded)
+        added = servers if is_active and not self._is_active else changed
+        if recovered := self._ending - servers:  # other directors may have kept their connections
+            self.resend_to_servers({server.address for server in recovered})
+            self.restore_local_records(recovered)
+        self._commanded = commanded
         self._absent = (self._absent & servers) | (servers - self._ending - self.services.servers)
         self._ending = servers
         self._ending_addresses = {server.address for server in servers}
@@ -227,9 +247,13 @@ class ConnectionTable:
         return _read_server(key, value) in self._ending
 
     def _needs_ending(self, key: bytes, value: bytes) -> bool:
-        """Only its short lifetime shows that a UDP record has been ended."""
-        deadline_ms, updated_ms = times_ms(value)
-        return deadline_ms - updated_ms > ENDED_LIFETIME_MS and is_open(value) and self._has_ending_server(key, value)
+        return not _is_ended(value) and is_open(value) and self._has_ending_server(key, value)
+
+    def _carries(self, key: bytes) -> bool:
+        """Returns whether this director carries a connection. A record is local only if no other director has reported
+        a later packet. The address proves nothing, because several directors can hold it."""
+        packet_ms = times_ms(value)[1] if (value := self.local.get(key)) else NO_PACKET
+        return carries_flow(TrafficEvidence(packet_ms, is_withdrawn=not self._is_active))
 
     def _end_connection(self, key: bytes, action: KernelAction, now_ms: int) -> bytes | None:
         """Returns the entry, possibly b"", that takes the place of an action. Returns None if the action's record is
@@ -237,8 +261,8 @@ class ConnectionTable:
         value = self.remote.get(key) or self.local.get(key)
         if value is None or not (is_open(value) or action in (_END, _MOVE)) or not self._has_ending_server(key, value):
             return None
-        # A standby may be alone in its view, and its records would close the active director's connections.
-        if self._is_active and self._needs_ending(key, value) and times_ms(value)[0] > now_ms:
+        may_end = self._carries(key) or (self._is_active and _read_server(key, value) in self._commanded)
+        if may_end and self._needs_ending(key, value) and times_ms(value)[0] > now_ms:
             self.apply_reports([(key, to_ended_value(value, now_ms, ENDED_LIFETIME_MS))])
         if key[3] != PROTOCOL_UDP:
             return record_to_cut_entry(key, value, now_ms)
@@ -301,13 +325,15 @@ class ConnectionTable:
                 queue[key] = _INSTALL
 
     def _resolve_conflict(self, key: bytes, local: bytes, received: bytes) -> bool:
-        """Drops a local record if the received one is newer and returns True. Otherwise, marks it as dirty."""
+        """Drops a local record if the received one is newer and returns True. Otherwise, writes it again."""
         deadline_ms, updated_ms = times_ms(received)
         # A cluster with links raises the timestamp of a record that overwrites a newer one, as happens when directors
         # catch up after an outage. The lifetime then is no longer whole seconds, and only the deadline shows the age.
         is_raised = (deadline_ms - updated_ms) % 1000 != 0
         age_field = _DEADLINE if is_raised else _UPDATED
         if (received[age_field], received) > (local[age_field], local):
+            if self._reject_end(key, local, received):
+                return False
             del self.local[key]
             self.dirty.discard(key)
             return True
@@ -316,6 +342,20 @@ class ConnectionTable:
         self.stale_count += not has_same_server(local, received)
         self.dirty.add(key)
         return False
+
+    def _reject_end(self, key: bytes, local: bytes, received: bytes) -> bool:
+        """Keeps a connection that this director carries if another one has ended its record, and returns True then.
+        That director may be older, or may not know that the connection has moved here."""
+        if not (_is_ended(received) and has_same_server(local, received) and is_open(local) and self._carries(key)):
+            return False
+        deadline_ms, updated_ms = times_ms(local)
+        updated_ms += 1000 * max((times_ms(received)[1] - updated_ms) // 1000 + 1, 0)
+        kept = _TIMES.pack(deadline_ms, updated_ms) + local[_CONTENT]
+        if _is_ended(kept):
+            return False
+        self.local[key] = kept
+        self._disputed.add(key)
+        return True
 
     def _apply_cut(self, key: bytes, cut: bytes) -> None:
         if (previous := self._cuts.get(key)) is not None and previous[_UPDATED] >= cut[_UPDATED]:
@@ -444,6 +484,8 @@ class ConnectionTable:
     # --- expiry
 
     def start_sweep(self) -> None:
+        self.mark_dirty(self._disputed)
+        self._disputed = set()
         self._restoring = {key for key in self._restoring if key in self.local}
         self._keys_to_sweep = self._keys_to_sweep or [*self.local, *self.remote, *self._cuts]
 
@@ -460,6 +502,12 @@ class ConnectionTable:
                     if records is self.local:
                         self.dirty.discard(key)
         return bool(self._keys_to_sweep)
+
+
+def _is_ended(value: bytes) -> bool:
+    """Returns whether a director has ended a record, which only its short lifetime shows."""
+    deadline_ms, updated_ms = times_ms(value)
+    return deadline_ms - updated_ms <= ENDED_LIFETIME_MS
 
 
 def _read_server(key: bytes, value: bytes) -> RealServer:

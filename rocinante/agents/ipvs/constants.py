@@ -49,6 +49,8 @@ KERNEL_CHECK_INTERVAL_S: Final = 0.5
 """Interval at which the agent reads the kernel's services and checks its settings."""
 SCAN_BYTES: Final = 4_096
 """Amount of the kernel's table that is read at once: one page, because each page can take tens of milliseconds."""
+SCAN_TOLERANCE_MS: Final = 2_000
+"""Time by which an installed entry can outlast its record without a packet, because its timeout is rounded up."""
 RESCAN_DELAY_S: Final = 10.0
 """Minimum time between the end of a table scan and the next one, which recovers lost datagrams."""
 SWEEP_INTERVAL_S: Final = 30.0

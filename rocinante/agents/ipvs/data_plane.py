@@ -53,6 +53,7 @@ class IpvsDataPlane:
         self._cut_count += sum(
             count_open(server, loads[server]) for server in loads.keys() & ending - self._link.ending
         )
+        self._link.commanded = ending & server_plan.find_commanded(plan)
         self._link.ending = ending
         try:
             has_changed = self._files.write(self._settings)

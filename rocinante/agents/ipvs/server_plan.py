@@ -80,6 +80,15 @@ def build_settings(plan: Plan) -> dict[RealServer, ServerSetting]:
     return settings
 
 
+def find_commanded(plan: Plan) -> frozenset[RealServer]:
+    return frozenset(
+        RealServer(to_virtual_service(frontend), backend.address, backend.port)
+        for service in plan.values()
+        for frontend in service.counted_frontends
+        for backend in service.commanded
+    )
+
+
 def list_differences(plan: Plan, settings: Mapping[RealServer, ServerSetting], kernel: Services) -> Iterator[str]:
     """Yields each way in which the kernel does not follow a plan. `settings` is from `build_settings`."""
     owners = {}

@@ -37,6 +37,8 @@ class BalancerLink:
 
     ending: frozenset[RealServer] = frozenset()
     """From the data plane: the servers whose connections must end."""
+    commanded: frozenset[RealServer] = frozenset()
+    """From the data plane: the ending servers that an operator has disabled or removed."""
     has_shared_templates: bool = False
     """From the loop: whether the cluster has this kernel's templates, so that the nodes can count them."""
 

@@ -219,6 +219,11 @@ def test_ending_servers_reach_the_table_and_their_connections_count_as_cut(host:
     assert not host.link.ending
 
 
+def test_table_learns_which_ending_servers_are_disabled(host: Host) -> None:
+    host.plane.apply({"web": ServicePlan(WEB, {B: 1}, ending=frozenset({A, C}), commanded=frozenset({A}))})
+    assert [(server.address, server.port) for server in host.link.commanded] == [(A.address, A.port)]
+
+
 @pytest.mark.parametrize(("protocol", "expected"), [(Protocol.TCP, 2), (Protocol.UDP, 9)])
 def test_count_has_udp_flows_but_no_closed_connections(host: Host, protocol: Protocol, expected: int) -> None:
     config = describe(A, B, protocol=protocol)
