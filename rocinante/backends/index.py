@@ -143,11 +143,11 @@ class BackendTally:
         flapping = self.count_observers(lambda entry: entry.is_flapping)
         return flapping > 0 and 2 * flapping > self.count_observers()
 
-    def count_ballots(self) -> Counter[Ballot]:
+    def count_ballots(self, datacenter: str) -> Counter[Ballot]:
         ballots = Counter[Ballot]()
         for statement, number in self.statements.items():
             if statement.has_vote:
-                ballots[statement.entry.ballot] += number
+                ballots[statement.entry.ballot._replace(is_remote=statement.datacenter != datacenter)] += number
         return ballots
 
 

@@ -28,17 +28,19 @@ def describe_backends(
         is_listed = name in listings or any(not item.entry.is_guest for item in tally.statements)
         if name in intents or is_listed or with_unlisted:
             intent = intents.get(name) or BackendIntent(service.stored_name, name, BackendState.ENABLED)
-            result = _find_result(service, name, verdict, now_ms) if tally.failures else BackendVerdict()
+            result = _find_result(service, datacenter, name, verdict, now_ms) if tally.failures else BackendVerdict()
             statuses.append(_describe_backend(intent, tally, listings.get(name, ""), result))
     return statuses
 
 
-def _find_result(service: ServiceIndex, address: str, verdict: ServiceVerdict | None, now_ms: int) -> BackendVerdict:
+def _find_result(
+    service: ServiceIndex, datacenter: str, address: str, verdict: ServiceVerdict | None, now_ms: int
+) -> BackendVerdict:
     """Returns the published result. Without one, counts like a balancer that has known the failure from its start."""
     if verdict is not None:
         return verdict.backends.get(address, BackendVerdict())
     tally = service.backends[address]
-    votes = {address: tally.count_ballots()}, service.observer_count, service.response_wait_ms
+    votes = {address: tally.count_ballots(datacenter)}, service.observer_count, service.response_wait_ms
     counter = VoteCounter()
     counter.count(*votes, tally.oldest_failures[0].since_ms / 1000)
     return counter.count(*votes, now_ms / 1000)[address]

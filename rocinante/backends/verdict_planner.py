@@ -95,7 +95,7 @@ class VerdictPlanner:
     def _plan_service(self, count: _ServiceCount, now_s: float, now_ms: int) -> list[FlowRecord]:
         service = count.service
         count.counter.resume(self._resumed_s)
-        verdict = _count_votes(service, self._datacenter, count.counter, now_s)
+        verdict = _count_votes(service, self._datacenter, count.counter, now_s, now_ms)
         idle_due_s = count.update_idle_sessions(now_s)
         verdict = verdict._replace(idle_sessions=count.idle_sessions)
         records = encode_verdict(service.stored_name, self._datacenter, verdict)
@@ -118,11 +118,22 @@ def _find_renewal_ms(record: FlowRecord, stored: Mapping[bytes, bytes], now_ms: 
     return written_ms + constants.VERDICT_RENEWAL_MS if written_ms <= now_ms + CLOCK_JUMP_MS else 0
 
 
-def _count_votes(service: ServiceIndex, datacenter: str, counter: VoteCounter, now_s: float) -> ServiceVerdict:
-    ballots = {address: tally.count_ballots() for address, tally in service.backends.items() if tally.failures}
+def _count_votes(
+    service: ServiceIndex, datacenter: str, counter: VoteCounter, now_s: float, now_ms: int
+) -> ServiceVerdict:
+    ballots = {
+        address: tally.count_ballots(datacenter) for address, tally in service.backends.items() if tally.failures
+    }
     local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
     return ServiceVerdict(
-        backends=counter.count(ballots, service.observer_count, service.response_wait_ms, now_s),
+        backends=counter.count(
+            ballots,
+            service.observer_count,
+            service.response_wait_ms,
+            now_s,
+            local_observers=sum(map(len, local_groups.values())),
+            find_age_ms=lambda address: now_ms - (service.backends[address].oldest_failures[0].since_ms or now_ms),
+        ),
         groups=choose_checkers(local_groups),
         response_wait_ms=service.response_wait_ms,
         sole_observer=min(service.observers) if service.observer_count == 1 else 0,

@@ -61,6 +61,8 @@ class StatusRecord(NamedTuple):
     kind: int
     updated_ms: int
     data: bytes
+    is_remote: bool = False
+    """Whether another datacenter has written it."""
 
 
 class StatusRecords(NamedTuple):
@@ -141,8 +143,9 @@ class ViewBuilder:
         return _limit_to_previous(verdict, self.view.verdict)
 
     def _count_votes(self, records: StatusRecords, now_s: float) -> ServiceVerdict:
-        decoded = ((record.updated_ms, decode_report(record.data)) for record in records.select(StatusKind.VOTES))
-        parts = [(updated_ms, part) for updated_ms, part in decoded if part and part.check_timeout_ms]
+        decoded = [(record, decode_report(record.data)) for record in records.select(StatusKind.VOTES)]
+        parts = [(record.updated_ms, part) for record, part in decoded if part and part.check_timeout_ms]
+        remote = {part.instance for record, part in decoded if part and record.is_remote}
         observers = merge_report_parts(parts)
         if self._has_own_votes and self._instance not in observers:
             self.record_loss(now_s)
@@ -150,15 +153,14 @@ class ViewBuilder:
         if (newest_ms := max((updated_ms for updated_ms, _ in parts), default=0)) != self._newest_vote[0]:
             self._newest_vote = newest_ms, now_s
         now_ms = newest_ms + 1000 * (now_s - self._newest_vote[1])
-        live = [
-            report.entries for updated_ms, report in observers.values() if now_ms < updated_ms + report.silent_after_ms
-        ]
-        ballots = tally_ballots(live)
+        live = [report for updated_ms, report in observers.values() if now_ms < updated_ms + report.silent_after_ms]
+        local = [report.entries for report in live if report.instance not in remote]
+        ballots = tally_ballots(local, (report.entries for report in live if report.instance in remote))
         self_drained = frozenset(
-            key for entries in live for key, entry in entries.items() if entry.announces_self_drain
+            key for report in live for key, entry in report.entries.items() if entry.announces_self_drain
         )
         wait_ms = RESPONSE_WAIT_MS + max((part.check_timeout_ms for _, part in parts), default=0)
-        backends = self._counter.count(ballots, len(observers), wait_ms, now_s)
+        backends = self._counter.count(ballots, len(observers), wait_ms, now_s, local_observers=len(local))
         if backends or self_drained:  # a voter may fall silent
             self.due_s = min(self._counter.due_s, now_s + constants.BACKEND_VOTES_RECHECK_S)
         self.is_quiet = not (backends or self_drained) and self._has_own_votes and len(observers) > 1

@@ -4,13 +4,16 @@ An observer has no standing vote for a healthy backend. After a reported failure
 One that has not responded counts against the failure for a short time, and is then considered silent. A host that dies
 together with its backend therefore delays the verdict by seconds, although its reports expire much later.
 
+A failure is often that of the path to the backend, which then also keeps the votes from arriving until it has ended. So
+other datacenters cannot outvote this one's observers, and a failure that arrives late must first be checked again.
+
 The leader counts for its datacenter. A balancer counts by the same rules if its nodes are too old to do that."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -99,6 +102,8 @@ class Ballot(NamedTuple):
     holds_sessions: bool = False
     is_occasional: bool = False
     is_late: bool = False
+    is_remote: bool = False
+    """Whether the observer is in another datacenter than the one for which the votes are counted."""
 
 
 class BackendVerdict(NamedTuple):
@@ -123,11 +128,13 @@ class _Poll(NamedTuple):
 
     started_s: float
     responses: int
+    outdated_until_s: float = -math.inf
+    """The time until which the reports may describe an outage that has ended."""
 
     def update(self, ballots: Mapping[Ballot, int], now_s: float) -> _Poll:
         """Starts the wait again if a response was withdrawn, because its observer may only be restarting."""
         responses = sum(number for ballot, number in ballots.items() if ballot.vote > Vote.UP)
-        return _Poll(now_s if responses < self.responses else self.started_s, responses)
+        return _Poll(now_s if responses < self.responses else self.started_s, responses, self.outdated_until_s)
 
 
 class VoteCounter:
@@ -139,6 +146,7 @@ class VoteCounter:
     def __init__(self) -> None:
         self._polls: dict[str, _Poll] = {}
         self._resumed_s = -math.inf
+        self._has_counted = False
         self.due_s = math.inf
         """The time at which the last result can change without a new ballot."""
 
@@ -147,54 +155,91 @@ class VoteCounter:
         self._resumed_s = now_s
 
     def count(
-        self, ballots: Mapping[str, Mapping[Ballot, int]], observers: int, wait_ms: int, now_s: float
+        self,
+        ballots: Mapping[str, Mapping[Ballot, int]],
+        observers: int,
+        wait_ms: int,
+        now_s: float,
+        *,
+        local_observers: int = 0,
+        find_age_ms: Callable[[str], int] = lambda _: 0,
     ) -> dict[str, BackendVerdict]:
         """Returns the verdict on each backend that has a failing ballot.
 
         `ballots` has the number of live observers with each ballot, by address. `observers` also includes the silent
-        ones. `wait_ms` is `RESPONSE_WAIT_MS` plus the longest timeout of their checks."""
+        ones. `wait_ms` is `RESPONSE_WAIT_MS` plus the longest timeout of their checks. `local_observers` are the live
+        ones in this datacenter. `find_age_ms` returns for how long an address has been failing."""
         reported = [
             address
             for address, counts in ballots.items()
             if any(number and ballot.vote >= Vote.FAILING for ballot, number in counts.items())
         ]
+
+        def start_poll(address: str) -> _Poll:
+            # A new counter finds failures that its predecessor may have known from their start.
+            is_dead = any(number and ballot.vote == Vote.DEAD for ballot, number in ballots[address].items())
+            if self._has_counted and is_dead and find_age_ms(address) > wait_ms:
+                return _Poll(now_s, 0, now_s + (wait_ms + RECONNECT_WAIT_MS) / 1000)
+            return _Poll(now_s, 0)
+
         self._polls = {
-            address: self._polls.get(address, _Poll(now_s, 0)).update(ballots[address], now_s) for address in reported
+            address: (self._polls.get(address) or start_poll(address)).update(ballots[address], now_s)
+            for address in reported
         }
+        self._has_counted = True
         reconnected_s = self._resumed_s + RECONNECT_WAIT_MS / 1000
         deadlines_s = {
             address: max(poll.started_s, reconnected_s) + wait_ms / 1000 for address, poll in self._polls.items()
         }
-        self.due_s = min((end_s for end_s in deadlines_s.values() if end_s > now_s), default=math.inf)
-        return {
-            address: _judge_ballots(ballots[address], observers, is_waiting=now_s < end_s)
-            for address, end_s in deadlines_s.items()
-        }
+        ends_s = *deadlines_s.values(), *(poll.outdated_until_s for poll in self._polls.values())
+        self.due_s = min((end_s for end_s in ends_s if end_s > now_s), default=math.inf)
+        verdicts = {}
+        for address, end_s in deadlines_s.items():
+            verdict = _judge_ballots(ballots[address], observers, local_observers, is_waiting=now_s < end_s)
+            if now_s < self._polls[address].outdated_until_s:
+                verdict = verdict._replace(is_down=False, holds_sessions=False)
+            verdicts[address] = verdict
+        return verdicts
 
 
-def tally_ballots(reports: Iterable[Mapping[str, BackendEntry]]) -> dict[str, Counter[Ballot]]:
-    """Returns the argument of `VoteCounter.count` for the entries of each live observer."""
+def tally_ballots(
+    reports: Iterable[Mapping[str, BackendEntry]], remote_reports: Iterable[Mapping[str, BackendEntry]] = ()
+) -> dict[str, Counter[Ballot]]:
+    """Returns the argument of `VoteCounter.count` for the entries of each live observer, here and elsewhere."""
     ballots: dict[str, Counter[Ballot]] = {}
-    for entries in reports:
-        for address, entry in entries.items():
-            if entry.vote > Vote.UP:
-                ballots.setdefault(address, Counter())[entry.ballot] += 1
+    for is_remote, group in (False, reports), (True, remote_reports):
+        for entries in group:
+            for address, entry in entries.items():
+                if entry.vote > Vote.UP:
+                    ballots.setdefault(address, Counter())[entry.ballot._replace(is_remote=is_remote)] += 1
     return ballots
 
 
-def _judge_ballots(ballots: Mapping[Ballot, int], observers: int, *, is_waiting: bool) -> BackendVerdict:
+def _counts_remote_failures(responses: Mapping[Ballot, int], local_observers: int, *, is_waiting: bool) -> bool:
+    """Returns whether no observer of this datacenter passes, and one fails or none is still awaited."""
+    local = {ballot: number for ballot, number in responses.items() if not ballot.is_remote}
+    if any(ballot.vote == Vote.PASSING for ballot in local):
+        return False
+    is_awaited = is_waiting and sum(local.values()) < local_observers
+    return not is_awaited or any(ballot.vote >= Vote.FAILING for ballot in local)
+
+
+def _judge_ballots(
+    ballots: Mapping[Ballot, int], observers: int, local_observers: int, *, is_waiting: bool
+) -> BackendVerdict:
     """A guest's failure counts only if no observer that lists the backend responds, because a firewall between
     datacenters may hide a healthy backend from all guests."""
     responses = {ballot: number for ballot, number in ballots.items() if number and ballot.vote > Vote.UP}
     awaited = observers - sum(responses.values()) if is_waiting else 0
     results = {ballot: number for ballot, number in responses.items() if ballot.vote != Vote.ABSTAINING}
     counts_guests = not awaited and all(ballot.is_guest for ballot in results)
+    counts_remote = _counts_remote_failures(responses, local_observers, is_waiting=is_waiting)
     failing = holding = late = 0
     against = awaited
     for ballot, number in results.items():
         if ballot.vote == Vote.PASSING:
             against += number
-        elif counts_guests or not ballot.is_guest:
+        elif (counts_guests or not ballot.is_guest) and (counts_remote or not ballot.is_remote):
             failing += number
             holding += number * ballot.holds_sessions
             late += number * ballot.is_late

@@ -315,7 +315,7 @@ _COUNTS: Final = _define(
     ),
     (
         "guests outvote the hosts that list a backend",
-        *(_VOTES, "elif counts_guests or not ballot.is_guest:", "else:"),
+        *(_VOTES, "(counts_guests or not ballot.is_guest) and ", ""),
         "backend_is_down_only_if_most_live_observers_agree",
     ),
     (
@@ -338,5 +338,69 @@ _COUNTS: Final = _define(
         *(_VOTES, "failing - holding <= against + holding", "failing == holding"),
         "sessions_of_a_down_backend_move_only_if_most_observers_want_that",
     ),
+    (
+        "another datacenter outvotes a passing observer",
+        _VOTES,
+        "if any(ballot.vote == Vote.PASSING for ballot in local):",
+        "if False:",
+        "other_datacenters_cannot_outvote_local_observers",
+    ),
+    (
+        "another datacenter decides before a local response",
+        _VOTES,
+        "return not is_awaited or any(",
+        "return True or any(",
+        "other_datacenters_cannot_outvote_local_observers",
+    ),
+    (
+        "a local failure waits for all local observers",
+        _VOTES,
+        " or any(ballot.vote >= Vote.FAILING for ballot in local)",
+        "",
+        "other_datacenters_cannot_outvote_local_observers",
+    ),
+    (
+        "a late failure counts at once",
+        _VOTES,
+        "if now_s < self._polls[address].outdated_until_s:",
+        "if False:",
+        "failure_that_arrives_late_must_be_checked_again",
+    ),
+    (
+        "a new leader takes known failures for late",
+        _VOTES,
+        "self._has_counted and is_dead",
+        "is_dead",
+        "failure_that_arrives_late_must_be_checked_again",
+    ),
+    (
+        "a slow clock makes every failure late",
+        _VOTES,
+        " and is_dead and ",
+        " and ",
+        "failure_that_arrives_late_must_be_checked_again",
+    ),
 )
-BACKEND_AGENTS: Final = (*_HEALTH, *_MEMBERSHIP, *_MONITOR_RULES, *_CHECKS, *_VIEWS, *_WORKERS, *_COUNTS)
+_LEADER_COUNTS: Final = _define(
+    "tests/unit/server/node/test_verdicts.py",
+    (
+        "the leader takes all observers for local",
+        *("backends/index.py", "statement.datacenter != datacenter", "False"),
+        "leader_awaits_its_own_observers_before_it_counts_another_datacenters_failures",
+    ),
+    (
+        "the leader ignores the age of a failure",
+        *("backends/verdict_planner.py", ".oldest_failures[0].since_ms or now_ms", " and now_ms"),
+        "leader_waits_longer_for_a_failure_that_arrives_late",
+    ),
+)
+BACKEND_AGENTS: Final = (
+    *_HEALTH,
+    *_MEMBERSHIP,
+    *_MONITOR_RULES,
+    *_CHECKS,
+    *_VIEWS,
+    *_WORKERS,
+    *_COUNTS,
+    *_LEADER_COUNTS,
+)

@@ -30,11 +30,12 @@ _KINDS: Final = [int(StatusKind.INTENT), int(StatusKind.VERDICT)]
 _KINDS_WITH_VOTES: Final = [*_KINDS, int(StatusKind.VOTES)]
 
 
-def _unpack_entries(entries: Iterable[Any]) -> Iterator[tuple[bytes, StatusRecord]]:
+def _unpack_entries(entries: Iterable[Any], datacenter: str = "") -> Iterator[tuple[bytes, StatusRecord]]:
     """Yields the key and record of each `MirroredFlow`."""
     for entry in entries:
         key, value = entry._key, entry._value
-        yield key, StatusRecord(int.from_bytes(key[-2:]), times_ms(value)[1], unpack_variable_fields(value)[1])
+        data = unpack_variable_fields(value)[1]
+        yield key, StatusRecord(int.from_bytes(key[-2:]), times_ms(value)[1], data, entry.origin != datacenter)
 
 
 def _is_empty_vote(record: StatusRecord) -> bool:
@@ -54,7 +55,7 @@ class _StatusMirror(ServiceMirror):
     def get_records(self) -> StatusRecords:
         """Raises RocinanteError."""
         table, has_votes = self._loaded
-        pairs = sorted(_unpack_entries(self.list()), key=lambda pair: pair[1].updated_ms)
+        pairs = sorted(_unpack_entries(self.list(), self._datacenter), key=lambda pair: pair[1].updated_ms)
         if table is not self._table:
             raise OutOfRange("the records were reloaded while they were read")
         return StatusRecords(dict(pairs), self._datacenter, has_votes)

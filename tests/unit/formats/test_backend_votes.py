@@ -61,6 +61,48 @@ def test_backend_is_down_only_if_most_live_observers_agree(votes, while_waiting,
     assert [count(counter, entries, now_s).is_down for now_s in (10, 12.9, 13)] == [while_waiting] * 2 + [afterwards]
 
 
+@pytest.mark.parametrize(
+    ("local", "remote", "while_waiting", "afterwards"),
+    [
+        ("P", "DD", False, False),
+        ("?", "DD", False, True),
+        ("FP", "DD", False, False),
+        ("F?", "DD", True, True),
+        ("DFP", "D", True, True),
+        ("A", "D", True, True),
+        ("", "DF?", True, True),
+        ("D", "P", False, False),
+        ("D", "??", False, True),
+    ],
+)
+def test_other_datacenters_cannot_outvote_local_observers(local, remote, while_waiting, afterwards):
+    ballots = tally_ballots(*([{"a": BackendEntry(VOTES[vote])} for vote in votes] for votes in (local, remote)))
+    counter = VoteCounter()
+    results = [
+        counter.count(ballots, len(local + remote), 3000, now_s, local_observers=len(local))["a"].is_down
+        for now_s in (10, 13)
+    ]
+    assert results == [while_waiting, afterwards]
+
+
+@pytest.mark.parametrize(
+    ("first_vote", "age_ms", "is_new_counter", "is_delayed"),
+    [("D", 3001, False, True), ("D", 3000, False, False), ("F", 3001, False, False), ("D", 3001, True, False)],
+)
+def test_failure_that_arrives_late_must_be_checked_again(first_vote, age_ms, is_new_counter, is_delayed):
+    def is_down(vote, now_s):
+        ballots = tally_ballots([{"a": BackendEntry(VOTES[vote])}])
+        return counter.count(ballots, 1, 3000, now_s, find_age_ms=lambda _: age_ms)["a"].is_down
+
+    counter = VoteCounter()
+    if not is_new_counter:
+        count(counter, [], 0)
+    is_down(first_vote, 10)
+    assert is_down("D", 15.9) != is_delayed
+    assert (counter.due_s == 16) == is_delayed
+    assert is_down("D", 16)
+
+
 def test_each_failure_and_each_resumption_start_the_wait_again():
     counter = VoteCounter()
     entries = [BackendEntry(Vote.DEAD), BackendEntry(Vote.UP)]

@@ -1,4 +1,4 @@
-"""A datacenter with three servers, whose balancers a script adds, and the operator who drains them."""
+"""Three servers in one or two datacenters, whose balancers a script adds, and the operator who drains them."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _USERS = 30
 class Lab(Simulation):
     """Runs the coroutine function `script`, which gets the lab."""
 
-    def __init__(self, seed, script, *, verbose=False):
+    def __init__(self, seed, script, *, sites=1, verbose=False):
         super().__init__(seed, verbose=verbose)
         self.rng = Random(seed)
-        self.world = World(self.scheduler, Plan(agents=(0,), backends=3))
+        self.world = World(self.scheduler, Plan(agents=(0,) * sites, backends=3))
         self.servers = self.world.servers
         self._script = script
         self._users = count()
@@ -41,10 +41,10 @@ class Lab(Simulation):
 
     # --- hosts
 
-    async def add_host(self, kind, services=("web",), *, clone_of=None, **settings):
+    async def add_host(self, kind, services=("web",), *, site=0, clone_of=None, **settings):
         world = self.world
         name = f"lb{len(world.hosts) + 1}"
-        host = KINDS[kind](world, name, world.sites[0], world.directory / name)
+        host = KINDS[kind](world, name, world.sites[site], world.directory / name)
         host.kind = kind
         if clone_of:
             host.facts = host.facts._replace(name=clone_of.facts.name)

@@ -63,6 +63,18 @@ def test_votes_that_were_not_requested_do_not_make_a_balancer_the_only_observer(
     assert balancer.update(0).verdict.sole_observer == 0
 
 
+@pytest.mark.parametrize("own_vote", [None, Vote.PASSING])
+def test_votes_of_another_datacenter_do_not_outvote_the_own_observer(own_vote):
+    balancer = Balancer()
+    balancer.vote(2, Vote.DEAD)
+    balancer.vote(3, Vote.DEAD)
+    balancer.records = {key: record._replace(is_remote=True) for key, record in balancer.records.items()}
+    balancer.vote(ME, own_vote)
+    assert not balancer.is_down(0)
+    balancer.vote(ME, Vote.FAILING)
+    assert balancer.is_down(1)
+
+
 def test_vote_of_a_silent_observer_expires():
     balancer = Balancer()
     balancer.vote(2, Vote.PASSING)

@@ -96,11 +96,14 @@ def test_incremental_index_equals_a_rebuild(seed):
         assert dump_index(node.directory.feed) == dump_index(StatusFeed(node.state, node.now_ms))
         with node.directory.feed.open_index() as index:
             for service in index.services.values():
-                voters = [item.report for item in service.balancers.values() if item.is_live]
-                expected = tally_ballots(report.entries for report in voters if report.check_timeout_ms)
+                voters = [item for item in service.balancers.values() if item.is_live and item.report.check_timeout_ms]
+                expected = tally_ballots(
+                    (item.report.entries for item in voters if item.datacenter == "dc1"),
+                    (item.report.entries for item in voters if item.datacenter != "dc1"),
+                )
                 for address, tally in service.backends.items():
                     ballots = {
-                        ballot: count for ballot, count in tally.count_ballots().items() if ballot.vote > Vote.UP
+                        ballot: count for ballot, count in tally.count_ballots("dc1").items() if ballot.vote > Vote.UP
                     }
                     assert ballots == expected.get(address, Counter())
 

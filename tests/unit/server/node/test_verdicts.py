@@ -101,9 +101,10 @@ def leader():
 
 
 def test_burst_of_changes_is_one_prompt_write(leader):
-    leader.report(1, {A: DEAD})
+    dead = DEAD._replace(since_ms=leader.now_ms())
+    leader.report(1, {A: dead})
     leader.run(STEP_S)
-    leader.report(2, {A: DEAD})
+    leader.report(2, {A: dead})
     leader.run(constants.VERDICT_DELAY_S)
     assert leader.verdict.backends[A].is_down
     leader.run(5)
@@ -219,8 +220,25 @@ def test_only_a_leader_that_has_applied_its_log_counts(leader):
 
 
 def test_healthy_leader_does_not_extend_the_wait(leader):
-    leader.report(1, {A: DEAD})
+    leader.report(1, {A: DEAD._replace(since_ms=leader.now_ms())})
     leader.run(WAIT_S + SETTLE_S)
+    assert leader.verdict.backends[A].is_down
+
+
+def test_leader_waits_longer_for_a_failure_that_arrives_late(leader):
+    leader.report(1, {A: DEAD._replace(since_ms=leader.now_ms() - 10_000)})
+    leader.run(WAIT_S + SETTLE_S)
+    assert not leader.verdict.backends[A].is_down
+    leader.run(RECONNECT_WAIT_MS / 1000)
+    assert leader.verdict.backends[A].is_down
+
+
+def test_leader_awaits_its_own_observers_before_it_counts_another_datacenters_failures(leader):
+    for instance in (7, 8, 9):
+        leader.report(instance, {A: DEAD._replace(since_ms=leader.now_ms())}, "dc2")
+    leader.run(SETTLE_S)
+    assert not leader.verdict.backends[A].is_down
+    leader.run(WAIT_S)
     assert leader.verdict.backends[A].is_down
 
 
