@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -13,12 +14,16 @@ import pytest
 
 from rocinante.agents.ipvs import host_setup
 from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.agents.ipvs.record_conversion import entries_to_records
+from rocinante.agents.ipvs.sync_protocol import decode_datagram
 from rocinante.client import Client
+from rocinante.flows.key import zone_for_group
+from rocinante.flows.value import unpack_record
 from tests.integration.cli.runner import RunCli, cli
 from tests.support.cluster import Cluster
 from tests.support.ipvs_agent import read_status, run_agent_process
 from tests.support.ipvs_keepalived import format_kernel_services
-from tests.support.ipvs_kernel import FakeKernel, connection, template
+from tests.support.ipvs_kernel import FakeKernel, build_datagram, connection, template
 from tests.support.polling import wait_until
 from tests.support.tools import requires
 
@@ -122,6 +127,13 @@ def test_director_confirms_counts_and_ends_connections(cli: RunCli, tmp_path: Pa
         wait_until(lambda: "has the weight 1 instead of 0" in str(read_status(kernel.ipvs)), describe)
         assert has_status(connections=None, safe_to_stop=False)
         run_keepalived_until(lambda: has_status(connections=1, sessions=1, safe_to_stop=False))
+
+        # The connection of a lost director counts until this one ends its record.
+        copy = connection(1, **endpoints)
+        entries = decode_datagram(build_datagram([copy]))
+        (pair,) = entries_to_records(entries, zone_for_group("ipvs"), round(1000 * time.time()), 60)
+        client.flows.put([unpack_record(*pair)])
+        wait_until(lambda: kernel.table.get(copy), describe)
 
         client.backends.set_state(drained, "disabled")
         run_keepalived_until(lambda: has_status(connections=0, safe_to_stop=True))
