@@ -261,6 +261,13 @@ AUTHORITY: Final = (
         f"{_UNIT}test_resets.py::test_only_a_clients_own_reset_confirms_a_cut",
     ),
     _mutant(
+        "a withdrawal is noticed only after the hold of a cut",
+        "gateway/host",
+        " and not self._return_check.has_just_failed",
+        "",
+        f"{_UNIT}test_upkeep.py::test_routed_gateway_has_no_authority_while_its_service_is_withdrawn",
+    ),
+    _mutant(
         "a gateway without routes keeps its authority",
         "gateway/host",
         "self._gateway.is_withdrawn = not (",

@@ -96,7 +96,8 @@ class GatewayHost:
             other_return_addresses=paths.others,
         )
         self.serving = decide_serving(facts, previous)
-        self._gateway.is_withdrawn = not (facts.is_vrrp_member or self.serving.state.attracts_clients)
+        has_routes = self.serving.state.attracts_clients and not self._return_check.has_just_failed
+        self._gateway.is_withdrawn = not (facts.is_vrrp_member or has_routes)
         self._announcements.write(self.serving, facts.copies)
         return self.serving
 

@@ -65,6 +65,8 @@ class ReturnPathCheck:
         self.problem = "the route of the return address has not been tested yet"
         self.finding = UNKNOWN if self._own else PASSED
         """It fails if no backend's responses arrive."""
+        self.has_just_failed = False
+        """Whether none arrived in the last round, which is the first sign that the routes have been withdrawn."""
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
@@ -72,6 +74,7 @@ class ReturnPathCheck:
         due = [*(backend for backend in requests if backend not in failures), *failures]
         due = due[: constants.RETURN_TEST_BACKENDS]
         results = self._contact({backend: requests[backend] for backend in due})
+        self.has_just_failed = bool(results) and not any(results.values())
         for backend in due:
             previous = failures.pop(backend, None) or 0
             failures[backend] = None if backend not in results else 0 if results[backend] else previous + 1

@@ -52,5 +52,5 @@ def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path
     gateway = RoutedGateway(tmp_path)
     for gets_responses in (True, False, True):
         gateway.gets_responses = gets_responses
-        gateway.run(120)
+        gateway.run(2 if gateway.serving.state.attracts_clients else 10)  # within the hold of a cut
         assert gateway.replication.is_withdrawn != gets_responses
