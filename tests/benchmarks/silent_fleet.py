@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -33,10 +34,10 @@ from tests.benchmarks.harness import comma_separated, create_parser
 from tests.benchmarks.systems import RocinanteCluster, process_cpu_s
 
 BACKENDS: Final = 3
-WRITERS: Final = 100
+HOSTS_PER_REQUEST: Final = 10
 PROBE_INTERVAL_S: Final = 0.25
 IDLE_S: Final = 5.0
-PHASE_S: Final = 15.0
+PHASE_S: Final = 8.0
 ROWS: Final = {
     "elections": ("elections", ".0f"),
     "joining_cpu_s": ("leader's CPU time while the hosts join (s)", ".2f"),
@@ -63,18 +64,22 @@ class SilentFleet(ExitStack):
     """Three nodes, the reports of the hosts, and the client that writes the key."""
 
     def start(self, hosts: int, services: int, tree: Path | None) -> None:
-        self._reports = [make_reports(host, services) for host in range(1, hosts + 1)]
+        reports = [make_reports(host, services) for host in range(1, hosts + 1)]
+        self._requests = [
+            list(chain.from_iterable(reports[first : first + HOSTS_PER_REQUEST]))
+            for first in range(0, hosts, HOSTS_PER_REQUEST)
+        ]
         self._cluster = self.enter_context(
             RocinanteCluster(Path(self.enter_context(tempfile.TemporaryDirectory())) / "nodes", tree=tree)
         )
         self._cluster.cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         self._leader_pid = self._cluster.pids()[self._cluster.wait_for_leader()]
         self._client = self.enter_context(Client(self._cluster.endpoints(), timeout_s=60))
-        self._threads = self.enter_context(ThreadPoolExecutor(WRITERS + 1))
+        thread = self.enter_context(ThreadPoolExecutor(1))
         self._stopped = threading.Event()
         self.callback(self._stopped.set)
-        self.write_ms_max = 0.0
-        self._threads.submit(self._probe)
+        self.write_ms_max = self.idle_share = 0.0
+        thread.submit(self._probe)
 
     def _probe(self) -> None:
         with Client(self._cluster.endpoints(), timeout_s=10) as client:
@@ -88,17 +93,15 @@ class SilentFleet(ExitStack):
         return max(int(status["term"]) for status in self._cluster.cluster.statuses().values())
 
     def write_reports(self) -> None:
-        """Sends one request for each host."""
-        list(self._threads.map(self._client.flows.put, self._reports))
+        for records in self._requests:
+            self._client.flows.put(records)
 
     def measure_cpu_s(self, seconds: float, action: Callable[[], None] = lambda: None) -> float:
-        """Returns the leader's CPU time in a phase that starts with the action."""
-        before_s, end_s = process_cpu_s(self._leader_pid), time.monotonic() + seconds
+        """Returns the leader's CPU time above `idle_share`, from the start of the action until `seconds` after it."""
+        before_s, started_s = process_cpu_s(self._leader_pid), time.monotonic()
         action()
-        if time.monotonic() > end_s:
-            raise RuntimeError(f"writing the reports took more than {seconds:.0f} s: use fewer hosts")
-        time.sleep(max(0.0, end_s - time.monotonic()))
-        return process_cpu_s(self._leader_pid) - before_s
+        time.sleep(seconds)
+        return process_cpu_s(self._leader_pid) - before_s - self.idle_share * (time.monotonic() - started_s)
 
     def check_observers(self, count: int) -> None:
         services = self._client.backends.list("site0", sessions=False)
@@ -110,7 +113,7 @@ def run_round(hosts: int, services: int, tree: Path | None) -> dict[str, float]:
     with SilentFleet() as fleet:
         fleet.start(hosts, services, tree)
         term = fleet.read_term()
-        idle_share = fleet.measure_cpu_s(IDLE_S) / IDLE_S
+        fleet.idle_share = fleet.measure_cpu_s(IDLE_S) / IDLE_S
         result = {}
         for name, seconds, is_reporting in (
             ("joining", PHASE_S, True),
@@ -119,7 +122,7 @@ def run_round(hosts: int, services: int, tree: Path | None) -> dict[str, float]:
             ("returning", PHASE_S, True),
         ):
             cpu_s = fleet.measure_cpu_s(seconds, fleet.write_reports) if is_reporting else fleet.measure_cpu_s(seconds)
-            result[f"{name}_cpu_s"] = cpu_s - idle_share * seconds
+            result[f"{name}_cpu_s"] = cpu_s
             fleet.check_observers(hosts if is_reporting else 0)
         result["us_per_report"] = 1e6 * sum(result.values()) / (hosts * services)
         return result | {"elections": fleet.read_term() - term, "write_ms_max": fleet.write_ms_max}
