@@ -308,7 +308,7 @@ bench-backends: setup-dev ## Measure drains and shared health checks in fleets o
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.backends $(ARGS)
 
-bench-silent-fleet: setup-dev ## Measure the leader while up to 1,000 hosts fall silent and return (13 minutes)
+bench-silent-fleet: setup-dev ## Measure the leader while up to 1,000 hosts fall silent and return (12 minutes)
 	$(PY) -m tests.benchmarks.silent_fleet $(ARGS)
 
 bench-connections: setup-dev ## Measure the cost of counting 50,000 open connections during a drain (4 minutes)
