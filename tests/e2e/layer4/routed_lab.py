@@ -203,12 +203,6 @@ class RoutedLab(SiteLab):
         """Ends a gateway's BGP sessions, as before maintenance, or starts them again."""
         self.run_birdc(gateway.host, f'{"enable" if is_announcing else "disable"} "router*"')
 
-    def partition_clusters(self, *, is_partitioned: bool) -> None:
-        self.nodes[2].host.run_ip_batch(f"route {'add' if is_partitioned else 'delete'} blackhole 10.1.2.10")
-        self.wait_for(
-            "the links follow", lambda: all(node.has_live_links != is_partitioned for node in self.nodes.values())
-        )
-
     def lose_dc1(self) -> None:
         """Stops all its hosts without a packet to anybody."""
         self.routers[1].run_ip_batch("link set wan0 down", "link set up0 down")

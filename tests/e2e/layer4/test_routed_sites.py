@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import shlex
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 import yaml
 
-from tests.e2e.layer4.echo import TCP, UDP, EchoServer, assert_all_work, describe_services, open_flows
+from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, EchoServer, assert_all_work, describe_services, open_flows
 from tests.e2e.layer4.lab import KINDS, SERVICES_PATH, Backend, Clients
-from tests.e2e.layer4.routed_lab import CLIENT_PREFIX, RoutedLab, to_ipv6
-from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, read_example
+from tests.e2e.layer4.routed_lab import CLIENT_PREFIX, RoutedLab, read_site_settings, to_ipv6
+from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, drop_packets, pass_packets, read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", "bird", "curl", "conntrack")]
 
 SOURCES = [f"{CLIENT_PREFIX}{number}" for number in range(20, 44)]
 RESET_DELAY_S_MAX = 5
+SIP_PORT = 5060
 
 
 def describe_example(site):
-    """Returns the manual's services, and one whose clients stay idle."""
+    """Returns the manual's services, and those of an echo server."""
     services = yaml.safe_load(read_example(SERVICES_PATH).replace("198.51.100.", f"10.{site}.0."))["services"]
-    return services | {"idle": describe_services([f"10.{site}.0.22"])["stream"]}
+    services |= describe_services([f"10.{site}.0.22"])
+    return {name: service | read_site_settings() for name, service in services.items()}
+
+
+def describe_echo(site):
+    return describe_services([f"10.{site}.0.21", f"10.{site}.0.22"], **read_site_settings())
 
 
 def start_echo_servers(lab):
@@ -46,25 +52,22 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         idle = open_flows(lab, lab.clients, SOURCES, [TCP])
         assert {flow.seen_as for flow in idle} == {"10.255.1.1", "10.255.1.2"}
 
-        move_route(lab, clients, 2)
+        # These clients share a port, so a gateway that translated them again would choose other ports.
+        calls = open_flows(lab, lab.clients, SOURCES, [UDP], SIP_PORT)
+        lab.wait_for_replication()
+
+        with closing(Caller(calls)):
+            interrupt_wan(lab)
+            move_route(lab, clients, 2)
+        assert_all_work([*calls, *idle])
         assert set(clients.join(4).values()) <= {"10.2.0.21", "10.2.0.22"}
         deploy(lab, clients, backends[0])
         move_route(lab, clients, 1)
-        for gateway in lab.gateways:  # the default, for which the copy of a UDP flow outlasts the partition
-            gateway.set_sysctls("net.netfilter.nf_conntrack_udp_timeout_stream = 120")
 
         lab.power_off(lab.gateways[0])
         lab.wait_for_route(lab.routers[1], "10.255.1.1", "10.1.1.12")
         assert_all_work(idle)
-        turn_clients = len(clients.read()) // len(KINDS)
-        lab.wait_for("the copies have that timeout", lambda: min(map(count_lasting_udp, lab.gateways)) >= turn_clients)
-        lab.partition_clusters(is_partitioned=True)
-        for site in (2, 1):
-            lab.route_to(site)
-            clients.wait_for_traffic()
-            assert_all_work(idle)
-        clients.join(2)
-        lab.partition_clusters(is_partitioned=False)
+        clients.wait_for_traffic()
         lab.wait_for_replication()
         assert clients.read_errors() == {}
 
@@ -75,10 +78,20 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         assert_reset_after_cut(lab, idle)
         clients.wait_for_new_sessions(before, victims)
         assert {name: len(causes) for name, causes in clients.read_errors().items()} == dict.fromkeys(victims, 1)
+        lab.wait_for("the lost connections have no records", lambda: count_records(lab.nodes[2], PORT) == 0)
 
 
-def count_lasting_udp(gateway):
-    return sum(int(line.split()[2]) > 60 for line in gateway.list_entries("-p", "udp"))
+def count_records(node, port):
+    return node.get(f"flows/count?protocol=tcp&port={port}").get("flows")
+
+
+def interrupt_wan(lab):
+    """Cuts the whole WAN until dc2's gateway has given up the backends of dc1, and then repairs it."""
+    drop_packets(lab.routers[1], "outage", arriving="iifname wan0", leaving="oifname wan0")
+    lab.wait_for("dc2 has dropped its copies", lambda: not lab.gateways[-1].list_flows())
+    pass_packets(lab.routers[1], "outage")
+    lab.wait_for("the links are live", lambda: all(node.has_live_links for node in lab.nodes.values()))
+    lab.wait_until_healthy()
 
 
 def move_route(lab, clients, site):
@@ -127,16 +140,24 @@ def assert_reset_after_cut(lab, flows):
 
 def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory):
     with RoutedLab(tmp_path_factory.mktemp("lab")) as lab:
-        start_echo_servers(lab)
-        lab.start_gateways(lambda site: describe_services([f"10.{site}.0.21", f"10.{site}.0.22"]))
+        servers = start_echo_servers(lab)
+        lab.start_gateways(describe_echo)
         first, second, _ = lab.gateways
         router = lab.routers[1]
+        fail_over_to_dc2(lab, servers)
         flows = open_flows(lab, lab.clients, SOURCES)
         lab.wait_for_replication()
 
         def assert_served_by(*next_hops):
             lab.wait_for_route(router, SERVICE, *next_hops)
             assert_all_work(flows)
+
+        lab.set_announcing(first, is_announcing=False)
+        lab.wait_for_route(router, SERVICE, "10.1.1.12")
+        lab.wait_for("the agent has noticed", lambda: not first.status["balancer"]["can_serve"])
+        delete_entries(lab, flows, servers)
+        lab.set_announcing(first, is_announcing=True)
+        assert_served_by("10.1.1.11", "10.1.1.12")
 
         first.stop_agent()
         first.reload_firewall()
@@ -167,6 +188,47 @@ def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory)
         lab.power_off(first)
         assert_served_by("10.1.1.12")
         assert (second.directory / "announce.log").read_text() == announcements
+
+
+def fail_over_to_dc2(lab, servers):
+    """Stops the backends of dc1, asserts that its gateways use those of dc2, and starts them again."""
+
+    def wait_for_backends(site):
+        for gateway in lab.gateways[:2]:
+            lab.wait_for(
+                f"{gateway.host.name} uses the backends of dc{site}",
+                lambda gateway=gateway: (
+                    [f"/10.{site}.0." in target for target in gateway.status["balancer"]["targets"]] == [True] * 4
+                ),
+            )
+
+    addresses = ("10.1.0.21", "10.1.0.22")
+    for address in addresses:
+        servers[address].close()
+    wait_for_backends(2)
+    with ExitStack() as stack:
+        assert {flow.backend for flow in open_flows(stack, lab.clients, SOURCES)} == {"10.2.0.21", "10.2.0.22"}
+    for address in addresses:
+        servers[address] = lab.enter_context(closing(EchoServer(lab.backends[address], address)))
+    wait_for_backends(1)
+
+
+def delete_entries(lab, flows, servers):
+    """Flushes the gateway that was just withdrawn and the idle one, and deletes a connection on the one that carries
+    it. Only that connection ends, and it is removed from `flows`."""
+    withdrawn, carrier, idle = lab.gateways
+    for gateway in (withdrawn, idle):
+        gateway.host.run("conntrack", "-F")
+    victim = next(flow for flow in flows if flow.kind == TCP)
+    flows.remove(victim)
+    victim.assert_works()
+    connections = len(servers[victim.backend].connections)
+    carrier.host.run("conntrack", "-D", "-p", "tcp", "--orig-src", victim.source)
+    lab.wait_for("the client is reset", lambda: victim.is_reset)
+    lab.wait_for("the backend is reset", lambda: len(servers[victim.backend].connections) < connections)
+    lab.wait_for_replication()
+    assert len(servers[victim.backend].connections) == connections - 1
+    assert_all_work(flows)
 
 
 @pytest.mark.extended
