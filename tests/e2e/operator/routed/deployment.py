@@ -127,6 +127,10 @@ class RoutedDeployment:
 
     def _tick(self, *, wakes_idle: bool = False) -> None:
         """Clients send right after the routes are read, so that their packets take the recorded paths."""
+        for gateway in self._lab.gateways:
+            name, status = gateway.host.name, gateway.agent.poll()
+            if status is not None and not self._outages.has_any((Part.AGENT, name)):
+                self._fail("crash", f"the agent of {name} has exited with status {status}")
         self._catalog.throttle_agents()
         self._forget_retired_gateways()
         self._update_guarantees()
