@@ -66,6 +66,8 @@ class Gateway:
     """
 
     _was_active_at_start = False
+    _free_entries = inf
+    _save_at = 0.0
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
 
@@ -97,30 +99,28 @@ class Gateway:
         default_timeouts_s, longest_timeouts_s = self._timeouts.defaults_s, self._timeouts.longest_s
         self._state_store = state_store
         self._read_free_entries = read_free_entries
-        self._free_entries = inf
         saved_state = state_store.load() if state_store is not None else None
         self._ctnetlink, self._deleter = CtnetlinkClient(open_socket, default_timeouts_s), CtnetlinkClient(open_socket)
         # Half-open connections need not survive a takeover, because the client can repeat the handshake. Active-active
         # gateways do need them, because each may see only half of a handshake.
         is_active_active = install_mode is InstallMode.ALWAYS
-        port = self._ctnetlink.port
         self._events = ConntrackEventReader(
-            port, half_open=is_active_active, open_socket=open_socket, default_timeouts_s=longest_timeouts_s
+            self._ctnetlink.port,
+            half_open=is_active_active,
+            open_socket=open_socket,
+            default_timeouts_s=longest_timeouts_s,
         )
         self._timeout_refresher = TimeoutRefresher(self._ctnetlink, default_timeouts_s)
         dump = ConntrackTableDumper(open_socket, longest_timeouts_s)
-        self._remote_flows = RemoteFlows()
-        self._local_flows = LocalFlows(
+        self._remote_flows = remote_flows = RemoteFlows()
+        self._local_flows = local_flows = LocalFlows(
             scope,
-            self._remote_flows,
+            remote_flows,
             half_open=is_active_active or queue is not None,
             is_active_active=is_active_active,
             default_timeouts_s=default_timeouts_s,
         )
-        local_flows, remote_flows = self._local_flows, self._remote_flows
-        self._reply_holder = (
-            None if queue is None else ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic)
-        )
+        self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._withheld_flows = WithheldFlows(local_flows, remote_flows)
         self._auditor = FlowAuditor(self._local_flows)
@@ -144,7 +144,6 @@ class Gateway:
         )
         self._warnings = ConntrackWarningReporter(log_line)
         self._last_iteration_at = monotonic()
-        self._save_at = 0.0
 
     def attach_balancer(self, balancer: LocalBalancer) -> None:
         """Connects the balancer of a gateway with services. Call it before `start`."""
