@@ -128,4 +128,11 @@ ROUTED_GATEWAYS: Final = (
         "self._rules_seen_s >= math.inf",
         "balancer/test_serving.py::test_routes_are_withdrawn_if_the_rules_vanish_while_the_agent_is_stopped",
     ),
+    _mutant(
+        "a gateway without flows competes for the others' return addresses",
+        "balancer/serving",
+        "if facts.copies is FlowCopies.RECEIVED:",
+        "if True:",
+        "balancer/test_serving.py::test_gateway_that_boots_without_its_cluster_attracts_only_its_own_responses",
+    ),
 )

@@ -181,6 +181,7 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
     if state.attracts_responses:
         routes |= dict.fromkeys(facts.own_return_addresses, own)
     if state.attracts_clients:
-        routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
         routes |= dict.fromkeys(facts.listen_addresses, own)
+        if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
+            routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
     return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

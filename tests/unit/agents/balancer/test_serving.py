@@ -90,7 +90,7 @@ def test_gateway_without_forwarding_withdraws_its_routes(tmp_path):
     [
         (RoutedGateway, {}, {}, ServingState.PREFERRED, [1, 1, 3]),
         (RoutedPairMember, {}, {"is_standby": True}, ServingState.STANDBY, [2, 2, 3]),
-        (RoutedGateway, {}, {"finished_takeovers": 0, "has_all_flows": False}, ServingState.LAST_RESORT, [4, 4, 4]),
+        (RoutedGateway, {}, {"finished_takeovers": 0, "has_all_flows": False}, ServingState.LAST_RESORT, [4, 4, None]),
         (RoutedGateway, {"gets_responses": False}, {}, ServingState.NO_RETURN_PATH, [None, 1, None]),
         (RoutedPairMember, {"gets_responses": False}, {}, ServingState.PREFERRED, [1, 1, 3]),
     ],
@@ -108,6 +108,20 @@ def test_routes_follow_the_state_and_a_restart_keeps_them(tmp_path, kind, change
     host.start_agent()
     host.decide()
     assert (host.serving.state, host.metrics, host.fault) == (state, metrics, fault)
+
+
+def test_gateway_that_boots_without_its_cluster_attracts_only_its_own_responses(tmp_path):
+    RoutedGateway(tmp_path).run()
+    (tmp_path / "control.routes").unlink()
+    host = RoutedGateway(tmp_path)
+    host.reaches_cluster = host.replication.has_all_flows = False
+    host.replication.finished_takeovers = 0
+    host.run()
+    assert host.return_paths.others
+    assert host.metrics == [4, 4, None]
+    host.replication.finished_takeovers = 1
+    host.run(1)
+    assert host.metrics == [1, 1, 3]
 
 
 def test_untested_return_address_is_announced_before_the_service(tmp_path):
