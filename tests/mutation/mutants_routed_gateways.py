@@ -10,6 +10,9 @@ _UDP_TEST: Final = (
     "tests/sim/conntrack/test_vip_failover.py::test_both_gateways_have_a_udp_flow_for_as_long_as_it_is_used"
 )
 _ROUTES_TEST: Final = "balancer/test_serving.py::test_routes_follow_the_state_and_a_restart_keeps_them"
+_ABSENCE_TEST: Final = (
+    "balancer/test_serving.py::test_gateway_is_the_last_resort_from_a_long_absence_of_its_agent_until_it_has_caught_up"
+)
 _RESET_TEST: Final = "gateway/test_upkeep.py::test_client_is_reset_only_after_its_entry_could_have_arrived"
 
 
@@ -134,5 +137,33 @@ ROUTED_GATEWAYS: Final = (
         "if facts.copies is FlowCopies.RECEIVED:",
         "if True:",
         "balancer/test_serving.py::test_gateway_that_boots_without_its_cluster_attracts_only_its_own_responses",
+    ),
+    _mutant(
+        "a gateway whose agent stays stopped remains preferred",
+        "gateway/announcements",
+        "now_s - observed_s > AGENT_ABSENCE_S",
+        "False",
+        _ABSENCE_TEST,
+    ),
+    _mutant(
+        "a returning agent attracts clients before it has caught up",
+        "gateway/host",
+        "if was_absent(self._observed_s, now_s):",
+        "if False:",
+        _ABSENCE_TEST,
+    ),
+    _mutant(
+        "a gateway without its agent gives away its own responses",
+        "balancer/serving",
+        "if facts.copies is FlowCopies.MISSING else",
+        "if facts.copies is not FlowCopies.RECEIVED else",
+        _ABSENCE_TEST,
+    ),
+    _mutant(
+        "an outage of the cluster moves a site's traffic",
+        "gateway/host",
+        "if was_absent(self._observed_s, now_s):",
+        "if was_absent(self._observed_s, now_s) or not self._gateway.has_all_flows:",
+        "balancer/test_serving.py::test_gateway_that_is_cut_off_from_its_cluster_keeps_its_routes",
     ),
 )

@@ -46,7 +46,11 @@ class FlowCopies(Enum):
 
     MISSING = auto()
     """It has not received them since it booted."""
+    OUTDATED = auto()
+    """Its agent was absent, and has not caught up."""
     RECEIVED = auto()
+    """An outage of the cluster does not change this. A gateway cannot tell whether the others share the outage, and
+    moving its traffic would break the flows that have begun since."""
 
 
 class RouteMetric(IntEnum):
@@ -181,7 +185,9 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
     if state.attracts_responses:
         routes |= dict.fromkeys(facts.own_return_addresses, own)
     if state.attracts_clients:
-        routes |= dict.fromkeys(facts.listen_addresses, own)
+        service = RouteMetric.LAST_RESORT if state is ServingState.LAST_RESORT else own
+        routes |= dict.fromkeys(facts.listen_addresses, service)
         if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
             routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
+    # With outdated copies, a gateway still has the entries for its own return address, and nobody else has the newest.
     return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

@@ -4,12 +4,14 @@ outlives the agent, but not a boot."""
 from __future__ import annotations
 
 import ipaddress
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rocinante.agents.balancer.serving import FlowCopies, Routes, Serving, ServingState
+from rocinante.agents.gateway.constants import AGENT_ABSENCE_S
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.flows import format_address
 
@@ -21,7 +23,18 @@ def open_route_file(control: Path) -> JsonStateFile:
     return JsonStateFile(control.with_name(f"{control.name}.routes"))
 
 
-def parse_routes(routes: Mapping[str, Any]) -> InstalledRoutes:
+def was_absent(observed_s: float, now_s: float) -> bool:
+    """Returns whether an agent that last worked at `observed_s` has been stopped, paused or hung for too long."""
+    return now_s - observed_s > AGENT_ABSENCE_S
+
+
+def read_routes(storage: AgentStateStorage, now_s: float) -> InstalledRoutes:
+    """Returns the routes that apply now. Raises AttributeError, TypeError or ValueError."""
+    saved = storage.read()
+    return _parse_routes(saved.get("unattended_routes" if was_absent(_read_observed_s(saved), now_s) else "routes", {}))
+
+
+def _parse_routes(routes: Mapping[str, Any]) -> InstalledRoutes:
     """Raises AttributeError, TypeError or ValueError."""
     return {(normalize_address(address), int(metric)) for address, metric in routes.items()}
 
@@ -36,10 +49,11 @@ class Announcements:
     def __init__(self, storage: AgentStateStorage) -> None:
         self._storage = storage
         self._saved = saved = storage.read()
-        self.copies = FlowCopies.RECEIVED if saved.get("has_flows") else FlowCopies.MISSING
+        self.copies = _read_copies(saved)
+        self.observed_s = _read_observed_s(saved)
         self.addresses: frozenset[bytes] = frozenset()
         with suppress(AttributeError, TypeError, ValueError):
-            routes = parse_routes(saved.get("routes", {}))
+            routes = _parse_routes(saved.get("routes", {}))
             self.addresses = frozenset(ipaddress.ip_address(address).packed for address, _ in routes)
 
     def resume(self, previous: Serving) -> Serving:
@@ -50,15 +64,30 @@ class Announcements:
             return previous._replace(state=ServingState.NO_RETURN_PATH)
         return previous._replace(state=ServingState.PREFERRED) if self._saved.get("gets_responses") else previous
 
-    def write(self, serving: Serving, copies: FlowCopies) -> None:
-        state = {
+    def write(self, serving: Serving, unattended: Serving, copies: FlowCopies, observed_s: float) -> None:
+        """`unattended` applies if the agent is absent after the monotonic time `observed_s`."""
+        state: dict[str, object] = {
             "routes": _format_routes(serving.routes),
             "has_flows": copies is not FlowCopies.MISSING,
+            "is_outdated": copies is FlowCopies.OUTDATED,
             "can_forward": serving.state.attracts_responses,
             "gets_responses": serving.state.attracts_clients,
         }
+        if math.isfinite(observed_s):
+            state |= {"observed_s": observed_s, "unattended_routes": _format_routes(unattended.routes)}
         if state != self._storage.read():
             self._storage.write(state)
+
+
+def _read_copies(saved: Mapping[str, Any]) -> FlowCopies:
+    if not saved.get("has_flows"):
+        return FlowCopies.MISSING
+    return FlowCopies.OUTDATED if saved.get("is_outdated") else FlowCopies.RECEIVED
+
+
+def _read_observed_s(saved: Mapping[str, Any]) -> float:
+    """An agent of 0.9.0 writes no time, so its routes never expire."""
+    return observed_s if isinstance(observed_s := saved.get("observed_s"), float | int) else math.inf
 
 
 def _format_routes(routes: Routes) -> dict[str, int]:

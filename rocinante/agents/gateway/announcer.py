@@ -1,7 +1,7 @@
 """Keeps the addresses that a gateway should attract in a routing table, from which a routing daemon announces them.
 
-This is a process of its own, because the routes must also be withdrawn if the rules disappear while the agent is
-stopped. No packet uses the table. Its routes remain when this process stops."""
+This is a process of its own, because the routes must also change if the agent stays away, or if the rules disappear
+meanwhile. No packet uses the table. Its routes remain when this process stops."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.announcements import InstalledRoutes, normalize_address, open_route_file, parse_routes
+from rocinante.agents.gateway.announcements import InstalledRoutes, normalize_address, open_route_file, read_routes
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.state_file import AgentStateStorage
@@ -40,7 +40,7 @@ class RouteSelector:
         if now_s - self._rules_seen_s >= constants.MISSING_RULES_GRACE_S:
             return set()
         try:
-            return parse_routes(self._route_file.read().get("routes", {}))
+            return read_routes(self._route_file, now_s)
         except (AttributeError, TypeError, ValueError) as error:
             raise AgentError(f"the list of routes next to the control socket is invalid: {error}") from None
 

@@ -55,3 +55,5 @@ ANNOUNCE_VERIFY_INTERVAL_S: Final = 5.0
 """The intervals at which `announce` reads the agent's list, and the routing table."""
 MISSING_RULES_GRACE_S: Final = 3.0
 """Time that a running agent gets to restore its rules before the routes are withdrawn."""
+AGENT_ABSENCE_S: Final = 20.0
+"""Time without a round of the replication loop after which a gateway becomes the last resort. It exceeds a restart."""

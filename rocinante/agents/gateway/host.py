@@ -16,7 +16,7 @@ from rocinante.agents.balancer.serving import (
     Serving,
     decide_serving,
 )
-from rocinante.agents.gateway.announcements import Announcements
+from rocinante.agents.gateway.announcements import Announcements, was_absent
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage
@@ -68,21 +68,29 @@ class GatewayHost:
         self._is_forwarding_enabled = is_forwarding_enabled
         self._forwarding = UNKNOWN
         self._copies = self._announcements.copies
+        self._observed_s = self._announcements.observed_s
+        self._takeovers = 0
         self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=is_vrrp_member)
         self.serving = AFTER_BOOT
         """The last decision."""
 
-    def observe(self, configured_addresses: Collection[bytes], now_s: float) -> None:  # noqa: ARG002
+    def observe(self, configured_addresses: Collection[bytes], now_s: float) -> None:
         """Reads the host's settings for the listen addresses of the file, and the progress of the replication."""
         self._forwarding = check_forwarding(configured_addresses, self._is_forwarding_enabled)
-        if self._gateway.finished_takeovers:
+        takeovers = self._gateway.finished_takeovers
+        if was_absent(self._observed_s, now_s):
+            self._copies = _outdate(self._copies)
+        elif takeovers != self._takeovers or self._gateway.has_all_flows:
             self._copies = FlowCopies.RECEIVED
+            self._takeovers = takeovers
+        self._observed_s = now_s
 
     def resume(self, previous: Serving) -> Serving:
         self.serving = self._announcements.resume(previous)
         return self.serving
 
     def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+        observed_s = self._observed_s  # read first, so that a new time never accompanies old facts
         paths = self._rules.return_paths
         facts = self._facts = self._facts._replace(
             has_rules=has_rules,
@@ -98,7 +106,8 @@ class GatewayHost:
         self.serving = decide_serving(facts, previous)
         has_routes = self.serving.state.attracts_clients and not self._return_check.has_just_failed
         self._gateway.is_withdrawn = not (facts.is_vrrp_member or has_routes)
-        self._announcements.write(self.serving, facts.copies)
+        unattended = decide_serving(facts._replace(copies=_outdate(facts.copies)), previous)
+        self._announcements.write(self.serving, unattended, facts.copies, observed_s)
         return self.serving
 
     def may_reset(self, links: Finding) -> bool:
@@ -110,3 +119,7 @@ class GatewayHost:
         if (plan := self._rules.plan) is None:  # the previous process' rules are still in effect
             return self._announcements.addresses - paths.own - paths.others
         return frozenset(item.address for service in plan.values() for item in service.config.listen)
+
+
+def _outdate(copies: FlowCopies) -> FlowCopies:
+    return FlowCopies.OUTDATED if copies is FlowCopies.RECEIVED else copies

@@ -193,8 +193,9 @@ def announce(
     """Keep the addresses that this gateway should attract in a routing table, for a routing daemon such as BIRD.
 
     While the gateway can serve, the table has its listen addresses and its return address with the metric 1, or 2 on a
-    VRRP standby. The other gateways' return addresses have 3. All have 4 until the gateway has received the others'
-    flows. The command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
+    VRRP standby. The other gateways' return addresses have 3. Without the others' flows, as after a boot or while the
+    agent has been stopped for 20 s, the listen addresses have 4, and the others' return addresses are withdrawn. The
+    command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
     from rocinante.agents.gateway.announcer import announce_routes
 
     try:

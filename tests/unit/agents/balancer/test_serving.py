@@ -124,6 +124,37 @@ def test_gateway_that_boots_without_its_cluster_attracts_only_its_own_responses(
     assert host.metrics == [1, 1, 3]
 
 
+@pytest.mark.parametrize("absence", ["stopped", "paused", "replication hangs"])
+def test_gateway_is_the_last_resort_from_a_long_absence_of_its_agent_until_it_has_caught_up(tmp_path, absence):
+    host = RoutedGateway(tmp_path)
+    host.run()
+    for seconds, metrics in ((15, [1, 1, 3]), (10, [4, 1, None])):
+        host.now_s += seconds
+        if absence == "replication hangs":
+            host.decide()
+        assert host.metrics == metrics
+    host.replication.has_all_flows = False
+    for _ in range(2):
+        if absence == "stopped":
+            host.replication.finished_takeovers = 0
+            host.start_agent()
+            host.decide()
+            assert host.metrics == [4, 1, None]
+        host.run()
+        assert (host.serving.state, host.metrics) == (ServingState.LAST_RESORT, [4, 1, None])
+    host.replication.has_all_flows = True
+    host.run(1)
+    assert host.metrics == [1, 1, 3]
+
+
+def test_gateway_that_is_cut_off_from_its_cluster_keeps_its_routes(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.run()
+    host.reaches_cluster = host.replication.has_all_flows = False
+    host.run(100)
+    assert host.metrics == [1, 1, 3]
+
+
 def test_untested_return_address_is_announced_before_the_service(tmp_path):
     host = RoutedGateway(tmp_path)
     host.gets_responses = False
