@@ -166,4 +166,18 @@ ROUTED_GATEWAYS: Final = (
         "if was_absent(self._observed_s, now_s) or not self._gateway.has_all_flows:",
         "balancer/test_serving.py::test_gateway_that_is_cut_off_from_its_cluster_keeps_its_routes",
     ),
+    _mutant(
+        "a NAT director that cannot forward keeps the address",
+        "ipvs/host",
+        "self._plane.forwarding",
+        "backend_path",
+        "balancer/test_serving.py::test_director_needs_forwarding_only_for_nat_to_another_host",
+    ),
+    _mutant(
+        "direct routing requires forwarding",
+        "ipvs/data_plane",
+        "if method == METHOD_NAT",
+        "if True",
+        "balancer/test_serving.py::test_director_needs_forwarding_only_for_nat_to_another_host",
+    ),
 )

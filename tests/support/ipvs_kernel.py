@@ -89,6 +89,12 @@ def parse_datagram(datagram: bytes) -> Iterator[KernelEntry]:
         offset += size
 
 
+def set_forwarding(proc: Path, *, is_enabled: bool) -> None:
+    for version in (4, 6):
+        (directory := proc / f"sys/net/ipv{version}/conf/all").mkdir(parents=True, exist_ok=True)
+        (directory / "forwarding").write_text(f"{is_enabled:d}\n")
+
+
 class KernelTable:
     """The kernel's connection table, as the backup daemon changes it. `clock` returns seconds."""
 
@@ -171,6 +177,7 @@ class FakeKernel:
         self._master.connect((_GROUP, self.ipvs.master_port))
         (proc / "sys/net/ipv4/vs").mkdir(parents=True)
         (proc / "net").mkdir()
+        set_forwarding(proc, is_enabled=True)
         (proc / "net/udp").symlink_to("/proc/net/udp")
         for name, value in _SYSCTLS.items():
             self.set_sysctl(name, value)

@@ -13,11 +13,15 @@ from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, pars
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
+from rocinante.agents.ipvs.data_plane import IpvsDataPlane
 from rocinante.agents.ipvs.host import DirectorHost
+from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.agents.ipvs.services import BalancerLink
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.errors import Unavailable
 from rocinante.formats.backends import ServiceStatus
 from tests.support.gateway_plans import plan_service
+from tests.support.ipvs_kernel import set_forwarding
 
 ADDRESSES = ("192.0.2.1", "10.255.0.1", "10.255.0.2")
 LISTEN, OWN, OTHER = map(parse_return_address, ADDRESSES)
@@ -60,11 +64,19 @@ class Host:
 
 
 class Director(Host):
+    real_server = "CB007115:0050 Masq"
+    """As /proc/net/ip_vs shows it."""
+
     def _create_host(self):
-        return DirectorHost()
+        self._proc = self.control.with_name("proc")
+        (self._proc / "net").mkdir(parents=True, exist_ok=True)
+        self._plane = IpvsDataPlane(IpvsKernel(self._proc), self._proc, BalancerLink())
+        return DirectorHost(self._plane)
 
     def _observe(self):
-        pass
+        set_forwarding(self._proc, is_enabled=self.is_forwarding)
+        (self._proc / "net/ip_vs").write_text(f"\n\n\nTCP C0000201:0050 wlc\n  -> {self.real_server} 1 0 0\n")
+        self._plane.has_rules()
 
 
 @dataclass

@@ -146,9 +146,9 @@ def check_sysctls() -> list[str]:
     return [text for (name, value), text in _SYSCTL_WARNINGS.items() if _read_sysctl(name) == value]
 
 
-def is_forwarding_enabled(ip_version: int) -> bool:
+def is_forwarding_enabled(ip_version: int, net: Path = _SYSCTL_DIR.parent) -> bool:
     """Returns whether the host may forward packets. IPv4 has a switch for each interface, and IPv6 a global one."""
-    switches = _SYSCTL_DIR.parent.glob("ipv4/conf/*/forwarding" if ip_version == 4 else "ipv6/conf/all/forwarding")
+    switches = net.glob("ipv4/conf/*/forwarding" if ip_version == 4 else "ipv6/conf/all/forwarding")
     for path in switches:
         with suppress(OSError):  # the interface was just removed
             if path.read_text().strip() != "0":

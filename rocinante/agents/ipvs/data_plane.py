@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
+from rocinante.agents.balancer.forwarding import check_forwarding
+from rocinante.agents.balancer.serving import UNKNOWN, Outcome
+from rocinante.agents.conntrack.sysctl import is_forwarding_enabled
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ipvs import constants, server_plan
-from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.agents.ipvs.kernel_state import IpvsKernel, is_local_address
 from rocinante.agents.ipvs.server_counts import ServerCounter, count_open
 from rocinante.agents.ipvs.server_plan import ServerSetting
-from rocinante.agents.ipvs.services import BalancerLink, RealServer
+from rocinante.agents.ipvs.services import BalancerLink, RealServer, Services
+from rocinante.agents.ipvs.sync_protocol import METHOD_NAT
 from rocinante.agents.ipvs.track_files import TrackFiles
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import ServiceConfig
@@ -33,6 +39,8 @@ class IpvsDataPlane:
         self._settings: dict[RealServer, ServerSetting] = {}
         self._counter = ServerCounter()
         self._cut_count = 0
+        self.forwarding = UNKNOWN
+        """Whether the kernel can forward to its real servers, as of its last inspection. Any thread may read it."""
         try:  # keepalived ignores the track files of a directory that is missing when it starts
             self._files.directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -42,6 +50,7 @@ class IpvsDataPlane:
         return server_plan.explain_unsupported(config)
 
     def has_rules(self) -> bool:
+        self._inspect_services()
         return bool(self._files.list_stems())
 
     def apply(self, plan: Plan) -> None:
@@ -68,8 +77,24 @@ class IpvsDataPlane:
     def is_intact(self) -> bool:
         return not any(self._list_problems())
 
+    def _inspect_services(self) -> Services:
+        """Reads the services, and updates `forwarding`. Only NAT needs it, because the responses pass the director."""
+        services = self._kernel.read_services()
+        nat_servers = {
+            address
+            for servers in services.methods.values()
+            for (address, _), method in servers.items()
+            if method == METHOD_NAT
+        }
+        is_enabled = partial(is_forwarding_enabled, net=self._kernel.proc / "sys/net")
+        finding = check_forwarding(nat_servers, is_enabled)
+        if finding.outcome is Outcome.FAILED:  # the lookups are too slow for every inspection of a large table
+            finding = check_forwarding(filterfalse(is_local_address, nat_servers), is_enabled)
+        self.forwarding = finding
+        return services
+
     def _list_problems(self) -> Iterator[str]:
-        for difference in server_plan.list_differences(self._plan, self._settings, self._kernel.read_services()):
+        for difference in server_plan.list_differences(self._plan, self._settings, self._inspect_services()):
             yield f"keepalived does not follow the services ({difference}): {_KEEPALIVED_HINT}"
         for name, value, effect in self._kernel.find_wrong_balancing_sysctls():
             yield f"{effect}: run `sysctl net.ipv4.vs.{name}={value}`"

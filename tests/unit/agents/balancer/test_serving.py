@@ -15,6 +15,7 @@ KINDS = [Gateway, RoutedGateway, Director]
 SITUATIONS = {
     "healthy": ({}, ServingState.PREFERRED),
     "tests are pending": ({"backend_path": UNKNOWN}, ServingState.PREFERRED),
+    "forwarding is disabled": ({"is_forwarding": False}, ServingState.FORWARDING_DISABLED),
     "no rules": ({"has_rules": False}, ServingState.NO_RULES),
     "only this host reaches no backend": ({"backend_path": DISPUTED}, ServingState.BACKENDS_UNREACHABLE),
     "isolated": ({"backend_path": ISOLATED}, ServingState.BACKENDS_UNREACHABLE),
@@ -74,6 +75,23 @@ def test_host_that_has_not_been_tested_since_its_boot_has_no_fault_and_no_route(
     assert host.serving.state is ServingState.STARTING
     assert host.passes_keepalived_script
     assert not host.serving.routes
+
+
+@pytest.mark.parametrize(
+    ("real_server", "can_serve"),
+    [
+        ("CB007115:0050 Masq", False),
+        ("CB007115:0050 Route", True),
+        ("CB007115:0050 Tunnel", True),
+        ("7F000001:0050 Masq", True),
+    ],
+)
+def test_director_needs_forwarding_only_for_nat_to_another_host(tmp_path, real_server, can_serve):
+    host = Director(tmp_path)
+    host.real_server = real_server
+    host.is_forwarding = False
+    host.run()
+    assert host.passes_keepalived_script == can_serve
 
 
 def test_gateway_without_forwarding_withdraws_its_routes(tmp_path):

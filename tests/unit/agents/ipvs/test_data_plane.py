@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.balancer.serving import Outcome
 from rocinante.agents.ipvs import constants, data_plane
 from rocinante.agents.ipvs.constants import ForwardingMethod
 from rocinante.agents.ipvs.data_plane import IpvsDataPlane
@@ -22,6 +23,7 @@ from rocinante.backends.settings import BackendConfig, BackendName, Protocol, Se
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 from tests.support.ipvs_keepalived import format_kernel_services
+from tests.support.ipvs_kernel import set_forwarding
 
 A, B, C = (Backend(f"10.1.0.2{number}", 8080) for number in (1, 2, 3))
 A6 = Backend("2001:db8:1::21", 8080)
@@ -99,6 +101,14 @@ def test_plans_set_weights_and_remove_ending_servers(host: Host) -> None:
         assert host.plane.is_intact()
         assert host.read_weights() == weights
     assert host.plane.has_rules()
+
+
+def test_loss_of_forwarding_is_noticed_after_the_plan_was_applied(host: Host) -> None:
+    host.plane.apply(SERVING)
+    for is_enabled, outcome in ((True, Outcome.PASSED), (False, Outcome.FAILED)):
+        set_forwarding(host.directory, is_enabled=is_enabled)
+        assert host.plane.is_intact()
+        assert host.plane.forwarding.outcome is outcome
 
 
 def test_frontend_uses_backends_of_its_family(host: Host) -> None:
