@@ -20,6 +20,7 @@ What a node decides:
 
     index, status        what all balancers report about each backend
     hosts                the processes of each host, across all services
+    return_addresses     those of a service's gateways
     due_queue            finds the reports that have aged, without a scan
     verdict_planner      the records that a leader writes
     upkeep               when a balancer or datacenter is no longer waited for

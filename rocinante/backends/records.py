@@ -131,6 +131,8 @@ class BalancerReport(NamedTuple):
     """These three are from `BalancerIdentity`."""
     service_count: int = 0
     """The number of services of its process, or 0 if that is not known."""
+    used_return_addresses: tuple[str, ...] = ()
+    """The return addresses of other gateways that its flows have. They stay known after their owner has retired."""
 
     @property
     def silent_after_ms(self) -> int:
@@ -281,7 +283,8 @@ def decode_report(data: bytes) -> BalancerReport | None:
     if not message.instance:
         return None
     header = {name: getattr(message, name) for name in _HEADER_FIELDS}
-    header |= {name: tuple(header[name]) for name in ("cookie_scopes", "return_addresses", "host_marks")}
+    repeated = ("cookie_scopes", "return_addresses", "used_return_addresses", "host_marks")
+    header |= {name: tuple(header[name]) for name in repeated}
     for name in _HEADER_FIELDS:
         message.ClearField(name)
     return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)

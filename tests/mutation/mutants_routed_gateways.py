@@ -180,4 +180,11 @@ ROUTED_GATEWAYS: Final = (
         "if True",
         "balancer/test_serving.py::test_director_needs_forwarding_only_for_nat_to_another_host",
     ),
+    _mutant(
+        "a new gateway does not learn a retired one's return address",
+        "gateway/upkeep",
+        "self._plane.used_return_addresses or ()",
+        "()",
+        "gateway/test_upkeep.py::test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it",
+    ),
 )

@@ -50,6 +50,8 @@ class BalancerOptions:
     control: Path | None = None
     """The agent's control socket, next to which the fault file is kept."""
     return_addresses: tuple[str, ...] = ()
+    list_used_return_addresses: Callable[[], tuple[str, ...]] = tuple
+    """Returns those of other gateways that flows have. Must not block."""
     uses_last_valid: bool = False
 
 
@@ -183,6 +185,7 @@ class BalancerRunner:
                 await self._runtime.maintain(list(self._services.values()))
                 pools = (service.pool for name, service in self._services.items() if name in self.configs)
                 self._backend_path = self._reachability.check_path(pools, time.monotonic())
+                self._update_used_return_addresses()
                 self._update_serving()
                 self._update_metrics()
 
@@ -270,6 +273,13 @@ class BalancerRunner:
         await service.store.flush()
         await self._runtime.close_service(service, is_serving=is_serving)
         del self._services[name], self._rules[name]
+
+    def _update_used_return_addresses(self) -> None:
+        addresses = self._options.list_used_return_addresses()
+        for name, rules in self._rules.items():
+            if rules.used_return_addresses != addresses:
+                rules.used_return_addresses = addresses
+                self._services[name].monitor.status.publish()
 
     def _update_serving(self) -> None:
         previous_fault = self._fault

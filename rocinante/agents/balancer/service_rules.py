@@ -22,6 +22,7 @@ class ServiceRules:
     ) -> None:
         self.kind = kind
         self.return_addresses = return_addresses
+        self.used_return_addresses: tuple[str, ...] = ()
         self._on_change = on_change
         self.planner = ServicePlanner(config)
         self.plan = ServicePlan(config, {})

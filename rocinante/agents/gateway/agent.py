@@ -81,6 +81,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             uses_last_valid=options.uses_last_valid,
             control=options.control,
             return_addresses=tuple(sorted(map(format_address, own))),
+            list_used_return_addresses=self._upkeep.list_used_addresses,
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 

@@ -17,6 +17,7 @@ from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.strays import StrayTracker, check_links, decode_stray
 from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
+from rocinante.flows import format_address
 from rocinante.formats.backends import ServiceStatus
 from rocinante.formats.datacenter_links import LinkView
 
@@ -81,6 +82,12 @@ class GatewayUpkeep:
             self.problem = ""
         except (DataPlaneError, OSError) as error:
             self.problem = f"cannot maintain the return paths or reset stray connections: {error}"
+
+    def list_used_addresses(self) -> tuple[str, ...]:
+        """Returns the other return addresses that flows have, for this gateway's reports. A new gateway thus learns
+        the address of one that has retired. Thread-safe."""
+        used = self._addresses.others.intersection(self._plane.used_return_addresses or ())
+        return tuple(sorted(map(format_address, used)))
 
     def _learn_addresses(self, plan: Plan) -> None:
         """Reads one service per round, because gateways normally have the same services."""

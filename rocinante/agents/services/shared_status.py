@@ -36,6 +36,7 @@ class KernelRules(Protocol):
 
     kind: str
     return_addresses: tuple[str, ...]
+    used_return_addresses: tuple[str, ...]
 
     def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
         """Notes that the pool may have changed."""
@@ -188,6 +189,7 @@ class SharedStatus:
             has_failover=config.has_failover,
             cookie_scopes=self.cookie_scopes.own,
             return_addresses=self._rules.return_addresses if self._rules else (),
+            used_return_addresses=self._rules.used_return_addresses if self._rules else (),
             forget_after_s=config.forget_after_s,
             service_count=self.service_count if is_in_effect else 0,  # older rules may have other services
             due_s=find_report_due_s(self._pool, now_s),

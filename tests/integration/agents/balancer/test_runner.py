@@ -47,6 +47,7 @@ class Gateway:
         self.endpoints = endpoints
         self.plane = FakePlane()
         self.runner = None
+        self.return_addresses = self.used_return_addresses = ()
 
     def write(self, backends, name="web", **settings):
         check = {"interval": "100ms", "timeout": "30s"}
@@ -56,7 +57,15 @@ class Gateway:
 
     def create_runner(self, startup_wait_s=TIMEOUT_S):
         path = self.directory
-        options = BalancerOptions(path / "services.yaml", CONNTRACK_AGENT, path.name, path, startup_wait_s)
+        options = BalancerOptions(
+            path / "services.yaml",
+            CONNTRACK_AGENT,
+            path.name,
+            path,
+            startup_wait_s,
+            return_addresses=self.return_addresses,
+            list_used_return_addresses=lambda: self.used_return_addresses,
+        )
         self.runner = BalancerRunner(self.plane, FakeHost(), options, lambda: Client(self.endpoints), print)
         return self.runner
 
@@ -108,6 +117,16 @@ def site(tmp_path, cluster, monkeypatch):
         site.client.flows.delete_where(everything=True)
         site.client.flows.delete_where(zone=SESSION_ZONE)
         yield site
+
+
+def test_cluster_lists_a_return_address_while_a_gateway_has_or_uses_it(site):
+    gateway = site.add_gateway("one", [site.start_backend()])
+    gateway.return_addresses = ("10.255.0.1",)
+    gateway.start()
+    for used in (("10.255.0.2",), ()):
+        gateway.used_return_addresses = used
+        expected = [("10.255.0.1", *used)]
+        gateway.wait(lambda: [item.return_addresses for item in site.client.backends.list("web")] == expected)  # noqa: B023
 
 
 def test_drain_waits_for_flows_and_for_a_stopped_agent(site):

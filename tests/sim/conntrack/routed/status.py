@@ -10,6 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from rocinante.backends.index import ServiceIndex, StatusIndex
+from rocinante.backends.return_addresses import list_return_addresses
 from rocinante.backends.status import describe_backends
 from rocinante.backends.verdict_planner import VerdictPlanner
 from rocinante.backends.view import StatusRecord, StatusRecords
@@ -69,9 +70,8 @@ class StatusCluster(LinkedCluster):
             return []
         if self._statuses.get(name, (None,))[0] != (version := (service.revision, service.record_count)):
             backends = tuple(describe_backends(service, self.name, self.now_ms()))
-            addresses = {address for item in service.balancers.values() for address in item.report.return_addresses}
             status = ServiceStatus(
-                name, len(service.balancers), (), backends, return_addresses=tuple(sorted(addresses))
+                name, len(service.balancers), (), backends, return_addresses=list_return_addresses(service)
             )
             self._statuses[name] = version, status
         return [self._statuses[name][1]]

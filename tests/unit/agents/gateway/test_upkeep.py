@@ -21,6 +21,19 @@ def test_first_rules_of_a_new_process_have_the_known_return_addresses(tmp_path):
     assert host.return_paths.others == {OTHER}
 
 
+def test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it(tmp_path):
+    (tmp_path / "new").mkdir()
+    old, new = RoutedGateway(tmp_path), RoutedGateway(tmp_path / "new")
+    old.run()
+    for used, metric in (({OWN, OTHER}, 3), ({OWN}, None)):
+        old.used_return_addresses = frozenset(used)
+        for _ in range(3):
+            old.reported = new.reported = old.upkeep.list_used_addresses() + new.upkeep.list_used_addresses()
+            old.run()
+            new.run()
+        assert old.metrics == new.metrics == [1, 1, metric]
+
+
 @pytest.mark.parametrize("kind", [Gateway, RoutedGateway])
 @pytest.mark.parametrize(
     ("changes", "has_all_flows"),
