@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from rocinante.backends.index import ServiceIndex
 
 
@@ -11,3 +13,10 @@ def list_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
     return tuple(
         sorted({item for report in reports for item in report.return_addresses + report.used_return_addresses})
     )
+
+
+def list_shared_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
+    """Returns those that several running gateways have. A replacement may reuse the address of an absent host."""
+    running = [balancer.report for balancer in service.balancers.values() if not balancer.is_inactive]
+    owners = Counter(item for report in running for item in report.return_addresses)
+    return tuple(sorted(address for address, count in owners.items() if count > 1))

@@ -126,6 +126,9 @@ class ServiceStatus:
     ] = ()
     return_addresses: Annotated[tuple[str, ...], "The source addresses that its gateways give their flows"] = ()
     absent: Annotated[tuple[str, ...], "The silent and stopped balancers, for which every drain will wait"] = ()
+    shared_return_addresses: Annotated[
+        tuple[str, ...], "Those that several running gateways have, as a VRRP pair does"
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)

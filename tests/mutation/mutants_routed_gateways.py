@@ -187,4 +187,18 @@ ROUTED_GATEWAYS: Final = (
         "()",
         "gateway/test_upkeep.py::test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it",
     ),
+    _mutant(
+        "a duplicate return address is reported as a missing route",
+        "gateway/upkeep",
+        "duplicates = self._find_duplicates()",
+        "duplicates = ()",
+        "gateway/test_upkeep.py::test_duplicate_return_address_is_named_until_it_has_been_changed",
+    ),
+    _mutant(
+        "the return address of a VRRP pair is reported as a duplicate",
+        "gateway/upkeep",
+        "if self._host.is_vrrp_member",
+        "if False",
+        "gateway/test_upkeep.py::test_duplicate_return_address_is_named_until_it_has_been_changed",
+    ),
 )

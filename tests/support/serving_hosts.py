@@ -97,6 +97,7 @@ class Gateway(Host):
         self.replication = FakeReplication()
         self.reaches_cluster = True
         self.reported = ADDRESSES[1:]
+        self.shared = ()
         self.links = []
         self.strays = []
         self.resets = []
@@ -139,7 +140,7 @@ class Gateway(Host):
 
     def read_service(self, name):
         self._check_cluster()
-        return [ServiceStatus(name, 1, (), (), return_addresses=self.reported)]
+        return [ServiceStatus(name, 1, (), (), return_addresses=self.reported, shared_return_addresses=self.shared)]
 
     def list_links(self):
         self._check_cluster()

@@ -70,6 +70,7 @@ class GatewayHost:
         self._copies = self._announcements.copies
         self._observed_s = self._announcements.observed_s
         self._takeovers = 0
+        self.is_vrrp_member = is_vrrp_member
         self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=is_vrrp_member)
         self.serving = AFTER_BOOT
         """The last decision."""

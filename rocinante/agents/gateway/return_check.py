@@ -9,7 +9,7 @@ import errno
 import select
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
@@ -62,11 +62,22 @@ class ReturnPathCheck:
         self._contact = contact
         self._failures: dict[Backend, int | None] = {}
         """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
-        self.problem = "the route of the return address has not been tested yet"
+        self.duplicates: Sequence[str] = ()
+        """The own addresses that another gateway also has. The tests then fail at random."""
+        self._problem = "the route of the return address has not been tested yet"
         self.finding = UNKNOWN if self._own else PASSED
         """It fails if no backend's responses arrive."""
         self.has_just_failed = False
         """Whether none arrived in the last round, which is the first sign that the routes have been withdrawn."""
+
+    @property
+    def problem(self) -> str:
+        for address in self.duplicates:
+            return (
+                f"another gateway also has the return address {address}, so responses reach the wrong one: "
+                "give each gateway its own --return-address"
+            )
+        return self._problem
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
@@ -82,10 +93,10 @@ class ReturnPathCheck:
         failed = [backend for backend, count in failures.items() if count and count >= constants.RETURN_TEST_FAILURES]
         has_passed = 0 in failures.values()
         if failed:
-            self.problem = self._describe_failure(min(failed, key=str))
+            self._problem = self._describe_failure(min(failed, key=str))
             self.finding = PASSED if has_passed else Finding.failed(self.problem)
         elif has_passed or not any(failures.values()):
-            self.problem = ""
+            self._problem = ""
             self.finding = PASSED
 
     def _list_requests(self, plan: Plan) -> Requests:

@@ -64,8 +64,8 @@ class GatewayUpkeep:
         self._addresses = addresses
         self._return_check = return_check
         self._queries = queries
-        self._reported: dict[str, tuple[str, ...]] = {}
-        """The return addresses of each service. The one whose turn is next comes first."""
+        self._reported: dict[str, ServiceStatus] = {}
+        """The last status of each service. The one whose turn is next comes first."""
         self._strays = StrayTracker()
         self.problem = ""
         if addresses.own:
@@ -76,6 +76,7 @@ class GatewayUpkeep:
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan)
                 self._update_return_paths()
+                self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
                 self._return_check.run_round({} if self._gateway.is_standby else plan)
             self._reset_lost_strays(now_s)
@@ -94,12 +95,21 @@ class GatewayUpkeep:
         reported = self._reported = {name: found for name, found in self._reported.items() if name in plan}
         if (name := next(iter(sorted(plan.keys() - reported.keys()) or reported), None)) is None:
             return
-        reported[name] = reported.pop(name, ())
+        reported[name] = reported.pop(name, ServiceStatus(name, 0, (), ()))
         with suppress(RocinanteError):  # the services report an outage or a missing permission
             for service in self._queries.read_service(name):
-                reported[name] = service.return_addresses
+                reported[name] = service
                 used = self._plane.used_return_addresses if len(reported) == len(plan) else None
-                self._addresses.update((address for found in reported.values() for address in found), used)
+                self._addresses.update(
+                    (address for found in reported.values() for address in found.return_addresses), used
+                )
+
+    def _find_duplicates(self) -> list[str]:
+        """Returns the own return addresses that another gateway also has. Only a VRRP pair may share one."""
+        shared = {address for service in self._reported.values() for address in service.shared_return_addresses}
+        return (
+            [] if self._host.is_vrrp_member else sorted(shared.intersection(map(format_address, self._addresses.own)))
+        )
 
     def _update_return_paths(self) -> None:
         others = self._addresses.others

@@ -12,7 +12,7 @@ from rocinante.backends.drains import abridge, add_deadline_result, find_remaini
 from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence, list_absent
 from rocinante.backends.index import ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
-from rocinante.backends.return_addresses import list_return_addresses
+from rocinante.backends.return_addresses import list_return_addresses, list_shared_return_addresses
 from rocinante.backends.status import add_deadline_warning, describe_backends, explain_stranding
 from rocinante.backends.upkeep import list_forgettable
 from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
@@ -264,6 +264,7 @@ class BackendDirectory:
             unconfirmed=abridge(evidence.list_unconfirmed()),
             warnings=abridge(evidence.list_warnings()),
             return_addresses=list_return_addresses(service),
+            shared_return_addresses=list_shared_return_addresses(service),
             excluded=tuple(evidence.list_excluded()),
         )
         results = (add_deadline_result(_with_readiness(item, evidence), status, node.now_ms) for item in backends)

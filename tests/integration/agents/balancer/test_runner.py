@@ -129,6 +129,20 @@ def test_cluster_lists_a_return_address_while_a_gateway_has_or_uses_it(site):
         gateway.wait(lambda: [item.return_addresses for item in site.client.backends.list("web")] == expected)  # noqa: B023
 
 
+def test_return_address_is_shared_only_while_both_gateways_run(site):
+    def list_shared():
+        return [address for item in site.client.backends.list("web") for address in item.shared_return_addresses]
+
+    backends = [site.start_backend()]
+    first, second = (site.add_gateway(name, backends) for name in ("one", "two"))
+    for gateway in (first, second):
+        gateway.return_addresses = ("10.255.0.1",)
+        gateway.start()
+    first.wait(lambda: list_shared() == ["10.255.0.1"])
+    second.stop()
+    first.wait(lambda: not list_shared())
+
+
 def test_drain_waits_for_flows_and_for_a_stopped_agent(site):
     old, new = site.start_backend(), site.start_backend()
     gateway = site.add_gateway("one", [old, new])

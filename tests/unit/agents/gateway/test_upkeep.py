@@ -6,7 +6,7 @@ import pytest
 
 from rocinante.agents.balancer.reachability import DISPUTED
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from tests.support.serving_hosts import LISTEN, OTHER, OWN, Gateway, RoutedGateway
+from tests.support.serving_hosts import LISTEN, OTHER, OWN, Gateway, RoutedGateway, RoutedPairMember
 
 STRAY = bytes((203, 0, 113, 1, 0x30, 0x39, 0, 0)) + LISTEN + bytes((0, 80, 0, 0))
 LIVE = LinkView("dc2", "dc2", LinkState.LIVE)
@@ -32,6 +32,28 @@ def test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it(tmp_pa
             old.run()
             new.run()
         assert old.metrics == new.metrics == [1, 1, metric]
+
+
+@pytest.mark.parametrize(
+    ("kind", "shared", "is_named"),
+    [
+        (RoutedGateway, "10.255.0.1", True),
+        (RoutedGateway, "10.255.0.2", False),
+        (RoutedPairMember, "10.255.0.1", False),
+    ],
+)
+def test_duplicate_return_address_is_named_until_it_has_been_changed(tmp_path, kind, shared, is_named):
+    host = kind(tmp_path)
+    host.shared = (shared,)
+    for gets_responses in (True, False):
+        host.gets_responses = gets_responses
+        host.run()
+        assert ("another gateway also has the return address 10.255.0.1" in host.return_check.problem) == is_named
+    assert ("another gateway" in host.serving.reason) == is_named
+    host.shared = ()
+    host.gets_responses = True
+    host.run()
+    assert not host.return_check.problem
 
 
 @pytest.mark.parametrize("kind", [Gateway, RoutedGateway])
