@@ -201,4 +201,25 @@ ROUTED_GATEWAYS: Final = (
         "if False",
         "gateway/test_upkeep.py::test_duplicate_return_address_is_named_until_it_has_been_changed",
     ),
+    _mutant(
+        "the return check opens empty connections",
+        "gateway/return_check",
+        "prepare_half_open(sock)",
+        "pass",
+        "gateway/test_return_paths.py::test_return_checks_do_not_reach_the_application",
+    ),
+    _mutant(
+        "a late return check completes its handshake",
+        "gateway/return_rules",
+        '"tests": tests',
+        '"tests": ()',
+        "gateway/test_return_paths.py::test_rules_keep_a_late_return_check_from_completing_its_handshake",
+    ),
+    _mutant(
+        "a TCP check opens empty connections",
+        "services/health_check",
+        "prepare_half_open(connection)",
+        "pass",
+        "affinity/test_health_check.py::test_tcp_checks_do_not_reach_the_application",
+    ),
 )

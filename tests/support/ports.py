@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import select
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -84,3 +85,12 @@ def refused_endpoint() -> Iterator[str]:
     with socket.socket() as bound_socket:
         bound_socket.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{bound_socket.getsockname()[1]}"
+
+
+def count_waiting_connections(listener: socket.socket) -> int:
+    """Accepts and closes the connections in a listener's queue, and returns their number."""
+    count = 0
+    while select.select([listener], [], [], 0)[0]:
+        listener.accept()[0].close()
+        count += 1
+    return count

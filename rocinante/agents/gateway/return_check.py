@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.return_rules import TEST_PRIORITY
+from rocinante.agents.half_open import prepare_half_open
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend, format_address
 
@@ -35,6 +36,8 @@ def contact_backends(requests: Requests) -> dict[Backend, bool]:
                 for priority in (TEST_PRIORITY, 0):
                     sock = stack.enter_context(socket.socket(family, kind | socket.SOCK_NONBLOCK))
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, priority)
+                    if not datagram:
+                        prepare_half_open(sock)
                     with suppress(BlockingIOError):
                         sock.connect((backend.host, backend.port))
                     if datagram:
@@ -47,6 +50,7 @@ def contact_backends(requests: Requests) -> dict[Backend, bool]:
                 poller.unregister(descriptor)
                 sock, backend, is_translated = pending.pop(descriptor)
                 error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                sock.close()  # before the kernel completes the handshake
                 if not error or (error == errno.ECONNREFUSED and not requests[backend]):
                     results[backend] = results.get(backend, False) or is_translated
     return results

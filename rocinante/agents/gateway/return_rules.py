@@ -18,6 +18,7 @@ from rocinante.flows import Backend, format_address
 
 TEST_PRIORITY: Final = 0x526F6369
 """The SO_PRIORITY of the agent's own sockets that get the return address. A mark could match a routing rule."""
+_TEST_MATCH: Final = f"meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x}"
 _HEADERS: Final = {4: "ip", 16: "ip6"}
 _ICMP_ERROR_DESTINATIONS: Final = {
     4: "icmp type destination-unreachable @th,192,32",
@@ -48,7 +49,9 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
             transit.append(f"iif != lo {header} saddr {addresses} drop")
             returns.append(f"ct state invalid,new {header} daddr {addresses} drop")  # the router would send it back
     sources = tuple(rule for address in sorted(paths.own) for rule in _build_source_rules(plan, address))
-    return {"sources": sources, "transit": tuple(transit), "returns": tuple(returns)}
+    # Even a stalled agent must not complete a test's handshake, because the clients share its address (half_open.py).
+    tests = (f"{_TEST_MATCH} tcp flags & (syn | rst) == 0 drop",)
+    return {"sources": sources, "transit": tuple(transit), "returns": tuple(returns), "tests": tests}
 
 
 def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
@@ -57,7 +60,7 @@ def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
     frontends = [frontend for service in plan.values() for frontend in service.config.frontends]
     for protocol in (Protocol.TCP, Protocol.UDP):
         match = f"meta nfproto ipv{4 if len(address) == 4 else 6} meta l4proto {protocol}"
-        yield f"{match} meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x} {translation}"
+        yield f"{match} {_TEST_MATCH} {translation}"
         for item in frontends:  # nft 1.0.6 lists a set of original ports in a form that it cannot load
             if item.protocol is protocol and len(item.address.address) == len(address):
                 original = f"ct original {header} daddr {item.address.host} ct original proto-dst {item.address.port}"

@@ -7,7 +7,7 @@
 | extra4_NAME, extra6_NAME | does the same for the extra ports, and keeps the port |
 | prerouting, strays | handles the TCP packets that belong to no connection |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
-| sources, transit, returns | only with a return address (return_rules.py) |
+| sources, transit, returns, tests | only with a return address (return_rules.py) |
 
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
 respond with a reset. It is recorded for strays.py. Only the packets of a connection that was cut get a reset."""
@@ -36,6 +36,7 @@ _HOOKS: Final = {
     "output": "type filter hook output priority raw - 1",
     "sources": "type nat hook postrouting priority srcnat - 1",
     "transit": "type filter hook prerouting priority raw - 1",
+    "tests": "type filter hook output priority raw - 1",
     "returns": "type filter hook prerouting priority dstnat + 1",
 }
 _CONNECTION_SETS: Final = {

@@ -17,6 +17,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from rocinante.agents.half_open import prepare_half_open
 from rocinante.agents.services import constants
 from rocinante.agents.services.backend_tls import describe_tls_error
 from rocinante.agents.services.check_http2 import Http2Check
@@ -122,6 +123,8 @@ async def check_backend(
         kind = socket.SOCK_DGRAM if check.protocol is Protocol.UDP else socket.SOCK_STREAM
         connection = socket.socket(socket.AF_INET6 if ":" in backend.host else socket.AF_INET, kind)
         with exclude_socket(connection), connection:
+            if check.only_connects:
+                prepare_half_open(connection)
             await _connect(connection, (backend.host, check.port or backend.port), check.timeout_s)
             if check.only_connects:
                 return PASSED

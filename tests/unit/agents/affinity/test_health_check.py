@@ -16,7 +16,7 @@ from rocinante.backends.settings import HealthCheckConfig
 from rocinante.flows import Backend
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
-from tests.support.ports import refused_endpoint
+from tests.support.ports import count_waiting_connections, refused_endpoint
 from tests.unit.agents.affinity.pools import Host
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
@@ -59,6 +59,13 @@ async def test_http_check_reads_the_final_status(listener, response, cause):
     with await receive_request(listener) as connection:
         await asyncio.get_running_loop().sock_sendall(connection, response)
     assert await check == (CheckResult(CheckOutcome.UNHEALTHY, cause) if cause else PASSED)
+
+
+@on_event_loop
+async def test_tcp_checks_do_not_reach_the_application(listener):
+    for _ in range(20):
+        assert await check_backend(Backend(*listener.getsockname()), HealthCheckConfig(timeout_s=TIMEOUT_S)) == PASSED
+    assert count_waiting_connections(listener) < 10  # a stall of 200 ms lets one through
 
 
 @on_event_loop

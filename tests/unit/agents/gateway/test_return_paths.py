@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from rocinante.agents.balancer.serving import Outcome
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
-from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.return_check import ReturnPathCheck, contact_backends
 from rocinante.agents.gateway.return_rules import ReturnPaths, build_return_chains
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.cli.main import run
+from rocinante.flows import Backend
 from tests.support.gateway_plans import plan_service
+from tests.support.ports import count_waiting_connections
 
 OWN, OTHER = map(parse_return_address, ("10.255.0.1", "10.255.0.2"))
 
@@ -46,6 +50,20 @@ def test_route_is_broken_only_if_a_live_backend_fails_and_none_passes(results, i
         check.run_round({"db": service})
     assert check.finding.outcome is (Outcome.FAILED if is_broken else Outcome.PASSED)
     assert ("add a route for 10.255.0.1" in check.problem) == bool(check.problem) == is_named
+
+
+@pytest.mark.root
+def test_return_checks_do_not_reach_the_application():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        backend = Backend(*listener.getsockname())
+        for _ in range(20):
+            assert contact_backends({backend: b""}) == {backend: True}
+        assert count_waiting_connections(listener) < 10  # a stall of 200 ms lets two through
+
+
+def test_rules_keep_a_late_return_check_from_completing_its_handshake():
+    chains = build_return_chains({}, ReturnPaths(frozenset({OWN})))
+    assert chains["tests"] == ("meta priority 526f:6369 tcp flags & (syn | rst) == 0 drop",)
 
 
 @pytest.mark.parametrize("interfaces", [frozenset(), frozenset({7})])
