@@ -222,4 +222,18 @@ ROUTED_GATEWAYS: Final = (
         "pass",
         "affinity/test_health_check.py::test_tcp_checks_do_not_reach_the_application",
     ),
+    _mutant(
+        "a return address keeps the clients' ports",
+        "gateway/return_rules",
+        " fully-random",
+        "",
+        "gateway/test_return_paths.py::test_ports_are_random_and_the_alarm_precedes_the_first_failures",
+    ),
+    _mutant(
+        "the alarm for a return address's ports follows the first failures",
+        "gateway/constants",
+        "50_000",
+        "58_000",
+        "gateway/test_return_paths.py::test_ports_are_random_and_the_alarm_precedes_the_first_failures",
+    ),
 )

@@ -43,9 +43,9 @@ UPKEEP_TIMEOUT_S: Final = 1.0
 RETURN_ADDRESSES_MAX: Final = 256
 RETURN_PORTS: Final = range(1_024, 65_536)
 """The source ports of a return address. Without a range, clients with a low port would share a few hundred."""
-RETURN_PORTS_USED_MAX: Final = 58_000
+RETURN_PORTS_USED_MAX: Final = 50_000
 """Number of them in use for one backend at which they count as exhausted. The kernel tries only some ports for a new
-flow, so it fails before all are taken."""
+flow, so it begins to fail at about 55,000."""
 RETURN_TEST_BACKENDS: Final = 8
 """Number of backends whose return path is tested in one round."""
 RETURN_TEST_FAILURES: Final = 3

@@ -56,7 +56,8 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
 
 def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
     header = _HEADERS[len(address)]
-    translation = f"snat {header} to {Backend(address, RETURN_PORTS[0])}-{RETURN_PORTS[-1]}"
+    # By default, the kernel keeps the client's port or tries those after it, and so fails while many are free.
+    translation = f"snat {header} to {Backend(address, RETURN_PORTS[0])}-{RETURN_PORTS[-1]} fully-random"
     frontends = [frontend for service in plan.values() for frontend in service.config.frontends]
     for protocol in (Protocol.TCP, Protocol.UDP):
         match = f"meta nfproto ipv{4 if len(address) == 4 else 6} meta l4proto {protocol}"

@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from rocinante.agents.balancer.serving import Outcome
+from rocinante.agents.gateway.constants import RETURN_PORTS, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
 from rocinante.agents.gateway.return_check import ReturnPathCheck, contact_backends
 from rocinante.agents.gateway.return_rules import ReturnPaths, build_return_chains
@@ -64,6 +65,14 @@ def test_return_checks_do_not_reach_the_application():
 def test_rules_keep_a_late_return_check_from_completing_its_handshake():
     chains = build_return_chains({}, ReturnPaths(frozenset({OWN})))
     assert chains["tests"] == ("meta priority 526f:6369 tcp flags & (syn | rst) == 0 drop",)
+
+
+def test_ports_are_random_and_the_alarm_precedes_the_first_failures():
+    plan = {"db": plan_service("udp", ["192.0.2.1:53"], {"10.0.0.1:53": 1})}
+    rules = build_return_chains(plan, ReturnPaths(frozenset({OWN})))["sources"]
+    assert {rule.partition(" snat ")[2] for rule in rules} == {"ip to 10.255.0.1:1024-65535 fully-random"}
+    # The kernel begins to drop flows when about 85 % are in use.
+    assert RETURN_PORTS_USED_MAX / len(RETURN_PORTS) < 0.8
 
 
 @pytest.mark.parametrize("interfaces", [frozenset(), frozenset({7})])
