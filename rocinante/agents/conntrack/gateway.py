@@ -101,14 +101,11 @@ class Gateway:
         self._read_free_entries = read_free_entries
         saved_state = state_store.load() if state_store is not None else None
         self._ctnetlink, self._deleter = CtnetlinkClient(open_socket, default_timeouts_s), CtnetlinkClient(open_socket)
-        # Half-open connections need not survive a takeover, because the client can repeat the handshake. Active-active
-        # gateways do need them, because each may see only half of a handshake.
+        # Only active-active gateways share half-open connections, because each may see half of a handshake.
         is_active_active = install_mode is InstallMode.ALWAYS
+        port = self._ctnetlink.port
         self._events = ConntrackEventReader(
-            self._ctnetlink.port,
-            half_open=is_active_active,
-            open_socket=open_socket,
-            default_timeouts_s=longest_timeouts_s,
+            port, half_open=is_active_active, open_socket=open_socket, default_timeouts_s=longest_timeouts_s
         )
         self._timeout_refresher = TimeoutRefresher(self._ctnetlink, default_timeouts_s)
         dump = ConntrackTableDumper(open_socket, longest_timeouts_s)

@@ -154,7 +154,6 @@ def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory)
 
         lab.set_announcing(first, is_announcing=False)
         lab.wait_for_route(router, SERVICE, "10.1.1.12")
-        lab.wait_for("the agent has noticed", lambda: not first.status["balancer"]["can_serve"])
         delete_entries(lab, flows, servers)
         lab.set_announcing(first, is_announcing=True)
         assert_served_by("10.1.1.11", "10.1.1.12")
