@@ -141,7 +141,7 @@ ENDS: Final = (
         "conntrack",
         "a new connection inherits the state of an earlier one with the same tuple",
         "found here: the connection expires within two minutes of a takeover",
-        ("agents/conntrack/installer.py", "not is_tuple_reused(value, local_flow.value)", "True"),
+        ("agents/conntrack/installer.py", "not is_tuple_reused(value, flow.value)", "True"),
         script="tests/sim/conntrack/test_vip_failover.py::test_port_reuse_after_close_survives_failover[on-takeover]",
     ),
     agent_mutant(

@@ -128,7 +128,7 @@ class ClusterSync:
             self._local_flows.start_full_sync()
         elif change.kind is EventKind.SYNCED:
             self.is_in_sync = True
-            self._remote_flows.finish_full_sync()
+            self._local_flows.handle_expired_records(self._remote_flows.finish_full_sync())
             self._local_flows.finish_full_sync()
             if has_scanned:
                 self._installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)

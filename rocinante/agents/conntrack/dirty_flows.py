@@ -36,12 +36,25 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
+from rocinante.flows import TcpState
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, read_cut_time_ms, read_last_packet_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
 _CLOCK_TOLERANCE_MS: Final = 1_000
 """Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
+_RECENT_PACKET_MS: Final = 2_000
+"""Age up to which a packet shows that its connection has not been closed through another gateway."""
+
+
+def _is_revived(flow: LocalFlow, remote_value: bytes | None) -> bool:
+    """Returns whether a flow is an open connection that the cluster lacks, or has as closed. This gateway may have
+    missed its end."""
+    if flow.value[STATE_OFFSET] != TcpState.ESTABLISHED:
+        return False
+    if remote_value is not None:
+        return remote_value[STATE_OFFSET] in CLOSED_STATES
+    return flow.confirmed_ms < 0 or flow.written_ms < 0
 
 
 class DirtyFlows:
@@ -380,14 +393,19 @@ class DirtyFlows:
         if only_stored:
             candidates = (flow for flow in candidates if self._has_cluster_record(flow))
         taken = []
+        recent_ms = self.now_ms - _RECENT_PACKET_MS
         for flow in list(islice(candidates, limit)):
             if self._ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
                 continue
             taken.append(flow)
             after_ms = flow.written_ms
-            if self._dirty.pop(flow.key, None) and (remote_value := self._remote_flows.get_live(flow.key)) is not None:
-                flow.value = merge_remote_record(flow.value, remote_value)
-                after_ms = max(after_ms, times_ms(remote_value)[1])
+            if self._dirty.pop(flow.key, None):
+                remote_value = self._remote_flows.get_live(flow.key)
+                if flow.packet_ms < recent_ms and _is_revived(flow, remote_value):
+                    self.flows_to_verify.append(flow)
+                if remote_value is not None:
+                    flow.value = merge_remote_record(flow.value, remote_value)
+                    after_ms = max(after_ms, times_ms(remote_value)[1])
             flow.prepare_write(self.now_ms, after_ms)
         yield from encode_batches(taken)
 

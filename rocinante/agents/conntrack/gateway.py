@@ -500,3 +500,5 @@ class Gateway:
         for key, value in list(self._flow_installer.iter_missing_flows()):
             if saved_state.had_record(key, value, may_be_delayed=self._remote_flows.is_from_other_datacenter(key)):
                 self._local_flows.handle_missing_flow(key, value)
+            else:
+                self._local_flows.verify_if_own(key, value)

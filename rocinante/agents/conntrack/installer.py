@@ -27,6 +27,7 @@ from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS_OFFSET,
     entry_to_record,
     has_newer_seqadj,
+    has_same_nat,
     is_earlier_connection_stage,
     is_tuple_reused,
     record_to_entry,
@@ -212,15 +213,20 @@ class FlowInstaller:
         local_flow = self._local_flows.get(key)
         if local_flow is None or value is None:
             return local_flow
-        if not is_tuple_reused(value, local_flow.value) and local_flow.written_ms != ENDED_REMOTELY:
-            return local_flow
-        # Otherwise its time comes from a scan.
-        is_older = local_flow.epoch != NO_TRAFFIC_EPOCH and times_ms(value)[1] <= times_ms(local_flow.value)[1]
-        if is_older or (entry := record_to_entry(key, local_flow.value, 0)) is None:
+        if not self._is_outdated(local_flow, value) or (entry := record_to_entry(key, local_flow.value, 0)) is None:
             return local_flow
         self._outdated_entries.append(entry)
         self._local_flows.remove(local_flow)
         return None
+
+    def _is_outdated(self, flow: LocalFlow, value: bytes) -> bool:
+        if _is_rival(flow.key, value, flow.value) and (entry := record_to_entry(flow.key, flow.value, 0)) is not None:
+            current = self._ctnetlink.look_up([entry]).get(0)
+            return current is None or not self._local_flows.defend_nat(flow, current, value)
+        if not is_tuple_reused(value, flow.value) and flow.written_ms != ENDED_REMOTELY:
+            return False
+        # Otherwise its time comes from a scan.
+        return flow.epoch == NO_TRAFFIC_EPOCH or times_ms(value)[1] > times_ms(flow.value)[1]
 
     def end_uncommitted_flows(self, keys: Iterable[bytes]) -> None:
         """Ends the flows that were received from other gateways before their Raft commit and were then never committed.
@@ -286,14 +292,16 @@ class FlowInstaller:
             final_timeout_s = min(final_entry.timeout_s, ENDED_FLOW_TIMEOUT_S)
             deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.grace_ms
             return key, deadline_ms.to_bytes(8) + local_value[8:], final_entry._replace(timeout_s=final_timeout_s)
+        if _is_rival(key, value, local_value):  # it has lost in `_is_outdated`
+            return None
         expires_later = times_ms(value)[0] > times_ms(local_value)[0]
         if not (state_differs(value, local_value) or expires_later) or is_earlier_connection_stage(value, local_value):
             return None
         # An older record must not shorten the entry's timeout.
         if not expires_later and value[STATE_OFFSET] == local_value[STATE_OFFSET]:
             value = local_value[:8] + value[8:]
-        if (entry := record_to_entry(key, value, now_ms)) is None:
-            return None
+        if (entry := record_to_entry(key, value, now_ms)) is None:  # the record is about to expire
+            return self._plan_entry_update(key, local_value, None) if value[STATE_OFFSET] in CLOSED_STATES else None
         return (
             key,
             value,
@@ -420,6 +428,11 @@ class FlowInstaller:
         for index, (key, value, entry) in enumerate(changes):
             if index not in rejected:
                 self._local_flows.mark_installed(key, value, created=created, timeout_s=entry.timeout_s)
+
+
+def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:
+    """Returns whether a record translates a flow without a handshake differently than the local entry."""
+    return key[_PROTOCOL_OFFSET] != _TCP and not has_same_nat(value, local_value) and read_cut_time_ms(value) is None
 
 
 def _is_stale_end_record(value: bytes, local_flow: LocalFlow) -> bool:

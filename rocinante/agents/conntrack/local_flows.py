@@ -157,8 +157,10 @@ class LocalFlows(DirtyFlows):
 
     def on_stale_event(self, entry: ConntrackEntry) -> None:
         """Handles an event that was queued while this process was paused. Other gateways may have newer records by
-        now."""
-        self.on_entry(entry, from_event=False, is_stale=True)
+        now. With return addresses, a flow without a handshake waits for the next scan, because the event's timeout
+        would claim a current packet against a gateway at which the flow has begun anew."""
+        if entry.protocol == _TCP or not self._scope.return_addresses:
+            self.on_entry(entry, from_event=False, is_stale=True)
 
     def on_entry(self, entry: ConntrackEntry, *, from_event: bool = True, is_stale: bool = False) -> None:
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
@@ -342,7 +344,8 @@ class LocalFlows(DirtyFlows):
             and value[STATE_OFFSET] == _ESTABLISHED
             and remote_value is None
         )
-        needs_write = not is_ending and self._needs_initial_write(
+        is_closed = not from_event and remote_value is not None and self._was_closed_later(entry, remote_value)
+        needs_write = not (is_ending or is_closed) and self._needs_initial_write(
             entry, value, remote_value, from_event=from_event or (is_stale and remote_value is None)
         )
         # timeout_refresh.py needs the policy timeout now, before the flow is written.
@@ -369,6 +372,15 @@ class LocalFlows(DirtyFlows):
             self._dirty[key] = flow
         if self._is_active_active:
             self._queue_window_check_disable(flow)
+
+    def _was_closed_later(self, entry: ConntrackEntry, remote_value: bytes) -> bool:
+        """Returns whether a record has closed a scanned connection after its last packet here."""
+        if remote_value[STATE_OFFSET] not in CLOSED_STATES:
+            return False
+        return (
+            estimate_packet_ms(entry, self.now_ms, self._default_timeouts_s)
+            < times_ms(remote_value)[1] - _TIMEOUT_RESOLUTION_MS
+        )
 
     def _track_helper(self, flow: LocalFlow) -> None:
         if has_nat_helper(flow.key, flow.value):
@@ -536,13 +548,22 @@ class LocalFlows(DirtyFlows):
         if flow.written_ms < 0 and not has_remote_record:
             return  # the flow was never written to the cluster
         if has_remote_record and not (early or is_unwritten):
+            self._verify_long_lived_record(flow.key)
             self._remote_flows.handle_local_expiry(flow.key, self.now_ms + self.grace_ms)
             return
         if not early and flow.epoch != self._epoch:  # no packets since this gateway took over
+            self._verify_long_lived_record(flow.key)
             self._retain_record(flow)
             return
         if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _IMMINENT_EXPIRY_MS:
             self._queue_end_record(flow, value)
+
+    def _verify_long_lived_record(self, key: bytes) -> None:
+        """Verifies a flow whose entry has expired long before its record. A reset that the kernel cannot validate only
+        shortens the timeout, and a close from before a process pause is not written."""
+        value = self._remote_flows.get_live(key)
+        if value is not None and self._is_long_lived(flow := LocalFlow(key, value, self._scan_number)):
+            self.flows_to_verify.append(flow)
 
     def _queue_end_record(self, flow: LocalFlow, value: bytes) -> None:
         self._queue_final_record(flow, make_end_record(value, self.now_ms))
@@ -575,6 +596,11 @@ class LocalFlows(DirtyFlows):
             self.end_remote_flow(key, value)
         else:  # it may simply have expired
             self._remote_flows.remove(key)
+
+    def verify_if_own(self, key: bytes, value: bytes) -> None:
+        """Verifies a flow without an entry if it began here. The previous agent's saved state lacks its newest ones."""
+        if (entry := record_to_entry(key, value, 0)) and entry.reply_destination in self._scope.return_addresses:
+            self.flows_to_verify.append(LocalFlow(key, value, self._scan_number))
 
     def end_remote_flow(self, key: bytes, value: bytes) -> None:
         """Queues the final record of a flow that has no entry. `value` is its current record."""
@@ -651,6 +677,19 @@ class LocalFlows(DirtyFlows):
             self.mark_dirty(flow)
         else:
             flow.value = value[:8] + flow.value[8:]  # adopt the deadline of the remote record
+
+    def defend_nat(self, flow: LocalFlow, entry: ConntrackEntry, value: bytes) -> bool:
+        """Returns whether a flow keeps its entry although the record `value` translates it differently, and then queues
+        it for writing. It has begun anew at a gateway that lacked its copy, so the later packet decides."""
+        self.observe_entry(flow, entry)
+        rival = record_to_entry(flow.key, value, self.now_ms + self.grace_ms)
+        rival_ms = NO_PACKET if rival is None else estimate_packet_ms(rival, self.now_ms, self._default_timeouts_s)
+        if carries_flow(TrafficEvidence(rival_ms, holds_address=True), flow.packet_ms):
+            return False
+        _, current = entry_to_record(entry, self.now_ms, self.grace_ms)  # its timeout and flags show the last packet
+        flow.value = inherit_omitted_fields(add_base_counters(current, flow.base_counters), flow.value)
+        self.mark_dirty(flow)
+        return True
 
     def _has_lost_state(self, value: bytes, flow: LocalFlow) -> bool:
         """Returns whether a remote record has overwritten higher counters or a later sequence number adjustment, so

@@ -279,6 +279,11 @@ def has_same_forwarding(value: bytes, other: bytes) -> bool:
     return len(value) != len(other) and not _forwarding_differs(value, other)
 
 
+def has_same_nat(value: bytes, other: bytes) -> bool:
+    """Returns whether two flow records have the same reply tuple."""
+    return value[_TUPLE_SLICE] == other[_TUPLE_SLICE] or _normalize_nat_fields(value) == _normalize_nat_fields(other)
+
+
 def _forwarding_differs(value: bytes, previous: bytes) -> bool:
     """Returns whether the conntrack mark (connmark), NAT mapping or an optional field differs between two flow record
     values, which may have different binary layouts."""

@@ -11,7 +11,7 @@ it."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import takewhile
+from itertools import filterfalse, takewhile
 from typing import Final
 
 from rocinante.agents.conntrack.backend_field import lacks_backend, strip_backend
@@ -127,8 +127,13 @@ class RemoteFlows:
         self._unconfirmed_cuts = set(self._cut_records)
         self.keys_without_backend.clear()
 
-    def finish_full_sync(self) -> None:
-        """Completes a full sync and discards the previous records."""
+    def finish_full_sync(self) -> list[bytes]:
+        """Completes a full sync and discards the previous records. Returns the keys of those that it has not resent."""
+        removed = [
+            key
+            for origin, records in self._previous_records.items()
+            for key in filterfalse(self._records.get(origin, {}).__contains__, records)
+        ]
         self._previous_records = {}
         for key in self._unconfirmed_cuts:
             if self._cut_records.get(key, (_RETAINED_ORIGIN,))[0] != _RETAINED_ORIGIN:
@@ -137,6 +142,7 @@ class RemoteFlows:
         for key in [key for key in self._cut_records if self.get_live(key) is not None]:
             self._superseded_cuts[key] = self._cut_records.pop(key)[1]
         self.is_synced = True
+        return removed
 
     def apply_batch(self, origin: str, batch: bytes, now_ms: int) -> list[bytes]:
         """Applies a committed batch from the watch. Returns the keys of the flows whose latest record is from another

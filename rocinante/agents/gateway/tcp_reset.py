@@ -19,7 +19,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -30,6 +30,7 @@ from rocinante.agents.gateway import constants
 
 PROBE_SEQUENCE: Final = 0x526F6369
 _KEEPALIVE_SEQUENCE: Final = PROBE_SEQUENCE + 1
+_HALF_SEQUENCE_SPACE: Final = 1 << 31
 _SEGMENT: Final = struct.Struct(">HHIIBBHHH")
 _IPV4_HEADER: Final = struct.Struct(">BxH4xBBxx4s4s")
 _IPV6_HEADER: Final = struct.Struct(">B3xHBB16s16s")
@@ -51,13 +52,16 @@ class Probe(NamedTuple):
     is_repeated: bool = False
     is_for_client: bool = False
     sequence: int = PROBE_SEQUENCE
+    keepalive_ack: int = 0
+    """Becomes the sequence number of the reset, which conntrack drops in one half of the sequence space."""
 
 
 class ProbeSchedule:
     """The probes that must be repeated, in one queue for each attempt. Takes the time as an argument."""
 
-    def __init__(self) -> None:
-        self._queues: list[deque[tuple[float, Probe]]] = [deque() for _ in constants.RESET_PAUSES_S]
+    def __init__(self, pauses_s: Sequence[int] = constants.RESET_PAUSES_S) -> None:
+        self._pauses_s = pauses_s
+        self._queues: list[deque[tuple[float, Probe]]] = [deque() for _ in pauses_s]
         self._size = 0
 
     def __len__(self) -> int:
@@ -65,7 +69,7 @@ class ProbeSchedule:
 
     def add(self, probe: Probe, now_s: float, attempt: int = 0) -> None:
         if attempt < len(self._queues) and self._size < constants.RESET_CONNECTIONS_MAX:
-            self._queues[attempt].append((now_s + constants.RESET_PAUSES_S[attempt], probe))
+            self._queues[attempt].append((now_s + self._pauses_s[attempt], probe))
             self._size += 1
 
     def repeat_due(self, send: Callable[[Probe], Probe | None], now_s: float, limit: int) -> None:
@@ -91,11 +95,12 @@ class ProbeQueue:
         """The connections whose client, or whose backend, has not been sent a probe yet."""
         self._delayed: deque[tuple[float, Probe]] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         self._schedule = ProbeSchedule()
+        self._keepalives = ProbeSchedule(constants.KEEPALIVE_PAUSES_S)
         self._confirmations: deque[Probe] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
 
     @property
     def is_empty(self) -> bool:
-        return not (self._clients or self._backends or self._delayed or self._schedule)
+        return not (self._clients or self._backends or self._delayed or self._schedule or self._keepalives)
 
     def add(self, entries: Collection[ConntrackEntry], now_s: float, *, delays_backends: bool = False) -> None:
         """Queues the probes of connections that have no entry any more.
@@ -140,11 +145,12 @@ class ProbeQueue:
         elif self._backends:
             probe, is_repeatable = _make_backend_probe(self._backends.popleft()), True
         elif self._delayed and self._delayed[0][0] <= now_s:
-            probe = self._delayed.popleft()[1]
-            is_repeatable = probe.sequence == PROBE_SEQUENCE
+            probe, is_repeatable = self._delayed.popleft()[1], True
+            schedule = schedule if probe.sequence == PROBE_SEQUENCE else self._keepalives
         else:
             limit = int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S)
-            schedule.repeat_due(partial(self._attempt, schedule), now_s, limit)
+            for each in (schedule, self._keepalives):
+                each.repeat_due(partial(self._attempt, each), now_s, limit)
             return False
         if (repetition := self._attempt(schedule, probe)) and is_repeatable:
             schedule.add(repetition, now_s)
@@ -160,6 +166,8 @@ class ProbeQueue:
             return None
         except OSError:  # the rules have not seen it
             return probe
+        if probe.sequence == _KEEPALIVE_SEQUENCE:
+            return probe._replace(keepalive_ack=probe.keepalive_ack ^ _HALF_SEQUENCE_SPACE)
         return probe._replace(is_repeated=True)
 
 
@@ -233,7 +241,8 @@ class ResetSender:
 def encode_probe(probe: Probe) -> bytes:
     """Encodes the IP packet of a probe. The kernel completes an IPv4 header."""
     source, destination = probe.source, probe.destination
-    fields = probe.source_port, probe.destination_port, probe.sequence, probe.is_repeated, _DATA_OFFSET, _ACK, 0
+    ack = probe.keepalive_ack or probe.is_repeated
+    fields = probe.source_port, probe.destination_port, probe.sequence, ack, _DATA_OFFSET, _ACK, 0
     # The ones' complement sum of 16-bit words is the remainder of a division by 0xFFFF.
     total = int.from_bytes(source + destination + _SEGMENT.pack(*fields, 0, 0)) + socket.IPPROTO_TCP + _SEGMENT.size
     segment = _SEGMENT.pack(*fields, -total % 0xFFFF, 0)

@@ -7,7 +7,7 @@ import pytest
 from rocinante.agents.conntrack.constants import CUT_HOLD_MS
 from rocinante.agents.gateway.constants import RESET_RETENTION_S
 from rocinante.agents.gateway.strays import StrayTracker
-from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE, Probe, ProbeQueue, ProbeSchedule
+from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE, Probe, ProbeQueue, ProbeSchedule, encode_probe
 from tests.support.conntrack_entries import entry
 
 CONNECTION = entry()
@@ -68,11 +68,21 @@ def test_backend_of_a_contestable_cut_is_probed_after_the_hold():
     assert next(time_s for time_s, host, _ in wire.sent if host == CONNECTION.reply_source) > CUT_HOLD_MS / 1000 + 2
 
 
-def test_keepalive_is_sent_once_to_each_end_and_is_no_probe():
+def test_keepalives_alternate_between_the_halves_of_the_sequence_space():
+    sent = []
+    queue = ProbeQueue(sent.append)
+    queue.add_keepalives([CONNECTION], 0)
+    for now_s in range(300):
+        queue.send_next(now_s)
+    acks = [int.from_bytes(encode_probe(probe)[28:32]) for probe in sent if probe.is_for_client]
+    assert acks == [0, 1 << 31, 0, 1 << 31, 0]
+
+
+def test_keepalive_is_sent_five_times_to_each_end_and_is_no_probe():
     wire = Wire()
     wire.queue.add_keepalives([CONNECTION], 0)
-    wire.run(100)
-    assert [item[1:] for item in wire.sent] == [(CONNECTION.source, False), (CONNECTION.reply_source, False)]
+    wire.run(300)
+    assert [item[1:] for item in wire.sent] == [(CONNECTION.source, False), (CONNECTION.reply_source, False)] * 5
     assert wire.queue.is_empty
 
 
