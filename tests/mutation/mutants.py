@@ -46,6 +46,7 @@ from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
 from tests.mutation.mutants_routed_gateways import ROUTED_GATEWAYS
+from tests.mutation.mutants_routed_simulation import ROUTED_SIMULATION
 from tests.mutation.mutants_service_permissions import SERVICE_PERMISSIONS
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
@@ -84,6 +85,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *TAKE_OVERS,
         *GATEWAY_BALANCING,
         *ROUTED_GATEWAYS,
+        *ROUTED_SIMULATION,
         *AUTHORITY,
         *PROXY_REQUESTS,
         *CADDY_RULES,

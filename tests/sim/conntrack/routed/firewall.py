@@ -182,14 +182,14 @@ class FakeRawSocket:
         self.family = family
 
     def sendto(self, data: bytes, _address: object) -> None:
-        source, destination, source_port, destination_port, sequence, is_repeated = _PROBE.unpack_from(data)
+        source, destination, source_port, destination_port, sequence, ack = _PROBE.unpack_from(data)
         kernel = self._host.kernel
         response = TCP, destination, source, destination_port, source_port
         if kernel.rules is not None and sequence == PROBE_SEQUENCE:
-            if is_repeated and response not in kernel.cut:
+            if ack and response not in kernel.cut:
                 raise PermissionError
             kernel.cut.add(response)
-        self._host.send_probe(Packet(TCP, source, destination, source_port, destination_port, ACK))
+        self._host.send_probe(Packet(TCP, source, destination, source_port, destination_port, ACK, sequence, ack))
 
     def settimeout(self, *_: object) -> None:
         """The socket never blocks, and has no options."""

@@ -6,13 +6,17 @@ packets, and asks an agent only whether it is ready."""
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from rocinante.agents.conntrack.record_conversion import record_to_entry
+from rocinante.backends.records import digest_intents
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET
+from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import FIN, RST, SYN, TCP, Packet
 from tests.sim.scheduler import SimulationFailure
@@ -38,7 +42,9 @@ RECOVERY_S: Final = 25.0
 HANG_S: Final = 50.0
 """Time in which a client that sends then gets a response or a reset. The gateway waits 30 s for a missing entry."""
 STALE_S: Final = 320.0
-"""Time after which a connection that has ended has neither an entry nor a record."""
+"""Time after which a flow that has ended has neither an entry nor a record, and no longer delays a drain."""
+CUT_S: Final = 8.0
+"""Time in which an operator's cut reaches all gateways."""
 TCP_OUTAGE_S: Final = 28.0
 """A TCP connection survives a shorter silence of its backend."""
 VERDICT_S: Final = 6.0
@@ -95,10 +101,14 @@ class FlowFacts:
     stored: dict[str, Period] = field(default_factory=lambda: defaultdict(Period))
     is_cut: bool = False
     """Whether an operator's command may end it."""
-    must_end: bool = False
+    cut_at: float = -inf
+    """The time of a command that must end it."""
     witnesses: dict[RoutedGateway, float] = field(default_factory=dict)
     """The gateways that have seen the connection end, and can still report that."""
     is_end_known: bool = False
+    is_end_written: bool = False
+    verifiers: list[tuple[RoutedGateway, int]] = field(default_factory=list)
+    """The gateway and the generation of each agent that must verify it with keepalives."""
 
 
 class Invariants:
@@ -116,6 +126,9 @@ class Invariants:
             facts, agent = self._gateways[gateway], gateway.agent
             is_running = agent.is_running and not agent.is_stopping
             is_timely = is_running and gateway.options == world.plan.agent_options
+            if agent.exists and facts.absent.since < inf and _is_standby(gateway):
+                for flow_facts in self._flows.values():
+                    flow_facts.witnesses.pop(gateway, None)
             facts.running.update(is_running, now)
             facts.absent.update(not agent.exists, now)
             facts.replicating.update(is_timely and gateway.reaches_cluster, now)
@@ -168,19 +181,36 @@ class Invariants:
         """Notes `conntrack -D`, which cuts a flow only at a gateway that carries it."""
         facts = self._flows[flow]
         latest_at = max(facts.last_packet_at.values(), default=inf)
+        if gateway is facts.origin and gateway is flow.find_request_gateway() and len(facts.last_packet_at) == 1:
+            self.note_cut(flow)
         facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
         self._release(flow, gateway)
         facts.witnesses.pop(gateway, None)
         self._gateways[gateway].ready = Period(self._scheduler.now + RESTORE_S)
 
     def note_cut(self, flow: Flow) -> None:
-        self._flows[flow].is_cut = True
+        facts, now = self._flows[flow], self._scheduler.now
+        facts.is_cut = True
+        is_healthy = all(self._gateways[item].ready.since <= now - SERVICE_S for item in self._world.gateways)
+        if is_healthy and not self._world.faults and flow.protocol == TCP and flow.ended_at <= now - COPY_S:
+            facts.cut_at = now
+
+    def note_record(self, flow: Flow, writer: object, value: bytes) -> None:
+        """Notes a write to a cluster."""
+        self._flows[flow].is_end_written |= value[STATE_OFFSET] in CLOSED_STATES
+        for gateway in self._world.gateways:
+            if writer is gateway.agent and _is_open(value) and flow.state is not FlowState.OPEN:
+                self._flows[flow].verifiers.append((gateway, gateway.agent.generation))
 
     def _release(self, flow: Flow, gateway: RoutedGateway) -> None:
         facts = self._flows[flow]
         facts.owed_until.pop(gateway, None)
         if facts.origin is gateway:
             facts.origin = None
+
+    def is_settled(self, gateway: RoutedGateway) -> bool:
+        facts = self._gateways[gateway]
+        return max(facts.ready.since, facts.replicating.since) <= self._scheduler.now - COPY_S
 
     def owes(self, gateway: RoutedGateway, flow: Flow) -> bool:
         facts, now = self._flows[flow], self._scheduler.now
@@ -205,6 +235,8 @@ class Invariants:
                 action = f"moves it to {mapping}" if is_forwarded else "resets it" if result else "drops its packet"
                 invariant = "no harm" if gateway in facts.last_packet_at else "survival"
                 raise SimulationFailure(f"{invariant}: {flow} is healthy, but {gateway} {action}")
+        if result is not None and not is_forwarded and packet.destination == SERVICE_ADDRESS:
+            facts.witnesses.setdefault(gateway, now)
         if not is_forwarded or mapping is None:
             return
         if mapping != flow.mapping:
@@ -229,17 +261,31 @@ class Invariants:
         self.note_faults()
         is_settled = now - world.changed_at >= SERVICE_S
         for flow, facts in self._flows.items():
+            if world.changed_at == facts.cut_at <= now - CUT_S:
+                self._check_cut(flow)
             if flow.is_open and not facts.is_cut:
                 self._note_copies(flow, facts)
                 if is_settled:
                     self._check_routes(flow)
             elif not facts.is_end_known:
-                facts.is_end_known = any(
-                    now - max(seen_at, self._gateways[gateway].replicating.since) >= COPY_S
-                    for gateway, seen_at in facts.witnesses.items()
-                )
-        if is_settled:
-            self._check_service()
+                self._note_reporter(facts)
+        if is_settled and (problem := self._find_service_problem()):
+            raise SimulationFailure(f"service: {problem}")
+
+    def _note_reporter(self, facts: FlowFacts) -> None:
+        """A gateway that has seen a connection end, and has not written that, must at least send keepalives."""
+        for gateway, seen_at in facts.witnesses.items():
+            if max(seen_at, self._gateways[gateway].replicating.since) <= self._scheduler.now - COPY_S:
+                facts.is_end_known = True
+                if not facts.is_end_written:
+                    facts.verifiers.append((gateway, gateway.agent.generation))
+
+    def _check_cut(self, flow: Flow) -> None:
+        self._scheduler.count("cuts checked")
+        self._flows[flow].cut_at = -inf
+        for gateway in self._world.gateways:
+            if flow.is_open and gateway.kernel.find(flow.ct_tuple):
+                raise SimulationFailure(f"recovery: an operator has cut {flow}, but {gateway} still has it")
 
     def _replicates(self, source: RoutedGateway, target: RoutedGateway) -> bool:
         link = source.datacenter.flows.outgoing.get(target.datacenter.name)
@@ -250,17 +296,18 @@ class Invariants:
         """A ready gateway owes a flow that its first gateway could replicate, or that is in its own cluster."""
         now, origin = self._scheduler.now, facts.origin
         for datacenter in self._world.datacenters:
-            facts.stored[datacenter.name].update(flow.protocol == TCP and _is_open(datacenter.flows.get(flow.key)), now)
+            facts.stored[datacenter.name].update(
+                flow.protocol == TCP and _describes(datacenter.flows.get(flow.key), flow), now
+            )
         for gateway in self._world.gateways:
-            host = self._gateways[gateway]
-            if max(host.ready.since, host.replicating.since, facts.started_at, flow.ended_at) > now - COPY_S:
+            if not self.is_settled(gateway) or max(facts.started_at, flow.ended_at) > now - COPY_S:
                 continue
             if self._may_cut_until(gateway, flow) > now - RESTORE_S:
                 continue
             is_sent = origin is not None and self.owes(origin, flow) and self._replicates(origin, gateway)
             if flow.protocol == TCP and (is_sent or facts.stored[gateway.datacenter.name].since <= now - COPY_S):
                 facts.owed_until[gateway] = inf
-            elif origin is not None and is_sent:
+            elif origin is not None and is_sent and self._gateways[origin].running.since <= now - SCAN_S:
                 until = facts.last_packet_at[origin] + UDP_COPY_S
                 facts.owed_until[gateway] = max(until, facts.owed_until.get(gateway, until))
 
@@ -305,7 +352,7 @@ class Invariants:
             if server.state_changed_at is None or facts.replicating.since < inf
         ]
 
-    def _check_service(self) -> None:
+    def _find_service_problem(self) -> str:
         world = self._world
         able = [
             gateway
@@ -315,8 +362,9 @@ class Invariants:
         for number, client in enumerate(CLIENTS[:4] if able else ()):
             for protocol in world.plan.protocols:
                 if problem := self._try_new_flow(client, protocol, number):
-                    raise SimulationFailure(f"service: {able[0]} can serve, but a new flow {problem}")
+                    return f"{able[0]} can serve, but a new flow {problem}"
         self._scheduler.count("service checked", bool(able))
+        return ""
 
     def _try_new_flow(self, client: bytes, protocol: int, flow_hash: int) -> str:
         """Returns why a new flow would fail, or "" if it would work or the manual says that it does not."""
@@ -347,13 +395,11 @@ class Invariants:
     # --- recovery
 
     def check_recovery(self) -> None:
-        """Call it `RECOVERY_S` after the last fault has ended."""
-        world, started_at = self._world, self._scheduler.now
-        for gateway in world.gateways:
-            if not gateway.agent.is_ready:
-                raise SimulationFailure(f"recovery: {gateway} is not ready")
-        self._check_copies()
-        self._check_service()
+        """Call it when the last fault has ended."""
+        world = self._world
+        world.run_for(SCAN_S)
+        self._wait_until_fixed(lambda: self._find_missing_copy() or self._find_service_problem(), RECOVERY_S - SCAN_S)
+        started_at = self._scheduler.now
 
         def list_waiting() -> list[Flow]:
             return [
@@ -370,10 +416,48 @@ class Invariants:
             self._scheduler.count(f"flows {flow.state.value} at the end")
             if flow.is_open and flow.mapping and flow.mapping.server.is_disabled:
                 raise SimulationFailure(f"recovery: {flow} still works, although its backend is disabled")
-        self._check_stale_state()
+        self._wait_until_fixed(self._find_stale_state)
 
-    def _check_copies(self) -> None:
+    def check_drain(self) -> None:
+        """Drains a backend and closes all flows. Call it after `check_recovery`."""
+        world = self._world
+        for flow in world.traffic.flows:
+            flow.close()
+        world.run_for(COPY_S + 2.0)
+        vanished = {
+            flow.mapping.server
+            for flow, facts in self._flows.items()
+            if flow.mapping and flow.protocol == TCP and not self._must_be_forgotten(flow, facts)
+        }
+        if servers := [item for item in world.network.servers.values() if item.is_enabled and item not in vanished]:
+            world.set_backend_state(servers[0], BackendState.DRAINING)
+            self._wait_until_fixed(lambda: self._find_drain_blocker(servers[0]))
+            self._scheduler.count("drains checked")
+
+    def _wait_until_fixed(self, find_problem: Callable[[], str], timeout_s: float = STALE_S) -> None:
+        deadline = self._scheduler.now + timeout_s
+        while problem := find_problem():
+            if self._scheduler.now > deadline:
+                raise SimulationFailure(f"recovery: {problem}")
+            self._world.run_for(2.0)
+
+    def _find_drain_blocker(self, server: Server) -> str:
+        names = {gateway.name for gateway in self._world.gateways}
+        for name in server.datacenter.services:
+            service = server.datacenter.status.get_service(name)
+            assert service is not None
+            for report in (item.report for item in service.balancers.values() if item.report.host in names):
+                is_confirmed = report.intents_digest == digest_intents(service.intents.values())
+                entry = report.entries.get(str(server.backend))
+                if not is_confirmed or (entry and entry.connections != 0):
+                    return f"the drain of {server} does not end, because {report.host} reports {entry}"
+        return ""
+
+    def _find_missing_copy(self) -> str:
         now = self._scheduler.now
+        for gateway in self._world.gateways:
+            if not gateway.agent.is_ready:
+                return f"{gateway} is not ready"
         for flow, facts in self._flows.items():
             if max(facts.started_at, flow.ended_at) > now - COPY_S or flow.mapping is None:
                 continue
@@ -390,23 +474,40 @@ class Invariants:
                         server.backend.port,
                         port,
                     ):
-                        raise SimulationFailure(f"recovery: {gateway} lacks {flow}")
+                        return f"{gateway} lacks {flow}"
+        return ""
 
-    def _check_stale_state(self) -> None:
-        now = self._scheduler.now
-        for flow, facts in self._flows.items():
-            if flow.protocol != TCP or not facts.is_end_known or flow.state is FlowState.OPEN:
-                continue
-            if max(facts.witnesses.values(), default=0.0) > now - RECOVERY_S:
-                continue
-            self._scheduler.count("ended connections checked")
+    def _must_be_forgotten(self, flow: Flow, facts: FlowFacts) -> bool:
+        """Returns whether a gateway could report the end of a connection. One that has missed that must probe it."""
+        is_probed = all(gateway.agent.generation == generation for gateway, generation in facts.verifiers)
+        return flow.protocol == TCP and flow.state is not FlowState.OPEN and facts.is_end_known and is_probed
+
+    def _find_stale_state(self) -> str:
+        """Ignores what expires within `STALE_S`, and the entries of a standby, which count only after a takeover."""
+        limit = self._scheduler.now + STALE_S
+        for flow in (flow for flow, facts in self._flows.items() if self._must_be_forgotten(flow, facts)):
             for gateway in self._world.gateways:
-                if (found := gateway.kernel.find(flow.ct_tuple)) and found[0].deadline_s > now + STALE_S:
-                    raise SimulationFailure(f"recovery: {flow} has ended, but {gateway} keeps its entry for days")
+                if (
+                    not _is_standby(gateway)
+                    and (found := gateway.kernel.find(flow.ct_tuple))
+                    and found[0].deadline_s > limit
+                ):
+                    return f"{flow} has ended, but {gateway} keeps its entry for days"
             for datacenter in self._world.datacenters:
                 value = datacenter.flows.get(flow.key)
                 if value and _is_open(value) and read_deadline_ms(value) > datacenter.flows.now_ms() + 1000 * STALE_S:
-                    raise SimulationFailure(f"recovery: {flow} has ended, but {datacenter} keeps its record for days")
+                    return f"{flow} has ended, but {datacenter} keeps its record for days"
+        return ""
+
+
+def _is_standby(gateway: RoutedGateway) -> bool:
+    return bool(gateway.pair_addresses) and not gateway.virtual_addresses
+
+
+def _describes(value: bytes | None, flow: Flow) -> bool:
+    """Returns whether a record has a flow as open, and is not from an earlier attempt to connect."""
+    entry = value and _is_open(value) and record_to_entry(flow.key, value, 0)
+    return bool(entry and flow.mapping and entry.reply_destination_port == flow.mapping.port)
 
 
 def _is_open(value: bytes | None) -> bool:

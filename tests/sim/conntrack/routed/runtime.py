@@ -49,10 +49,12 @@ _POLLING_FACTORS: Final = {
     "agents.balancer.constants.DECISION_INTERVAL_S": 2.0,
     "agents.balancer.constants.ROUTINE_COUNT_PAUSE_S": 4.0,
     "agents.balancer.constants.URGENT_COUNT_PAUSE_S": 2.0,
-    "agents.gateway.constants.ANNOUNCE_INTERVAL_S": 0.5,
+    "agents.gateway.constants.ANNOUNCE_INTERVAL_S": 0.75,
     "agents.gateway.constants.PREREQUISITES_INTERVAL_S": 1.0,
     "agents.gateway.constants.UPKEEP_INTERVAL_S": 1.0,
     "agents.gateway.tcp_reset._REPEAT_TICK_S": 0.5,
+    "agents.probe.PROBE_INTERVAL_S": 0.75,
+    "agents.conntrack.constants.STATE_SAVE_INTERVAL_S": 0.75,
     "client.constants.BACKEND_STATUS_POLL_S": 1.0,
 }
 """The product's polling intervals, which take most of the CPU time, as multiples of `Plan.polling_s`."""

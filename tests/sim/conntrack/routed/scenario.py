@@ -9,13 +9,14 @@ from tests.sim import runner
 from tests.sim.conntrack.kernel.packet import TCP
 
 from .faults import FaultInjector
-from .invariants import RECOVERY_S
 from .plan import draw_plan
 from .world import World, open_world
 
 WARMUP_S: Final = 8.0
 FAULT_PHASES_S: Final = (10.0, 25.0, 25.0, 45.0, 45.0, 45.0, 60.0, 60.0, 80.0, 160.0)
-ACTION_INTERVALS_S: Final = (0.1, 1.0, 3.0, 8.0, 8.0, 25.0, 45.0)
+ACTION_INTERVALS_S: Final = (0.1, 0.1, 1.0, 1.0, 3.0, 3.0, 8.0, 8.0, 25.0, 45.0)
+DRAIN_PROBABILITY: Final = 0.1
+"""Fraction of runs that end with a drain, which can take minutes."""
 FIRST_FLOWS: Final = 5
 FLOW_INTERVAL_S: Final = 10.0
 """Mean time between new flows, and between closes."""
@@ -41,8 +42,9 @@ class RoutedSimulation(runner.Simulation):
                 world.run_for(min(choice(ACTION_INTERVALS_S), faults_end_at + 0.1 - scheduler.now))
             injector.is_active = False
             world.heal()
-            world.run_for(RECOVERY_S)
             world.invariants.check_recovery()
+            if scheduler.random_float() < DRAIN_PROBABILITY:
+                world.invariants.check_drain()
 
     def _open_flow(self, world: World) -> None:
         random = self.scheduler.random

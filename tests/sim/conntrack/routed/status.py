@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from .host import RoutedGateway
 
-_PLAN_DELAY_S: Final = 0.05
+_PLAN_DELAY_S: Final = 0.2
 _MIRRORED_KINDS: Final = (StatusKind.INTENT, StatusKind.VERDICT)
 
 
@@ -44,7 +44,7 @@ class StatusCluster(LinkedCluster):
         self._planner = VerdictPlanner(name, 0.0)
         self._changed: dict[bytes, None] = {}
         self._plan_at = inf
-        self._statuses: dict[str, tuple[tuple[int, int], ServiceStatus]] = {}
+        self._statuses: dict[str, tuple[object, ServiceStatus]] = {}
         self.mirrors: list[FakeStatusMirror] = []
 
     def set_up(self, up: bool) -> None:
@@ -68,11 +68,11 @@ class StatusCluster(LinkedCluster):
         """Returns the fields of `backend list` that an agent reads."""
         if (service := self.get_service(name)) is None:
             return []
-        if self._statuses.get(name, (None,))[0] != (version := (service.revision, service.record_count)):
+        addresses = list_return_addresses(service)
+        version = service.revision, service.record_count, addresses
+        if name not in self._statuses or self._statuses[name][0] != version:
             backends = tuple(describe_backends(service, self.name, self.now_ms()))
-            status = ServiceStatus(
-                name, len(service.balancers), (), backends, return_addresses=list_return_addresses(service)
-            )
+            status = ServiceStatus(name, len(service.balancers), (), backends, return_addresses=addresses)
             self._statuses[name] = version, status
         return [self._statuses[name][1]]
 

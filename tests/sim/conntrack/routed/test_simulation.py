@@ -9,10 +9,18 @@ from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (1, 2)
+SEEDS = (1, 2, 5)
+REGRESSION_SEEDS = (4, 8, 13, 32, 34, 38, 39, 46, 86, 88, 173, 195, 199, 214, 247, 314, 318, 361, 373, 1137)
+"""Seeds that have detected a bug."""
 
 
 def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1])
     assert not total.failures, "\n\n".join(total.failures.values())
     assert total.seeds == len(SEEDS)
+
+
+@pytest.mark.extended
+def test_routed_simulation_keeps_invariants_for_regression_seeds() -> None:
+    total = run_seeds(run, REGRESSION_SEEDS)
+    assert not total.failures, "\n\n".join(total.failures.values())

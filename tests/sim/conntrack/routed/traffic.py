@@ -26,6 +26,7 @@ CLIENTS: Final = tuple(bytes((203, 0, 113, number)) for number in range(100, 108
 CONNECT_TIMEOUT_S: Final = 10.0
 _FIRST_PORT: Final = 20_000
 _LATENCY_S: Final = 0.005
+_TIME_WAIT_S: Final = 60.0
 _PAYLOAD_BYTES: Final = 100
 
 
@@ -112,9 +113,9 @@ class Flow:
             self._set_state(FlowState.CLOSING)
             self._send_reliably(self.client, self.client.send(0, FIN | ACK))
 
-    def receive_probe(self, endpoint: Endpoint) -> None:
+    def receive_probe(self, endpoint: Endpoint, probe: Packet) -> None:
         """Responds to a segment outside the window (RFC 9293, section 3.10.7.4)."""
-        self._send(endpoint, endpoint.send(0, RST if endpoint.reset else ACK))
+        self._send(endpoint, build_reset(probe) if endpoint.reset else endpoint.send(0, ACK))
 
     def _set_state(self, state: FlowState) -> None:
         self.state = state
@@ -177,6 +178,11 @@ class Flow:
             self._set_state(FlowState.RESET)
         elif client.received_fin and self.state is FlowState.CLOSING:
             self._set_state(FlowState.CLOSED)
+            self._scheduler.schedule(_TIME_WAIT_S, None, "forget", self._forget)
+
+    def _forget(self) -> None:
+        for endpoint in filter(None, (self.client, self.backend)):
+            endpoint.reset = True
 
     def _receive_at_backend(self, server: Server, packet: Packet) -> None:
         backend, peer = self.backend, (packet.source, packet.source_port)
@@ -193,6 +199,7 @@ class Flow:
             return
         expected = backend.expected_sequence
         reply = self._receive_segment(backend, packet)
+        backend.reset |= backend.received_fin and backend.unacked is None and backend.expected_sequence == expected
         if backend.open and self.state is FlowState.CONNECTING:
             self._set_state(FlowState.OPEN)
         if backend.expected_sequence != expected and backend.unacked is None:
@@ -248,12 +255,13 @@ class Traffic:
                 and (flow.backend.address, *flow.backend.peer) == (server.address, probe.source, probe.source_port)
             ]
         for flow, endpoint in targets:
-            self._world.scheduler.schedule(_LATENCY_S, None, "probe", partial(flow.receive_probe, endpoint))
+            self._world.scheduler.schedule(_LATENCY_S, None, "probe", partial(flow.receive_probe, endpoint, probe))
 
     def get_connection_name(self, ct_tuple: ConntrackTuple) -> str:
         return str(self.by_port.get(ct_tuple[3], ct_tuple))
 
-    def trace_record(self, cluster: FakeFlowCluster, key: bytes, _old: bytes | None, value: bytes, _: float) -> None:
+    def on_write(self, cluster: FakeFlowCluster, key: bytes, _old: bytes | None, value: bytes, _: float) -> None:
+        self._world.invariants.note_record(self.by_key[key], cluster.scheduler.current_host, value)
         lifetime_s = (read_deadline_ms(value) - cluster.now_ms()) // 1000
         kind = "a cut" if read_cut_time_ms(value) is not None else f"state {value[STATE_OFFSET]}"
         cluster.scheduler.record_trace(f"{cluster.name} stores {kind} of {self.by_key[key]} for {lifetime_s} s")

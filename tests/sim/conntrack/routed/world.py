@@ -15,7 +15,7 @@ from rocinante.backends.constants import CHECK_INTERVAL_S
 from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.backends.settings import BackendConfig, HealthCheckConfig, Protocol, ServiceConfig
 from rocinante.backends.upkeep import list_forgettable
-from rocinante.flows import Backend
+from rocinante.flows import Backend, format_address
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.kernel.packet import TCP
@@ -35,6 +35,7 @@ from .traffic import Flow, Traffic
 DETECTION_S: Final = 0.8
 """Time in which BFD and VRRP notice a change of a path."""
 _TICK_S: Final = 1.0
+_CHECK_INTERVAL_TICKS: Final = 2
 _LAG_S: Final = 1.5
 """Maximum delay of each iteration of a lagging agent."""
 _CONNTRACK_PORT: Final = 1
@@ -86,7 +87,7 @@ class World:
     def _create_datacenter(self, number: int, layout: Layout) -> Datacenter:
         name = f"dc{number}"
         datacenter = Datacenter(name, number, LinkedCluster(self.scheduler, name), StatusCluster(self.scheduler, name))
-        datacenter.flows.on_write = self.traffic.trace_record
+        datacenter.flows.on_write = self.traffic.on_write
         datacenter.servers = [Server(bytes((10, number, 0, host)), datacenter) for host in (21, 22)]
         self.network.servers |= {server.address: server for server in datacenter.servers}
         for protocol in self.plan.protocols:
@@ -124,7 +125,8 @@ class World:
     def _tick(self) -> None:
         for pair in self.pairs:
             pair.run_scripts()
-        self.invariants.check_periodically()
+        if int(self.scheduler.now) % _CHECK_INTERVAL_TICKS == 0:
+            self.invariants.check_periodically()
         self.scheduler.schedule(_TICK_S, None, "tick", self._tick)
 
     # --- faults
@@ -271,7 +273,8 @@ class World:
         )
 
     def replace_gateway(self, old: RoutedGateway) -> RoutedGateway:
-        """Retires a gateway as `uninstall.yml` does, and adds another one. Outside a pair, its address is new."""
+        """Retires a gateway, and adds another one. Outside a pair, its address is new. As the manual says, the operator
+        runs `backend forget` only if another ready gateway has learned the addresses."""
         self._record_change(f"{old} is replaced")
         self.faults[Fault.POWER, old] += 1
         self._apply_host_faults(old)
@@ -282,7 +285,11 @@ class World:
         for pair in self.pairs:
             pair.hosts = [new if host is old else host for host in pair.hosts]
         cluster = old.datacenter.status
-        for service in filter(None, map(cluster.get_service, old.datacenter.services if cluster.up else ())):
+        addresses = {format_address(old.return_address), *dict(old.routes)}
+        may_forget = cluster.up and any(
+            self.invariants.is_settled(item) and addresses <= dict(item.routes).keys() for item in self.gateways
+        )
+        for service in filter(None, map(cluster.get_service, old.datacenter.services if may_forget else ())):
             cluster.delete(tuple(key for keys in list_forgettable(service, old.name, ()).values() for key in keys))
         self.apply_faults()
         return new

@@ -1,0 +1,262 @@
+"""Scripted faults in the two datacenters of the manual. The invariants are checked throughout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import permutations
+
+import pytest
+
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
+from rocinante.flows.record import CLOSED_STATES
+from tests.sim.conntrack.fake_cluster import read_deadline_ms
+from tests.sim.conntrack.kernel.packet import TCP, UDP
+from tests.sim.scheduler import Scheduler, activate_scheduler
+
+from .invariants import ABSENCE_S, COPY_S, RESTORE_S, SCAN_S, SERVICE_S
+from .plan import Layout, Plan
+from .scenario import WARMUP_S
+from .traffic import Flow, FlowState
+from .world import Fault, World, open_world
+
+pytestmark = pytest.mark.slow
+
+BUSY_S, IDLE_S = 3.0, 1000.0
+TWO_GATEWAYS = Layout.SINGLE, Layout.SINGLE
+
+
+@contextmanager
+def start(*protocols: int, **settings) -> Iterator[World]:
+    scheduler = Scheduler(1)
+    with activate_scheduler(scheduler), open_world(scheduler, Plan(protocols=protocols, **settings)) as world:
+        world.run_for(WARMUP_S)
+        yield world
+
+
+def open_flows(world: World, count: int, interval_s: float = IDLE_S) -> list[Flow]:
+    flows = [world.traffic.open_flow(protocol, interval_s) for protocol in world.plan.protocols for _ in range(count)]
+    world.run_for(COPY_S + 1)
+    return flows
+
+
+def list_broken(world: World, flows: list[Flow]) -> list[Flow]:
+    """Returns the flows whose next request gets no response from the same backend."""
+    started_at, mappings = world.scheduler.now, [flow.mapping for flow in flows]
+    for flow in flows:
+        flow.send_request()
+    world.run_for(0.5)
+    return [
+        flow for flow, old in zip(flows, mappings, strict=True) if flow.answered_at < started_at or flow.mapping != old
+    ]
+
+
+def list_holders(world: World, flow: Flow) -> list[object]:
+    """Returns the gateways that have a connection as open."""
+    entries = {gateway: gateway.kernel.find(flow.ct_tuple) for gateway in world.gateways if gateway.up}
+    return [gateway for gateway, found in entries.items() if found and found[0].tcp.state not in CLOSED_STATES]
+
+
+@contextmanager
+def fault(world: World, kind: Fault, *targets: object) -> Iterator[None]:
+    world.begin(kind, *targets)
+    yield
+    world.end(kind, *targets)
+
+
+def test_wan_outage_breaks_no_flow_and_allows_a_later_move() -> None:
+    with start(TCP, UDP, layouts=TWO_GATEWAYS) as world:
+        flows = open_flows(world, 2, BUSY_S)
+        with fault(world, Fault.WAN, *permutations(world.datacenters)):
+            world.run_for(40)
+        world.run_for(RESTORE_S)
+        assert not list_broken(world, flows)
+        world.move_route(world.datacenters[1])
+        assert not list_broken(world, flows)
+
+
+def test_lost_site_resets_its_idle_clients_and_leaves_no_record() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flows = open_flows(world, 2)
+        lost, survivor = world.datacenters
+        world.begin(Fault.SITE, lost)
+        world.run_for(45)
+        assert [flow.state for flow in flows] == [FlowState.RESET] * 2
+        assert [survivor.flows.get(flow.key) for flow in flows] == [None] * 2
+
+
+def test_gateway_without_agent_does_not_attract_the_flows_of_others() -> None:
+    with start(TCP) as world:
+        first, second, _ = world.gateways
+        world.begin(Fault.AGENT_STOPPED, second)
+        world.run_for(ABSENCE_S)
+        flows = open_flows(world, 6)
+        world.begin(Fault.BIRD_STOPPED, first)
+        world.run_for(2)
+        assert not list_broken(world, flows)
+
+
+def test_gateways_that_boot_without_their_cluster_serve_new_flows() -> None:
+    with start(UDP, layouts=(Layout.ECMP,)) as world:
+        world.begin(Fault.CLUSTER, *world.datacenters)
+        with fault(world, Fault.SITE, *world.datacenters):
+            world.run_for(1)
+        world.run_for(SERVICE_S)
+        assert not list_broken(world, open_flows(world, 8))
+
+
+def test_flows_survive_the_replacement_of_all_gateways() -> None:
+    with start(TCP, layouts=(Layout.ECMP,)) as world:
+        flows = open_flows(world, 6)
+        for gateway in list(world.gateways):
+            with fault(world, Fault.BIRD_STOPPED, gateway), fault(world, Fault.AGENT_STOPPED, gateway):
+                world.run_for(2)
+                world.replace_gateway(gateway)
+            world.run_for(RESTORE_S)
+        assert not list_broken(world, flows)
+
+
+def test_site_without_backends_serves_new_flows_with_failover() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS, has_failover=True) as world:
+        world.begin(Fault.POWER, *world.datacenters[0].servers)
+        world.run_for(SERVICE_S)
+        assert not list_broken(world, open_flows(world, 4))
+
+
+def test_restarted_agent_adopts_a_close_without_reviving_the_connection() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.AGENT_KILLED, world.gateways[1]):
+            flow.close()
+            world.run_for(2)
+        world.run_for(3)
+        assert not list_holders(world, flow)
+
+
+@pytest.mark.parametrize("kind", [Fault.AGENT_KILLED, Fault.RECEIVING])
+def test_connection_that_was_reset_elsewhere_ends_after_its_record_has_expired(kind: Fault) -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        closed, idle = open_flows(world, 2)
+        world.move_route(world.datacenters[1])
+        with fault(world, kind, world.gateways[0]):
+            closed.close(resets=True)
+            world.run_for(27)
+        world.run_for(15)
+        assert not list_holders(world, closed)
+        assert not list_broken(world, [idle])
+
+
+def test_copy_of_a_connection_that_ended_while_its_gateway_was_cut_off_is_removed() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        closed, idle = open_flows(world, 2)
+        with fault(world, Fault.RECEIVING, world.gateways[1]):
+            closed.close(resets=True)
+            world.run_for(27)
+            open_flows(world, 1)  # a full sync can repeat the last changes
+        world.run_for(2 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
+        assert not list_holders(world, closed)
+        assert list_holders(world, idle) == world.gateways
+
+
+def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> None:
+    """The second gateway has seen an earlier acknowledgment, but not the last one."""
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.BIRD_STOPPED, world.gateways[0]):
+            world.run_for(1)
+            assert not list_broken(world, [flow])
+        world.run_for(1)
+        assert not list_broken(world, [flow])
+        world.move_route(world.datacenters[1])
+        flow.close(resets=True)
+        world.run_for(45)
+        assert not list_holders(world, flow)
+
+
+def test_new_connection_that_is_reset_while_its_agent_is_down_ends() -> None:
+    with start(TCP, layouts=(Layout.SINGLE,)) as world:
+        flow = world.traffic.open_flow(TCP, IDLE_S)
+        world.run_for(0.1)
+        with fault(world, Fault.AGENT_KILLED, *world.gateways):
+            flow.close(resets=True)
+            world.run_for(12)
+        world.run_for(10)
+        assert not list_holders(world, flow)
+
+
+def test_close_that_arrives_in_the_last_second_of_its_record_ends_the_copy() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        cluster = world.datacenters[1].flows
+        with fault(world, Fault.AGENT_PAUSED, world.gateways[1]):
+            flow.close(resets=True)
+            world.run_for(1)
+            world.run_for((read_deadline_ms(cluster.get(flow.key)) - cluster.now_ms()) / 1000 - 0.5)
+        world.run_for(ENDED_FLOW_TIMEOUT_S + 1)
+        assert not list_holders(world, flow)
+
+
+def test_verification_of_a_revived_connection_outlasts_a_network_fault() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.AGENT_KILLED, world.gateways[1]):
+            flow.close(resets=True)
+            world.run_for(27)
+        world.run_for(3)
+        with fault(world, Fault.SENDING, world.gateways[1]):
+            world.run_for(8)
+        assert list_holders(world, flow)
+        world.run_for(20)
+        assert not list_holders(world, flow)
+
+
+def test_end_record_does_not_uncover_an_older_record_of_another_datacenter() -> None:
+    with start(TCP, layouts=(Layout.SINGLE,) * 3) as world:
+        (flow,) = open_flows(world, 1)
+        world.move_route(world.datacenters[1])
+        flow.close(resets=True)
+        for _ in range(100):
+            world.run_for(0.25)
+            assert not list_holders(world, flow)
+
+
+def test_udp_flow_that_began_anew_during_a_wan_outage_keeps_its_new_backend() -> None:
+    with start(UDP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1, BUSY_S)
+        with fault(world, Fault.WAN, *permutations(world.datacenters)):
+            world.run_for(10)
+            world.move_route(world.datacenters[1])
+            flow.send_request()
+            world.run_for(0.5)
+        assert flow.mapping.server.datacenter is world.datacenters[1]
+        mapping = flow.mapping
+        world.run_for(RESTORE_S)
+        world.move_route(world.datacenters[0])
+        assert not list_broken(world, [flow])
+        assert flow.mapping == mapping
+
+
+def test_udp_flow_that_has_returned_to_its_first_gateway_keeps_its_first_backend() -> None:
+    with start(UDP, layouts=TWO_GATEWAYS) as world:
+        with fault(world, Fault.LINK, *permutations(world.datacenters)):
+            (flow,) = open_flows(world, 1)
+            first = flow.mapping
+            for datacenter in (*world.datacenters, world.datacenters[0]):
+                world.move_route(datacenter)
+                flow.send_request()
+                world.run_for(BUSY_S)
+        world.run_for(COPY_S)
+        assert not list_broken(world, [flow])
+        assert flow.mapping == first
+
+
+def test_udp_flow_that_left_a_paused_agent_keeps_its_new_backend() -> None:
+    with start(UDP, layouts=TWO_GATEWAYS) as world:
+        with fault(world, Fault.AGENT_PAUSED, world.gateways[0]):
+            (flow,) = open_flows(world, 1)
+            world.move_route(world.datacenters[1])
+            flow.send_request()
+            world.run_for(3)
+        world.run_for(SCAN_S)
+        assert not list_broken(world, [flow])
+        assert flow.mapping.server.datacenter is world.datacenters[1]
