@@ -181,6 +181,13 @@ ROUTED_GATEWAYS: Final = (
         "balancer/test_serving.py::test_director_needs_forwarding_only_for_nat_to_another_host",
     ),
     _mutant(
+        "a retired address is forgotten by an outdated count",
+        "gateway/upkeep",
+        " and now_s >= self._counted_by_s",
+        "",
+        "gateway/test_upkeep.py::test_retired_address_stays_until_a_later_count_has_looked_for_its_flows",
+    ),
+    _mutant(
         "a new gateway does not learn a retired one's return address",
         "gateway/upkeep",
         "self._plane.used_return_addresses or ()",

@@ -66,6 +66,13 @@ ROUTED_SIMULATION: Final = (
         "close_that_arrives_in_the_last_second_of_its_record_ends_the_copy",
     ),
     _mutant(
+        "both hosts of a VRRP pair attract traffic after a boot without the cluster",
+        "balancer/serving",
+        "if facts.is_standby and facts.copies is FlowCopies.MISSING:",
+        "if False:",
+        "gateways_that_boot_without_their_cluster_serve_new_flows[vrrp]",
+    ),
+    _mutant(
         "a keepalive is sent only once",
         "gateway/tcp_reset",
         "for each in (schedule, self._keepalives):",

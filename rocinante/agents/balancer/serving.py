@@ -180,6 +180,8 @@ def _select_state(facts: HostFacts, previous: Serving) -> tuple[ServingState, st
 
 
 def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
+    if facts.is_standby and facts.copies is FlowCopies.MISSING:  # it would tie with a master that has just booted too
+        return {}
     own = RouteMetric.STANDBY if facts.is_standby else RouteMetric.PREFERRED
     routes: dict[bytes, RouteMetric] = {}
     if state.attracts_responses:

@@ -3,10 +3,12 @@ testing its own, and resetting the strays. Performs no I/O of its own, and takes
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
+from rocinante.agents.balancer.constants import COUNT_PAUSE_S_MAX
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.serving import UNKNOWN, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
@@ -66,6 +68,9 @@ class GatewayUpkeep:
         self._queries = queries
         self._reported: dict[str, ServiceStatus] = {}
         """The last status of each service. The one whose turn is next comes first."""
+        self._listed: set[str] = set()
+        """The return addresses in those reports."""
+        self._counted_by_s = -math.inf
         self._strays = StrayTracker()
         self.problem = ""
         if addresses.own:
@@ -74,7 +79,7 @@ class GatewayUpkeep:
     def run_round(self, now_s: float) -> None:
         try:
             if self._addresses.own and (plan := self._plane.plan) is not None:
-                self._learn_addresses(plan)
+                self._learn_addresses(plan, now_s)
                 self._update_return_paths()
                 self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
@@ -90,7 +95,7 @@ class GatewayUpkeep:
         used = self._addresses.others.intersection(self._plane.used_return_addresses or ())
         return tuple(sorted(map(format_address, used)))
 
-    def _learn_addresses(self, plan: Plan) -> None:
+    def _learn_addresses(self, plan: Plan, now_s: float) -> None:
         """Reads one service per round, because gateways normally have the same services."""
         reported = self._reported = {name: found for name, found in self._reported.items() if name in plan}
         if (name := next(iter(sorted(plan.keys() - reported.keys()) or reported), None)) is None:
@@ -99,10 +104,12 @@ class GatewayUpkeep:
         with suppress(RocinanteError):  # the services report an outage or a missing permission
             for service in self._queries.read_service(name):
                 reported[name] = service
-                used = self._plane.used_return_addresses if len(reported) == len(plan) else None
-                self._addresses.update(
-                    (address for found in reported.values() for address in found.return_addresses), used
-                )
+                listed = {address for found in reported.values() for address in found.return_addresses}
+                if self._listed - listed:  # the last count may predate a retired gateway's newest flows
+                    self._counted_by_s = now_s + COUNT_PAUSE_S_MAX
+                self._listed = listed
+                is_counted = len(reported) == len(plan) and now_s >= self._counted_by_s
+                self._addresses.update(listed, self._plane.used_return_addresses if is_counted else None)
 
     def _find_duplicates(self) -> list[str]:
         """Returns the own return addresses that another gateway also has. Only a VRRP pair may share one."""

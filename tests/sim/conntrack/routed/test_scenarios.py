@@ -10,11 +10,12 @@ import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.flows.record import CLOSED_STATES
+from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import TCP, UDP
 from tests.sim.scheduler import Scheduler, activate_scheduler
 
-from .invariants import ABSENCE_S, COPY_S, RESTORE_S, SCAN_S, SERVICE_S
+from .invariants import ABSENCE_S, COPY_S, CUT_S, RESTORE_S, SCAN_S, SERVICE_S
 from .plan import Layout, Plan
 from .scenario import WARMUP_S
 from .traffic import Flow, FlowState
@@ -96,8 +97,9 @@ def test_gateway_without_agent_does_not_attract_the_flows_of_others() -> None:
         assert not list_broken(world, flows)
 
 
-def test_gateways_that_boot_without_their_cluster_serve_new_flows() -> None:
-    with start(UDP, layouts=(Layout.ECMP,)) as world:
+@pytest.mark.parametrize("layout", [Layout.ECMP, Layout.VRRP], ids=["ecmp", "vrrp"])
+def test_gateways_that_boot_without_their_cluster_serve_new_flows(layout: Layout) -> None:
+    with start(UDP, layouts=(layout,)) as world:
         world.begin(Fault.CLUSTER, *world.datacenters)
         with fault(world, Fault.SITE, *world.datacenters):
             world.run_for(1)
@@ -121,6 +123,22 @@ def test_site_without_backends_serves_new_flows_with_failover() -> None:
         world.begin(Fault.POWER, *world.datacenters[0].servers)
         world.run_for(SERVICE_S)
         assert not list_broken(world, open_flows(world, 4))
+
+
+def test_operators_cuts_reset_idle_clients_and_reach_all_gateways() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flows = open_flows(world, 6)
+        disabled = flows[0].mapping.server
+        cut, deleted, *spared = [flow for flow in flows if flow.mapping.server is not disabled]
+        world.cut_flow(world.datacenters[1], cut)
+        world.delete_entries(world.gateways[0], deleted)
+        world.set_backend_state(disabled, BackendState.DISABLED)
+        world.run_for(CUT_S)
+        for flow in (cut, deleted, flows[0]):
+            assert flow.state is FlowState.RESET
+            assert not list_holders(world, flow)
+        assert spared
+        assert not list_broken(world, spared)
 
 
 def test_restarted_agent_adopts_a_close_without_reviving_the_connection() -> None:

@@ -27,11 +27,22 @@ def test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it(tmp_pa
     old.run()
     for used, metric in (({OWN, OTHER}, 3), ({OWN}, None)):
         old.used_return_addresses = frozenset(used)
-        for _ in range(3):
+        for _ in range(20):
             old.reported = new.reported = old.upkeep.list_used_addresses() + new.upkeep.list_used_addresses()
             old.run()
             new.run()
         assert old.metrics == new.metrics == [1, 1, metric]
+
+
+def test_retired_address_stays_until_a_later_count_has_looked_for_its_flows(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.used_return_addresses = frozenset({OWN})
+    host.run()
+    host.reported = ()
+    host.run()
+    host.used_return_addresses = frozenset({OWN, OTHER})
+    host.run(60)
+    assert host.metrics == [1, 1, 3]
 
 
 @pytest.mark.parametrize(
