@@ -327,9 +327,9 @@ class DirtyFlows:
         for key in keys:
             if (flow := self._flows.get(key)) is None or flow.written_ms == ENDED_REMOTELY:
                 continue
+            self.flows_to_verify.append(flow)  # the response shows an idle connection to the gateway that carries it
             if self._may_carry(flow):
                 self.mark_dirty(flow)
-                self.flows_to_verify.append(flow)
             else:  # an in-flight write from this gateway may have been deleted too
                 self._orphans[key] = OrphanedFlow(self._scan_number, self.now_ms)
 

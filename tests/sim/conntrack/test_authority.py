@@ -379,5 +379,7 @@ def test_tombstone_ends_only_the_flows_that_no_gateway_carries(gateways, has_car
         gateways.assert_unharmed()
         assert gateways.balancers[gateways.first].verified == 1
     else:
+        gateways.wait(5)
+        assert gateways.balancers[gateways.second].verified, "an idle client gets a chance to show itself"
         gateways.wait(SETTLE_S)
         assert gateways.list_holders() == [gateways.first]
