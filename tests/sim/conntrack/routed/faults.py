@@ -91,9 +91,11 @@ class FaultInjector:
         self._hold(Fault.SITE, self._pick_datacenter())
 
     def _restore_site_without_cluster(self) -> None:
-        datacenter = self._pick_datacenter()
-        self._hold(Fault.CLUSTER, datacenter)
-        self._hold(Fault.SITE, datacenter, duration_s=self._random.choice(DURATIONS_S[:3]))
+        """The power also fails in the later datacenters, so that often no other gateway takes the traffic."""
+        datacenters = self._world.datacenters
+        affected = datacenters[datacenters.index(self._pick_datacenter()) :]
+        self._hold(Fault.CLUSTER, *affected)
+        self._hold(Fault.SITE, *affected, duration_s=self._random.choice(DURATIONS_S[:3]))
 
     def _power_off_gateway(self) -> None:
         self._hold(Fault.POWER, self._pick_gateway())

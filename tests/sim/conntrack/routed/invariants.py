@@ -34,8 +34,10 @@ COPY_S: Final = 6.0
 RESTORE_S: Final = 15.0
 """Time in which a gateway has a backend's flows again after that backend has returned."""
 SERVICE_S: Final = 20.0
-"""Time after the last change in which new flows work, and the routes lead to the gateways that have the flows."""
-ABSENCE_S: Final = 40.0
+"""Time after the last change in which new flows work."""
+ROUTE_S: Final = 8.0
+"""Time after the last change in which the routes lead to the gateways that have the flows."""
+ABSENCE_S: Final = 25.0
 """Time after which a gateway without an agent attracts no flows that another one would forward."""
 RECOVERY_S: Final = 25.0
 """Time after the last fault in which every gateway has every flow."""
@@ -259,17 +261,16 @@ class Invariants:
             self.note_disabled_backends(gateway)
             self._gateways[gateway].ready.update(gateway.agent.is_ready, now)
         self.note_faults()
-        is_settled = now - world.changed_at >= SERVICE_S
         for flow, facts in self._flows.items():
             if world.changed_at == facts.cut_at <= now - CUT_S:
                 self._check_cut(flow)
             if flow.is_open and not facts.is_cut:
                 self._note_copies(flow, facts)
-                if is_settled:
+                if now - world.changed_at >= ROUTE_S:
                     self._check_routes(flow)
             elif not facts.is_end_known:
                 self._note_reporter(facts)
-        if is_settled and (problem := self._find_service_problem()):
+        if now - world.changed_at >= SERVICE_S and (problem := self._find_service_problem()):
             raise SimulationFailure(f"service: {problem}")
 
     def _note_reporter(self, facts: FlowFacts) -> None:
