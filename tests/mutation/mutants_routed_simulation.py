@@ -73,6 +73,20 @@ ROUTED_SIMULATION: Final = (
         "gateways_that_boot_without_their_cluster_serve_new_flows[vrrp]",
     ),
     _mutant(
+        "a VRRP master without its agent keeps the responses of its standby's flows",
+        "balancer/serving",
+        "if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:",
+        "if False:",
+        "vrrp_pair_serves_new_flows_while_its_agents_are_stopped",
+    ),
+    _mutant(
+        "a write that overtakes a connection's end is not verified",
+        "conntrack/local_flows",
+        "self.flows_to_verify.append(flow)  # the write may undo",
+        "pass  # the write may undo",
+        seed=2191,
+    ),
+    _mutant(
         "a keepalive is sent only once",
         "gateway/tcp_reset",
         "for each in (schedule, self._keepalives):",

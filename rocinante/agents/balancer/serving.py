@@ -191,5 +191,8 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
         routes |= dict.fromkeys(facts.listen_addresses, service)
         if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
             routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
+    if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
+        # The shared return address must move with the service: to a standby that has its agent, and to no other.
+        return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.BACKUP)
     # With outdated copies, a gateway still has the entries for its own return address, and nobody else has the newest.
     return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

@@ -107,6 +107,14 @@ def test_gateways_that_boot_without_their_cluster_serve_new_flows(layout: Layout
         assert not list_broken(world, open_flows(world, 8))
 
 
+def test_vrrp_pair_serves_new_flows_while_its_agents_are_stopped() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        for gateway in world.gateways:
+            world.begin(Fault.AGENT_KILLED, gateway)
+            world.run_for(ABSENCE_S)
+            assert not list_broken(world, open_flows(world, 4))
+
+
 def test_flows_survive_the_replacement_of_all_gateways() -> None:
     with start(TCP, layouts=(Layout.ECMP,)) as world:
         flows = open_flows(world, 6)

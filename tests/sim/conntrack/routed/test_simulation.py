@@ -10,7 +10,33 @@ from tests.sim.runner import run_seeds
 pytestmark = pytest.mark.slow
 
 SEEDS = (1, 2, 5)
-REGRESSION_SEEDS = (4, 8, 13, 32, 34, 38, 39, 46, 86, 88, 173, 195, 199, 214, 247, 314, 318, 361, 373, 1137, 1260, 1291)
+REGRESSION_SEEDS = (
+    4,
+    8,
+    13,
+    32,
+    34,
+    38,
+    39,
+    46,
+    86,
+    88,
+    173,
+    195,
+    199,
+    214,
+    247,
+    314,
+    318,
+    361,
+    373,
+    1137,
+    1260,
+    1291,
+    2139,
+    2191,
+    2192,
+)
 """Seeds that have detected a bug."""
 
 

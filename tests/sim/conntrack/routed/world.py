@@ -23,7 +23,7 @@ from tests.sim.scheduler import Scheduler
 
 from .firewall import SERVICE_ADDRESS, SERVICE_NAMES, SERVICE_PORT
 from .host import RoutedGateway
-from .invariants import Invariants
+from .invariants import COPY_S, Invariants
 from .keepalived import VrrpPair
 from .links import Link, LinkedCluster
 from .network import Datacenter, Network, Server
@@ -274,7 +274,7 @@ class World:
 
     def replace_gateway(self, old: RoutedGateway) -> RoutedGateway:
         """Retires a gateway, and adds another one. Outside a pair, its address is new. As the manual says, the operator
-        runs `backend forget` only if another ready gateway has learned the addresses."""
+        runs `backend forget` only if another ready gateway has learned the addresses, and the links are live."""
         self._record_change(f"{old} is replaced")
         self.faults[Fault.POWER, old] += 1
         self._apply_host_faults(old)
@@ -286,8 +286,13 @@ class World:
             pair.hosts = [new if host is old else host for host in pair.hosts]
         cluster = old.datacenter.status
         addresses = {format_address(old.return_address), *dict(old.routes)}
-        may_forget = cluster.up and any(
-            self.invariants.is_settled(item) and addresses <= dict(item.routes).keys() for item in self.gateways
+        is_linked = all(link.live_since <= self.scheduler.now - COPY_S for link in cluster.incoming.values())
+        may_forget = (
+            cluster.up
+            and is_linked
+            and any(
+                self.invariants.is_settled(item) and addresses <= dict(item.routes).keys() for item in self.gateways
+            )
         )
         for service in filter(None, map(cluster.get_service, old.datacenter.services if may_forget else ())):
             cluster.delete(tuple(key for keys in list_forgettable(service, old.name, ()).values() for key in keys))
