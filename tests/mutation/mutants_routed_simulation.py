@@ -16,6 +16,35 @@ def _mutant(name: str, module: str, old: str, new: str, test: str = "", seed: in
 
 
 ROUTED_SIMULATION: Final = (
+    agent_mutant(
+        "conntrack.routed",
+        "routed: a WAN outage cuts the other site's connections",
+        "found here",
+        ("agents/conntrack/local_flows.py", "elif route in ending.commanded and", "elif route in ending.all and"),
+        ("agents/conntrack/dirty_flows.py", "if last_packet_ms is None or", "if True or"),
+        seed=3,
+    ),
+    _mutant(
+        "a gateway without its agent attracts flows",
+        "gateway/announcements",
+        "now_s - observed_s > AGENT_ABSENCE_S",
+        "False",
+        seed=83,
+    ),
+    _mutant(
+        "gateways that boot without their cluster share their responses",
+        "balancer/serving",
+        "if facts.copies is FlowCopies.RECEIVED:",
+        "if True:",
+        seed=259,
+    ),
+    _mutant(
+        "a retired gateway's return address loses its route",
+        "gateway/upkeep",
+        "self._plane.used_return_addresses or ()",
+        "()",
+        seed=48,
+    ),
     _mutant(
         "a restarted agent takes a closed connection for a new one",
         "conntrack/local_flows",
@@ -85,6 +114,13 @@ ROUTED_SIMULATION: Final = (
         "self.flows_to_verify.append(flow)  # the write may undo",
         "pass  # the write may undo",
         seed=2191,
+    ),
+    _mutant(
+        "an entry that is restored after its client's reset is not verified",
+        "conntrack/local_flows",
+        "self.flows_to_verify.append(flow)  # its client may",
+        "pass  # its client may",
+        seed=2350,
     ),
     _mutant(
         "a keepalive is sent only once",

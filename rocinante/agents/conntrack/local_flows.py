@@ -511,6 +511,7 @@ class LocalFlows(DirtyFlows):
             else:
                 self._retain_record(flow)
                 self.keys_to_restore.append(flow.key)
+                self.flows_to_verify.append(flow)  # its client may have had the reset
 
     def _publish_cut(self, flow: LocalFlow, cut_ms: int) -> None:
         remote_value = self._remote_flows.get_live(flow.key)
