@@ -16,7 +16,14 @@ def list_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
 
 
 def list_shared_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
-    """Returns those that several running gateways have. A replacement may reuse the address of an absent host."""
-    running = [balancer.report for balancer in service.balancers.values() if not balancer.is_inactive]
-    owners = Counter(item for report in running for item in report.return_addresses)
+    """Returns those that several running gateways have. A replacement may reuse the address of an absent host, and a
+    report from before a host's reboot stays live for a while."""
+    running = [balancer for balancer in service.balancers.values() if not balancer.is_inactive]
+    newest = {balancer.report.host: balancer for balancer in sorted(running, key=lambda item: item.report.started_ms)}
+    owners = Counter(
+        address
+        for balancer in running
+        if (last := newest[balancer.report.host]) is balancer or balancer.updated_ms >= last.report.started_ms
+        for address in balancer.report.return_addresses
+    )
     return tuple(sorted(address for address, count in owners.items() if count > 1))
