@@ -123,6 +123,13 @@ ROUTED_SIMULATION: Final = (
         seed=2350,
     ),
     _mutant(
+        "the copy of a SYN keeps a stray from being reset",
+        "gateway/upkeep_thread",
+        " if entry.tcp_state != TcpState.SYN_SENT}",
+        "}",
+        seed=3021,
+    ),
+    _mutant(
         "a keepalive is sent only once",
         "gateway/tcp_reset",
         "for each in (schedule, self._keepalives):",

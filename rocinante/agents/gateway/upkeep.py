@@ -45,7 +45,7 @@ class UpkeepQueries(Protocol):
     def list_strays(self) -> list[bytes]: ...
 
     def look_up(self, entries: Sequence[ConntrackEntry]) -> Container[int]:
-        """Returns the indexes of the entries that the kernel has."""
+        """Returns the indexes of the entries that the kernel has, unless it has seen only their SYN."""
 
 
 class GatewayUpkeep:

@@ -15,6 +15,7 @@ from rocinante.agents.gateway.routes import find_transit_interfaces
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.client import Client
+from rocinante.flows import TcpState
 from rocinante.formats.backends import ServiceStatus
 from rocinante.formats.datacenter_links import LinkView
 
@@ -40,7 +41,8 @@ class SystemQueries:
         return [key for version in (4, 6) for key in self._nftables.list_keys(TABLE_NAME, f"strays{version}")]
 
     def look_up(self, entries: Sequence[ConntrackEntry]) -> Container[int]:
-        return self._kernel.look_up(entries)
+        found = self._kernel.look_up(entries)  # the copy of a lone SYN passes no packet of the open connection
+        return {index for index, entry in found.items() if entry.tcp_state != TcpState.SYN_SENT}
 
     def close(self) -> None:
         self._nftables.close()
