@@ -61,6 +61,8 @@ class WriteLoad:
                     self._assign_backends(impatient, 444)
                     client.sticks.put(WEB_TABLE, [make_stick_entry(self.rounds, "s1")])
                     self.rounds += 1
+            # After fallbacks, `close` waits only for the affinity's own timeout.
+            self._cluster.wait_until(lambda: not impatient.stats.pending, "the delayed writes", TIMEOUT_S)
 
     def _make_flows(self, port: int, count: int) -> list[FlowTuple]:
         sources = (f"192.0.2.{10 * self._site + kind}:{1_000 + self.rounds}" for kind in range(count))
