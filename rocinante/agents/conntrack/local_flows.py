@@ -158,7 +158,7 @@ class LocalFlows(DirtyFlows):
     def on_stale_event(self, entry: ConntrackEntry) -> None:
         """Handles an event that was queued while this process was paused. Other gateways may have newer records by
         now. With return addresses, a flow without a handshake waits for the next scan, because the event's timeout
-        would claim a current packet against a gateway at which the flow has begun anew."""
+        would claim a current packet against a gateway at which the flow has begun again."""
         if entry.protocol == _TCP or not self._scope.return_addresses:
             self.on_entry(entry, from_event=False, is_stale=True)
 
@@ -683,7 +683,7 @@ class LocalFlows(DirtyFlows):
 
     def defend_nat(self, flow: LocalFlow, entry: ConntrackEntry, value: bytes) -> bool:
         """Returns whether a flow keeps its entry although the record `value` translates it differently, and then queues
-        it for writing. It has begun anew at a gateway that lacked its copy, so the later packet decides."""
+        it for writing. It has begun again at a gateway that lacked its copy, so the later packet decides."""
         self.observe_entry(flow, entry)
         rival = record_to_entry(flow.key, value, self.now_ms + self.grace_ms)
         rival_ms = NO_PACKET if rival is None else estimate_packet_ms(rival, self.now_ms, self._default_timeouts_s)
