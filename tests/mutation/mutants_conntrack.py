@@ -112,11 +112,7 @@ ENDS: Final = (
         "conntrack",
         "a conntrack flush on the standby closes the active gateway's connections",
         "found here: an idle connection is dropped 35 s after conntrack -F on another gateway",
-        (
-            "agents/conntrack/local_flows.py",
-            "return not self._is_standby or flow.epoch == self._epoch\n",
-            "return True\n",
-        ),
+        ("agents/conntrack/dirty_flows.py", "is_withdrawn=flow.epoch != self._epoch", "is_withdrawn=False"),
         script=f"{_TESTS}test_teardown.py::test_conntrack_flush_on_standby_keeps_active_gateway_flows",
     ),
     agent_mutant(
