@@ -120,7 +120,7 @@ ENDS: Final = (
         "an explicitly deleted conntrack entry is treated as expired",
         "found here: a connection deleted with conntrack -D reappears at the next takeover",
         (
-            "agents/conntrack/local_flows.py",
+            "agents/conntrack/flow_removals.py",
             "self._handle_deleted_entry(flow, value, entry, deleter_port)",
             "self._handle_ended_entry(flow, value)",
         ),
@@ -130,7 +130,7 @@ ENDS: Final = (
         "conntrack",
         "connections that closed while the agent was down stay open in the cluster",
         "found here: 50 closed connections reappear as ESTABLISHED",
-        ("agents/conntrack/local_flows.py", "if times_ms(value)[0] - self.grace_ms > self.now_ms:", "if False:"),
+        ("agents/conntrack/flow_removals.py", "if times_ms(value)[0] - self.grace_ms > self.now_ms:", "if False:"),
         script=f"{_TESTS}test_teardown.py::test_record_expires_if_connection_closed_while_agent_was_down",
     ),
     agent_mutant(

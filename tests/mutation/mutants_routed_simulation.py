@@ -20,7 +20,7 @@ ROUTED_SIMULATION: Final = (
         "conntrack.routed",
         "routed: a WAN outage cuts the other site's connections",
         "found here",
-        ("agents/conntrack/local_flows.py", "elif route in ending.commanded and", "elif route in ending.all and"),
+        ("agents/conntrack/flow_removals.py", "elif route in ending.commanded and", "elif route in ending.all and"),
         ("agents/conntrack/dirty_flows.py", "if last_packet_ms is None or", "if True or"),
         seed=3,
     ),
@@ -68,7 +68,7 @@ ROUTED_SIMULATION: Final = (
     ),
     _mutant(
         "a connection whose reset only shortened its entry's timeout is not verified",
-        "conntrack/local_flows",
+        "conntrack/flow_removals",
         "if value is not None and self._is_long_lived(",
         "if False and self._is_long_lived(",
         "connection_ends_after_a_reset_that_the_kernel_could_not_validate",
@@ -117,7 +117,7 @@ ROUTED_SIMULATION: Final = (
     ),
     _mutant(
         "an entry that is restored after its client's reset is not verified",
-        "conntrack/local_flows",
+        "conntrack/flow_removals",
         "self.flows_to_verify.append(flow)  # its client may",
         "pass  # its client may",
         seed=2350,

@@ -70,6 +70,8 @@ ENDED_FLOW_TIMEOUT_S: Final = 30
 """Timeout set on a local conntrack entry after its flow has ended on another gateway."""
 UNACKNOWLEDGED_TIMEOUT_S: Final = 300
 """The kernel's timeout of an established connection while it has unacknowledged data."""
+TIMEOUT_RESOLUTION_MS: Final = 1_000
+"""The kernel reports timeouts in whole seconds."""
 DEADLINE_TOLERANCE_MS: Final = 2_000
 """Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
 seconds."""

@@ -3,7 +3,7 @@ the conntrack table.
 
 Counts come from a dump, not from the agent's mirror of the table, which lacks the connections that are not replicated
 and can miss events. A cut deletes this gateway's entries, and the replication logic decides whether other gateways
-learn of that (agents/conntrack/local_flows.py)."""
+learn of that (agents/conntrack/flow_removals.py)."""
 
 from __future__ import annotations
 
