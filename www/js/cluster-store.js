@@ -25,8 +25,13 @@ const TICK_GAP_MAX_MS = 2000;
 /** Time range of the sparklines. */
 export const WINDOW_MS = 60_000;
 const AVERAGE_WINDOW_MS = 3500;
-/** A node stores a step of its history only during the next one. Until then, the step continues the previous rate. */
-const UNSTORED_STEPS = 2;
+/** Samples that are further apart are not joined by a line. */
+export const SAMPLE_GAP_MAX_MS = 7000;
+/**
+ * A node stores a step of its history with its first sample after that step, which can be up to two steps later. Until
+ * then, the step continues the previous rate.
+ */
+const UNSTORED_STEPS = 3;
 
 /** Samples of per-second rates as {at, entries, flows, keys}, oldest first. Unknown rates are null. */
 class RateSamples {
@@ -40,15 +45,14 @@ class RateSamples {
     while (at - this.samples[0].at > WINDOW_MS + AVERAGE_WINDOW_MS) this.samples.shift();
   }
 
-  /** Prepends samples from the node's history, to cover the time before the UI was opened. */
-  backfill({ nodes, first_ms: startMs, step_ms: step, count, now_ms: now }, id) {
+  /** Inserts the samples of the node's history that lie between two times, in which the UI did not poll. */
+  backfill({ nodes, first_ms: startMs, step_ms: step, count, now_ms: now }, id, fromAt, toAt) {
     const { figures: metrics } = nodes.find((node) => node.id === id) ?? {};
     if (!metrics) return;
-    const oldestAt = this.samples[0]?.at ?? performance.now();
     const sampleTime = (index) => performance.now() - (now - startMs - index * step);
     const readRate = (rates, index) => rates[index] ?? (index >= count - UNSTORED_STEPS ? readRate(rates, index - 1) : null);
     const past = Array.from({ length: count }, (_, index) => ({ at: sampleTime(index), entries: readRate(metrics.entries_per_second, index), flows: readRate(metrics.flows_per_second, index), keys: readRate(metrics.keys_per_second, index) }));
-    this.samples.unshift(...past.filter((sample) => sample.at < oldestAt));
+    this.samples = [...this.samples, ...past.filter(({ at }) => fromAt < at && at < toAt)].sort((a, b) => a.at - b.at);
   }
 
   /** Returns the mean rate over the last few seconds. */
@@ -148,10 +152,11 @@ export class ClusterStore {
   }
 
   handleStatus(status) {
+    const previousAt = this.lastSeenAt;
     this.lastSeenAt = performance.now();
     this.lastSeenEpochMs = Date.now();
     if (status.now_ms) syncClock(status.now_ms); // older nodes do not send it
-    if (!this.status) this.backfillRates(status.id);
+    if (this.lastSeenAt - previousAt >= SAMPLE_GAP_MAX_MS) this.backfillRates(status.id, previousAt, this.lastSeenAt);
     const fingerprint = JSON.stringify([status.leader, status.term, status.headline?.concerns.map(({ kind, subject }) => [kind, subject])]);
     if (fingerprint !== this.fingerprint) for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.lastSeenAt + REFRESH_AFTER_CHANGE_MS);
     this.fingerprint = fingerprint;
@@ -161,10 +166,11 @@ export class ClusterStore {
     this.notify();
   }
 
-  async backfillRates(id) {
+  /** Covers the time before the UI was opened, or in which the tab was hidden or the node did not respond. */
+  async backfillRates(id, fromAt, toAt) {
     const metricParams = ["entries", "flows", "keys"].map((name) => `figure=${name}_per_second`).join("&");
     const series = await get(`/v1/history?seconds=60&points=12&${metricParams}`).catch(() => null); // older versions have no history
-    if (series) this.rates.backfill(series, id);
+    if (series) this.rates.backfill(series, id, fromAt, toAt);
   }
 
   setConnection(connection) {

@@ -1,13 +1,12 @@
 // Sparkline of a rate over the last minute, with axis labels and a description for screen readers.
 import { niceCeiling } from "./chart.js";
-import { WINDOW_MS } from "./cluster-store.js";
+import { SAMPLE_GAP_MAX_MS, WINDOW_MS } from "./cluster-store.js";
 import { h, setText, svgElement } from "./dom.js";
 import { formatCompact } from "./format.js";
 
 const WIDTH = 240;
 const HEIGHT = 48;
 const PADDING_TOP = 2;
-const SAMPLE_GAP_MAX_MS = 7000;
 
 export class Sparkline {
   /** `label` names the rate. */

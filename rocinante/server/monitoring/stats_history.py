@@ -164,6 +164,8 @@ class RingResolution(NamedTuple):
 FINE: Final = RingResolution(5_000, 720)
 COARSE: Final = RingResolution(60_000, 1_440)
 _FINE_STEPS_PER_COARSE: Final = COARSE.step_ms // FINE.step_ms
+_SAMPLE_INTERVAL_MS_MAX: Final = 8_000
+"""Samples that are further apart leave a gap. An idle node takes one a little less often than once per step."""
 
 
 class MetricRing:
@@ -200,12 +202,20 @@ class NodeMetricRings:
     def __init__(self) -> None:
         self.rings = (MetricRing(FINE), MetricRing(COARSE))
         self._step = -1
+        self._sampled_ms = 0
         self._pending_samples: list[Sequence[float]] = []
         """The samples of the current step."""
 
     def add(self, now_ms: int, values: Sequence[float]) -> None:
-        """Records a sample of metric values taken at `now_ms`."""
+        """Records a sample of metric values taken at `now_ms`. It describes the time since the previous sample, and
+        therefore also a step that has none of its own."""
         step = now_ms // FINE.step_ms
+        if step > self._step + 1 and now_ms - self._sampled_ms <= _SAMPLE_INTERVAL_MS_MAX:
+            self._add_to_step(step - 1, values)
+        self._add_to_step(step, values)
+        self._sampled_ms = now_ms
+
+    def _add_to_step(self, step: int, values: Sequence[float]) -> None:
         if step != self._step:
             self._flush_pending_samples(step)
         self._pending_samples.append(values)

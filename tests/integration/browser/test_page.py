@@ -127,8 +127,8 @@ def test_web_ui_links_to_another_node_when_its_own_is_unreachable(page: DemoPage
 
 @pytest.mark.parametrize(
     ("stored", "lines"),
-    [([5] * 11 + [None], 1), ([5] * 10 + [None] * 2, 1), ([5] * 5 + [None] + [5] * 5 + [None], 2)],
-    ids=["current step", "two steps", "outage"],
+    [([5] * 11 + [None], 1), ([5] * 9 + [None] * 3, 1), ([5] * 5 + [None] + [5] * 5 + [None], 2)],
+    ids=["current step", "three steps", "outage"],
 )
 def test_sparkline_joins_history_and_live_rates(page: DemoPage, stored, lines) -> None:
     page.open()
@@ -139,13 +139,41 @@ def test_sparkline_joins_history_and_live_rates(page: DemoPage, stored, lines) -
             const samples = new store.ClusterStore().rates;
             samples.add(performance.now(), { flows_per_second: 5 });
             const figures = { entries_per_second: rates, flows_per_second: rates, keys_per_second: rates };
-            samples.backfill({ nodes: [{ id: 1, figures }], first_ms: 0, step_ms: 5000, count: 12, now_ms: 58000 }, 1);
+            const series = { nodes: [{ id: 1, figures }], first_ms: 0, step_ms: 5000, count: 12, now_ms: 58000 };
+            samples.backfill(series, 1, -Infinity, samples.samples[0].at);
             const chart = new Sparkline("Flows");
             chart.draw(samples.samples.map(({ at, flows }) => ({ at, value: flows })), performance.now());
             return chart.line.getAttribute("d");
         });
     """
     assert page.run_script(script, stored).count("M") == lines
+
+
+def test_sparkline_is_filled_from_history_after_tab_was_hidden(page: DemoPage) -> None:
+    """The browser's time is simulated: it polls at 0 s, 2 s and 32 s."""
+    page.open()
+    script = """
+        const load = (name) => import(new URL(name, document.querySelector("script[type=module]").src));
+        return Promise.all([load("cluster-store.js"), load("sparkline.js")]).then(async ([module, { Sparkline }]) => {
+            const store = new module.ClusterStore(), rates = Array(12).fill(5), backfills = [];
+            const figures = { entries_per_second: rates, flows_per_second: rates, keys_per_second: rates };
+            const series = { nodes: [{ id: 1, figures }], first_ms: 0, step_ms: 5000, count: 12, now_ms: 58000 };
+            const send = fetch, backfill = store.backfillRates.bind(store);
+            window.fetch = async (url, init) => (url.includes("=12&") ? Response.json(series) : send(url, init));
+            store.backfillRates = (...values) => backfills.push(backfill(...values));
+            for (const now of [0, 2000, 32000]) {
+                performance.now = () => now;
+                store.handleStatus({ id: 1, figures: { 1: { flows_per_second: 5 } } });
+                await Promise.all(backfills);
+            }
+            const chart = new Sparkline("Flows");
+            chart.draw(store.rates.samples.map(({ at, flows }) => ({ at, value: flows })), 32000);
+            return [chart.line.getAttribute("d"), backfills.length];
+        });
+    """
+    line, requests = page.run_script(script)
+    assert line.count("M") == 1
+    assert requests == 2
 
 
 def test_sparklines_have_axes_and_aria_label(page: DemoPage) -> None:

@@ -34,6 +34,16 @@ def test_series_aggregates_means_and_peaks_per_step() -> None:
     assert all(map(math.isnan, values["keys"]))
 
 
+@pytest.mark.parametrize(("interval_ms", "has_gaps"), [(5_010, False), (6_500, False), (9_000, True)])
+def test_series_has_gaps_only_if_samples_are_missing(interval_ms: int, has_gaps: bool) -> None:
+    """An idle node checks at every fifth poll, and each poll is a little late."""
+    history = MetricsHistory()
+    for offset_ms in range(4_950, 130_000, interval_ms):
+        history.add(1, START_MS + offset_ms, [1.0] * len(NODE_METRIC_NAMES))
+    column = history.get_series(100_000, START_MS + 100_000, ["flows"], 100).values[1]["flows"]
+    assert any(map(math.isnan, column)) == has_gaps
+
+
 def test_series_is_downsampled_and_omits_samples_outside_time_range() -> None:
     history = make_history(2 * 86_400, step_s=30)
     now_ms = START_MS + 2 * 86_400_000
