@@ -105,7 +105,7 @@ def run_dev_cluster(
 
     `--datacenters 2` starts two clusters, dc1 and dc2, which replicate each other's flows. `x dc1` disconnects the
     links of dc1, and a second `x dc1` restores them. `k dc1` kills all nodes of dc1, and `k leader dc1` kills its
-    leader. --sniff and --sample-traffic write to dc1."""
+    leader. --sniff writes to dc1, and --sample-traffic starts two balancers in each datacenter."""
     live = sys.stdout.isatty() and not headless and os.environ.get("TERM") != "dumb"
     interactive = live and sys.stdin.isatty()
     options = DevOptions(directory, nodes, storage, base_port, sniff, fresh, datacenters, sample_traffic)

@@ -48,6 +48,7 @@ SOURCE_STOP_TIMEOUT_S: Final = 3.0
 LOG_BYTES_MAX: Final = 16 << 20
 """A log that exceeds this size is rotated when its node starts. One old log is kept."""
 TRANSFER_TIMEOUT_S: Final = 5.0
+SAMPLE_BALANCERS_PER_DATACENTER: Final = 2
 _EXIT_POLL_S: Final = 0.05
 _LEADER: Final = "leader"
 """Keyword that selects the current leader in commands, in place of a node number."""
@@ -166,11 +167,10 @@ class DevLauncher:
                 self._view.show_message(
                     f"{prefix}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}"
                 )
-        first_datacenter = [node.layout for node in self._nodes_in(self._datacenters[0])]
         if self._options.sniff:
-            self._start_packet_sniffer(first_datacenter)
+            self._start_packet_sniffer([node.layout for node in self._nodes_in(self._datacenters[0])])
         if self._options.sample_traffic:
-            self._start_sample_traffic(first_datacenter)
+            self._start_sample_traffic()
 
     def _start_flow_source(self, name: str, command: Sequence[str]) -> None:
         child = ChildProcess(name, command, self._options.directory / f"{name}.log")
@@ -178,9 +178,11 @@ class DevLauncher:
         child.start()
         self._flow_sources.append(child)
 
-    def _start_sample_traffic(self, layouts: Sequence[NodeLayout]) -> None:
-        endpoints = [node_layout.endpoint for node_layout in layouts]
-        self._start_flow_source("sample", ["-m", "rocinante.tools.dev.sample_traffic", *endpoints])
+    def _start_sample_traffic(self) -> None:
+        for index in range(SAMPLE_BALANCERS_PER_DATACENTER * len(self._datacenters)):
+            name, datacenter = f"sample{index + 1}", self._datacenters[index // SAMPLE_BALANCERS_PER_DATACENTER]
+            endpoints = [node.layout.endpoint for node in self._nodes_in(datacenter)]
+            self._start_flow_source(name, ["-m", "rocinante.tools.dev.sample_traffic", name, *endpoints])
         self._view.show_message("the service `sample` on 127.99.x.x is simulated; --no-sample-traffic turns it off")
 
     def _start_packet_sniffer(self, layouts: Sequence[NodeLayout]) -> None:

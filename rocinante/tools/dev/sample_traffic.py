@@ -1,6 +1,6 @@
 """Simulates the visitors of a service named `sample`, so that a new development cluster has something to show.
 
-`rocinante dev --sample-traffic` runs this module as a child process. It acts as a real load balancer does: it assigns
+`rocinante dev --sample-traffic` runs this module once for each balancer. It acts as a real one does: it assigns
 sessions through an affinity, and follows `rocinante backend drain` and `disable`. The visitors and backends have
 loopback addresses but no sockets, so only the cluster receives packets."""
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import signal
+import socket
 import sys
 import time
 from contextlib import suppress
@@ -21,8 +22,8 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, 
 SERVICE: Final = "sample"
 FRONTEND: Final = "127.99.0.80:9443"
 BACKENDS: Final = ("127.99.0.1:9000", "127.99.0.2:9000", "127.99.0.3:9000")
-VISITORS_MAX: Final = 60
-ARRIVALS_PER_STEP_MAX: Final = 10
+VISITORS_MAX: Final = 30
+ARRIVALS_PER_STEP_MAX: Final = 5
 VISIT_RANGE_S: Final = (10.0, 60.0)
 STEP_INTERVAL_S: Final = 1.0
 TTL_S: Final = 30
@@ -107,8 +108,10 @@ def _transfer_data(visitor: _Visitor, backend: Backend) -> FlowRecord:
     )
 
 
-def main(endpoints: list[str]) -> None:
+def main(host: str, endpoints: list[str]) -> None:
     """Writes sample traffic until SIGTERM. The launcher displays the last line of the output."""
+    # Each process stands for a host. Under this machine's name, they would all fail together in a failover check.
+    socket.gethostname = lambda: host
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with (
         suppress(KeyboardInterrupt),
@@ -133,4 +136,4 @@ def main(endpoints: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(sys.argv[1], sys.argv[2:])
