@@ -101,7 +101,7 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
     agent = site.start_agent(cluster.endpoints(), services, "--wait=1")
     wait_problem(haproxy_agent, "needs the permission `sessions: write web`")
     wait_problem(agent, "blog: a balancer needs the permission `sessions: write blog`")
-    assert "sessions: write web" in haproxy_agent.process.log.read_text()
+    wait_until(lambda: "sessions: write web" in haproxy_agent.process.log.read_text(), poll_s=0.1)
     wait_until(lambda: "sessions: write blog" in str(operator.cluster.agents()), poll_s=0.2)
 
     grant(cluster, haproxy=["sticks: write", "sessions: write web"], proxy=[*CALLERS["proxy"], "sessions: write blog"])
