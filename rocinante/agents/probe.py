@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 
+from rocinante.agents.backlog import WatchBacklog
 from rocinante.agents.clock import HostClock
 from rocinante.agents.constants import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
 from rocinante.client import FlowLookupResult
@@ -36,6 +37,8 @@ class ClusterProbe:
         """Estimated cluster time at which the last probe was sent."""
         self.has_responded = False
         """Whether the cluster has responded at least once. An error returned by a node counts as a response."""
+        self.watch_backlog = WatchBacklog()
+        """Gets the log index of each response. The caller adds the changes of its watch."""
 
     @property
     def is_in_flight(self) -> bool:
@@ -50,6 +53,7 @@ class ClusterProbe:
             future, self._future = self._future, None
             if (error := future.exception()) is None:
                 self._last_response_s = now_s
+                self.watch_backlog.note_index(future.result().index, now_s)
                 adjustment_ms = self._sync_clock(future.result().now_ms)
             self.has_responded = self.has_responded or not isinstance(error, Unavailable | OutcomeUnknown)
         if self._future is None and now_s >= self._due_s:

@@ -38,9 +38,11 @@ _REQUEST_BYTECODE: Final = 1
 _INFO_ATTRIBUTE: Final = 2
 _CGROUP_ATTRIBUTE: Final = 21
 _JUMP: Final = 1
+_SOURCE_CONDITION: Final = 7
 _DESTINATION_CONDITION: Final = 8
 _STATES: Final = sum(1 << state for state in (1, 2, 4, 5))
 """ESTABLISHED, SYN_SENT, FIN_WAIT1 and FIN_WAIT2. In the other states, the backend has closed its side."""
+_ESTABLISHED: Final = 1 << 1
 _CLOSE_WAIT: Final = 1 << 8
 _LISTEN: Final = 1 << 10
 
@@ -160,6 +162,19 @@ def list_listening_owners() -> set[Owner]:
     return {owner for owner, _ in _list_sockets(socket.IPPROTO_TCP, _LISTEN)}
 
 
+def has_tcp_socket(port: int, *, is_listening: bool) -> bool:
+    """Returns whether a listening socket, or else an established one, has this port at either end. Raises OSError."""
+    found = _AllPeers()
+    states = _LISTEN if is_listening else _ESTABLISHED
+    for family, end in product((socket.AF_INET, socket.AF_INET6), (_SOURCE_CONDITION, _DESTINATION_CONDITION)):
+        _dump(
+            struct.pack("=BBBxI48x", family, socket.IPPROTO_TCP, 0, states) + _encode_filter([(b"", port)], end), found
+        )
+        if found.by_address:
+            return True
+    return False
+
+
 def find_peer_owner(connection: socket.socket) -> Owner | None:
     """Returns the owner of the other end of a local connection, or None if that has been closed. Raises OSError."""
     family = connection.family
@@ -225,11 +240,13 @@ def _pack_peer(backend: Backend, family: int) -> tuple[bytes, bytes] | None:
 def _build_filter(backends: Collection[Backend]) -> bytes:
     """Returns the attribute with which the kernel selects the backends' sockets, or those with the same ports."""
     if len(backends) <= _CONDITIONS_MAX:
-        peers = [(backend.address, backend.port) for backend in backends]
-    elif len(ports := {backend.port for backend in backends}) <= _CONDITIONS_MAX:
-        peers = [(b"", port) for port in ports]
-    else:
-        return b""
+        return _encode_filter([(backend.address, backend.port) for backend in backends], _DESTINATION_CONDITION)
+    if len(ports := {backend.port for backend in backends}) <= _CONDITIONS_MAX:
+        return _encode_filter([(b"", port) for port in ports], _DESTINATION_CONDITION)
+    return b""
+
+
+def _encode_filter(peers: Collection[tuple[bytes, int]], end: int) -> bytes:
     # A socket is accepted by a jump to the end of the program, and rejected by a jump beyond it.
     program = b""
     for address, port in peers:
@@ -237,7 +254,7 @@ def _build_filter(backends: Collection[Backend]) -> bytes:
         condition = struct.pack("=BBxxi", family, 8 * len(address), port) + address
         size = _OPERATION.size + len(condition)
         accept = _OPERATION.pack(_JUMP, _OPERATION.size, _OPERATION.size + len(program)) if program else b""
-        program = _OPERATION.pack(_DESTINATION_CONDITION, size, size + _OPERATION.size) + condition + accept + program
+        program = _OPERATION.pack(end, size, size + _OPERATION.size) + condition + accept + program
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _REQUEST_BYTECODE) + program
 
 

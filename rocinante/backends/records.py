@@ -23,6 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from rocinante.backends.readiness import NOT_REPORTED, Readiness, decode_readiness, encode_readiness
 from rocinante.backends.votes import (
     REPORT_INTERVAL_MS,
     REPORT_SILENT_MS,
@@ -133,6 +134,7 @@ class BalancerReport(NamedTuple):
     """The number of services of its process, or 0 if that is not known."""
     used_return_addresses: tuple[str, ...] = ()
     """The return addresses of other gateways that its flows have. They stay known after their owner has retired."""
+    readiness: Readiness = NOT_REPORTED
 
     @property
     def silent_after_ms(self) -> int:
@@ -259,7 +261,7 @@ def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_
 
 
 def _split_report(report: BalancerReport) -> Iterator[bytes]:
-    message = pb.BalancerReport(**report._replace(entries={})._asdict() | {"entries": None})
+    message = pb.BalancerReport(**report._asdict() | {"entries": None, "readiness": encode_readiness(report.readiness)})
     header_bytes = size = message.ByteSize()
     for address, entry in report.entries.items():
         item = pb.BalancerReport.Entry(address=address, **entry._asdict())
@@ -284,7 +286,7 @@ def decode_report(data: bytes) -> BalancerReport | None:
         return None
     header = {name: getattr(message, name) for name in _HEADER_FIELDS}
     repeated = ("cookie_scopes", "return_addresses", "used_return_addresses", "host_marks")
-    header |= {name: tuple(header[name]) for name in repeated}
+    header |= {name: tuple(header[name]) for name in repeated} | {"readiness": decode_readiness(message.readiness)}
     for name in _HEADER_FIELDS:
         message.ClearField(name)
     return BalancerReport(entries=_decode_entries(message.SerializeToString()), **header)

@@ -82,6 +82,10 @@ class BackendEntry(NamedTuple):
     """Its sessions that only other users' connections keep alive. They are no load."""
     owners: str = ""
     """The users of those `connections` that may not be the proxy's."""
+    flows: int = 0
+    """The open flows to it in a gateway's or director's kernel, including the copies. Drains use `connections`."""
+    carried_flows: int = 0
+    """Those whose packets pass through that host."""
 
     @property
     def announces_self_drain(self) -> bool:

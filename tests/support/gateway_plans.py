@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from rocinante.agents.balancer.readiness import Replication, TakeoverFacts
 from rocinante.agents.balancer.serving import PASSED, Finding, HostFacts, Serving, decide_serving
 from rocinante.backends.flow_planner import ServicePlan
 from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
@@ -19,6 +20,9 @@ class FakeGateway:
     def carries_traffic(self, _address: bytes) -> bool:
         return self.is_active
 
+    def carries_entry(self, _entry, *, needs_current_packet):
+        return self.is_active and not needs_current_packet
+
 
 class FakeHost:
     """A balancer's host that can always forward."""
@@ -28,6 +32,12 @@ class FakeHost:
 
     def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
         return decide_serving(HostFacts(has_rules, PASSED, backend_path), previous)
+
+    def collect_takeover_facts(self):
+        return TakeoverFacts(Replication(), is_standby=False)
+
+    def select_carried(self, counts):
+        return counts
 
 
 def parse_backend(text: str) -> Backend:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rocinante.agents.balancer.fault_file import FaultFile
+from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED
 from rocinante.agents.gateway.announcements import open_route_file
 from rocinante.agents.gateway.announcer import RouteSelector
@@ -85,6 +86,11 @@ class FakeReplication:
     is_standby: bool = False
     has_all_flows: bool = True
     finished_takeovers: int = 1
+    is_replicated: bool = True
+    problem: str = ""
+
+    def find_takeover_problem(self):
+        return self.problem
 
 
 class Gateway(Host):
@@ -99,6 +105,7 @@ class Gateway(Host):
         self.reported = ADDRESSES[1:]
         self.shared = ()
         self.links = []
+        self.bgp = BgpState.ESTABLISHED
         self.strays = []
         self.resets = []
         self.used_return_addresses = frozenset()
@@ -115,7 +122,7 @@ class Gateway(Host):
             self.return_check,
             open_route_file(self.control),
             lambda _: self.is_forwarding,
-            is_vrrp_member=self.is_vrrp_member,
+            virtual_addresses=frozenset([LISTEN] if self.is_vrrp_member else ()),
         )
         addresses = KnownReturnAddresses(self.own, JsonStateFile(self.control.with_name("addresses")))
         self.upkeep = GatewayUpkeep(self.replication, host, self, addresses, self.return_check, self)
@@ -131,6 +138,9 @@ class Gateway(Host):
         """The announced metrics of the listen address, the own return address and another gateway's."""
         routes = dict(self._selector.select(self.now_s, has_rules=self.has_rules))
         return [routes.get(address) for address in ADDRESSES]
+
+    def read_bgp_state(self):
+        return self.bgp
 
     def set_return_paths(self, paths):
         self.return_paths = paths

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 import uvloop
 
@@ -19,23 +20,26 @@ from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.config import load_balanced_services
 from rocinante.agents.balancer.data_plane import DataPlane
 from rocinante.agents.balancer.fault_file import FaultFile
+from rocinante.agents.balancer.host import BalancerHost
 from rocinante.agents.balancer.metrics import BalancingMetrics
 from rocinante.agents.balancer.reachability import ReachabilityMonitor
+from rocinante.agents.balancer.readiness import decide_readiness
 from rocinante.agents.balancer.service_rules import ServiceRules
-from rocinante.agents.balancer.serving import UNKNOWN, BalancerHost
+from rocinante.agents.balancer.serving import UNKNOWN
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.services.service_runtime import RuntimeOptions, Service, ServiceRuntime
 from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.connection_counter import compute_scan_pause
-from rocinante.backends.constants import BACKENDS_MAX
+from rocinante.backends.constants import BACKENDS_MAX, CONNECTION_REPORT_INTERVAL_S
 from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
 from rocinante.flows import Backend
 
 log = logging.getLogger(__name__)
+_NO_RULES: Final = "the rules have not been applied yet"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +95,7 @@ class BalancerRunner:
         self._synchronizer = DataPlaneSynchronizer(plane, self._runtime.database)
         self._services: dict[str, Service] = {}
         self._rules: dict[str, ServiceRules] = {}
-        self._removal_due_s = 0.0
+        self._removal_due_s = self._flow_counts_due_s = 0.0
         self._loop = uvloop.new_event_loop()
         self._result: Future[None] | None = None
         self._plan_changed = asyncio.Event()
@@ -185,8 +189,8 @@ class BalancerRunner:
                 await self._runtime.maintain(list(self._services.values()))
                 pools = (service.pool for name, service in self._services.items() if name in self.configs)
                 self._backend_path = self._reachability.check_path(pools, time.monotonic())
-                self._update_used_return_addresses()
                 self._update_serving()
+                self._update_reports()
                 self._update_metrics()
 
     async def _keep_deciding(self) -> None:
@@ -274,12 +278,28 @@ class BalancerRunner:
         await self._runtime.close_service(service, is_serving=is_serving)
         del self._services[name], self._rules[name]
 
-    def _update_used_return_addresses(self) -> None:
+    def _update_reports(self) -> None:
+        """Adds the facts of the host to each service's report."""
         addresses = self._options.list_used_return_addresses()
+        facts = self._host.collect_takeover_facts()
+        rules_problem = "" if self._synchronizer.applied is not None else self._synchronizer.problem or _NO_RULES
+        if has_new_counts := time.monotonic() >= self._flow_counts_due_s:
+            self._flow_counts_due_s = time.monotonic() + CONNECTION_REPORT_INTERVAL_S
+            self._update_flow_counts()
         for name, rules in self._rules.items():
-            if rules.used_return_addresses != addresses:
-                rules.used_return_addresses = addresses
+            readiness = decide_readiness(self._serving, facts, self._services[name].config, rules_problem)
+            if has_new_counts or (rules.used_return_addresses, rules.readiness) != (addresses, readiness):
+                rules.used_return_addresses, rules.readiness = addresses, readiness
                 self._services[name].monitor.status.publish()
+
+    def _update_flow_counts(self) -> None:
+        counts = self._synchronizer.counts
+        carried = self._host.select_carried(counts)
+        for name, rules in self._rules.items():
+            rules.flow_counts = {
+                backend: (count, min(count, carried.get(name, {}).get(backend, 0)))
+                for backend, count in counts.get(name, {}).items()
+            }
 
     def _update_serving(self) -> None:
         previous_fault = self._fault
@@ -303,7 +323,7 @@ class BalancerRunner:
         problems = (f"{name}: {problem}" for name, service in services.items() if (problem := service.problem))
         why = self._find_shared_problem() or next(problems, "")
         if not why and synchronizer.applied is None:
-            why = "the rules have not been applied yet"
+            why = _NO_RULES
         listed = {name: service.pool.list_records(Membership.LISTED) for name, service in services.items()}
         down = _format_backends(
             {name: [item.backend for item in items if item.health is not Health.UP] for name, items in listed.items()}

@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterable, Mapping
 
 from rocinante.backends.flow_planner import ServicePlan, ServicePlanner
 from rocinante.backends.pool import BackendPool
+from rocinante.backends.readiness import Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
+from rocinante.formats.failover import BalancerState
 
 
 class ServiceRules:
@@ -23,6 +25,8 @@ class ServiceRules:
         self.kind = kind
         self.return_addresses = return_addresses
         self.used_return_addresses: tuple[str, ...] = ()
+        self.readiness = Readiness(BalancerState.DEGRADED, "the agent is starting")
+        self.flow_counts: Mapping[Backend, tuple[int, int]] = {}
         self._on_change = on_change
         self.planner = ServicePlanner(config)
         self.plan = ServicePlan(config, {})

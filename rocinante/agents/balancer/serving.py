@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, IntEnum, StrEnum, auto
 from types import MappingProxyType
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 
 class Outcome(Enum):
@@ -136,16 +136,6 @@ _REASONS: Final = {
     ServingState.PREFERRED: "this host has no fault",
 }
 AFTER_BOOT: Final = Serving(ServingState.STARTING, _REASONS[ServingState.STARTING])
-
-
-class BalancerHost(Protocol):
-    """Adds the facts of one kind of host to those of the balancer. The methods must not block."""
-
-    def resume(self, previous: Serving) -> Serving:
-        """Completes the previous process' decision, of which the fault file has only a part."""
-
-    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
-        """Returns the result of `decide_serving`, and publishes its routes."""
 
 
 def decide_serving(facts: HostFacts, previous: Serving) -> Serving:

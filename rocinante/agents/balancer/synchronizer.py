@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.agents.balancer import constants
-from rocinante.agents.balancer.data_plane import DataPlane, DataPlaneError
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlane, DataPlaneError
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.saved_state import StateDatabase
@@ -48,6 +48,8 @@ class DataPlaneSynchronizer:
         self.applied: Plan | None = None
         self.has_rules = False
         """Whether rules are in effect, even if they are not the current ones."""
+        self.counts: ConnectionCounts = {}
+        """The last count that has succeeded."""
         self.totals = Counter[str]()
         self._has_begun = False
         """Whether this process has tried to apply a plan."""
@@ -253,6 +255,7 @@ class DataPlaneSynchronizer:
         if counts is None:
             return
         self._problems.pop("count", None)
+        self.counts = counts
         for name, service in services.items():
             found = {backend: count for backend, count in counts.get(name, {}).items() if count}
             self._needs_cut |= not (plan[name].ending - plan[name].spared).isdisjoint(found)

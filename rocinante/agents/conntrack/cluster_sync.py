@@ -106,6 +106,7 @@ class ClusterSync:
         """Applies the changes that the watch has delivered."""
         create = self._local_flows.role.installs_flows and has_scanned
         for change in self.watcher.read_changes(WATCH_QUEUE_MAX):
+            self.probe.watch_backlog.note_change(change, self._monotonic())
             keys = self._apply_change(change, has_scanned=has_scanned)
             if not has_scanned:  # the first scan compares the entries that it has not reached yet
                 keys = [key for key in keys if self._local_flows.get(key) is not None]

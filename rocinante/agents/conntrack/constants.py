@@ -9,6 +9,8 @@ from rocinante.limits import MIB
 EVENTS_BUFFER_BYTES: Final = 64 * MIB
 """Size of the socket receive buffer for conntrack events; a new connection uses about 1 KiB. On overflow, events are
 lost and the agent rescans the table."""
+EVENT_BUFFER_SHARE_BYTES: Final = 1_280
+"""What one queued event takes of that buffer."""
 DATAGRAM_BYTES: Final = 64 * 1024
 """Read size for netlink sockets. The kernel sends a dump in datagrams of at most 32 KiB."""
 READ_EVENTS_MAX: Final = 1_000

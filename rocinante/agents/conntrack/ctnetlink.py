@@ -15,10 +15,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
+from rocinante.agents.backlog import EventBacklog
 from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.constants import (
     DATAGRAM_BYTES,
     DUMP_DATAGRAMS_MAX,
+    EVENT_BUFFER_SHARE_BYTES,
     EVENTS_BUFFER_BYTES,
     READ_EVENTS_MAX,
     REQUESTS_PER_SEND,
@@ -41,6 +43,7 @@ from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 
 _NETLINK_NETFILTER: Final = 12
+_SO_MEMINFO: Final = 55
 _EVENT_GROUPS: Final = 0b1111
 """Netlink multicast groups for the conntrack events NEW, UPDATE and DESTROY, and for new expectations."""
 _NETLINK_CAP_ACK: Final = 10
@@ -70,6 +73,8 @@ class NetlinkSocket(Protocol):
     def recv(self, size: int, /) -> bytes:
         """Receives one datagram. Raises `BlockingIOError` if none is queued, and `OSError` with ENOBUFS if messages
         were lost."""
+
+    def getsockopt(self, level: int, option: int, /) -> int: ...
 
     def getsockname(self) -> tuple[int, int]:
         """Returns the socket's netlink port ID and multicast groups."""
@@ -138,6 +143,7 @@ class ConntrackEventReader:
         self._decoder = EntryDecoder(default_timeouts_s)
         self.overrun = False
         self.overruns = 0
+        self.backlog = EventBacklog()
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -176,6 +182,10 @@ class ConntrackEventReader:
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return READ_EVENTS_MAX
+
+    def count_unread(self) -> int:
+        """Estimates the number of queued events from their memory, which is the first field of SO_MEMINFO."""
+        return self._socket.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO) // EVENT_BUFFER_SHARE_BYTES
 
     def close(self) -> None:
         self._socket.close()

@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Sequence
 from math import inf
 
+from rocinante.agents.authority import carries_flow
+from rocinante.agents.backlog import OVERLOADED, Backlog
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.cluster_sync import ClusterSync
@@ -21,7 +23,7 @@ from rocinante.agents.conntrack.ctnetlink import (
     NetlinkSocketFactory,
     open_netfilter_socket,
 )
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
@@ -29,6 +31,7 @@ from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
+from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.role_switch import RoleSwitch
@@ -43,6 +46,7 @@ from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTi
 from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.agents.conntrack.withheld_flows import WithheldFlows
+from rocinante.agents.constants import BACKLOG_S_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
@@ -300,6 +304,14 @@ class Gateway:
             return address in self._scope.held_virtual or self._local_flows.role is GatewayRole.FORCED_ACTIVE
         return address in self._scope.local_addresses or self._local_flows.role.ends_flows
 
+    def carries_entry(self, entry: ConntrackEntry, *, needs_current_packet: bool) -> bool:
+        """Returns whether the packets of an entry's connection pass through this gateway, as of the last scan."""
+        if (flow := self._local_flows.get(entry_to_record(entry, 0, 0)[0])) is None:
+            return False
+        if needs_current_packet:
+            return self._local_flows.now_ms - flow.packet_ms < constants.CURRENT_PACKET_AGE_MS
+        return carries_flow(self._local_flows.get_evidence(flow))
+
     def close(self) -> None:
         if self._reply_holder is not None:
             self._reply_holder.close()
@@ -337,10 +349,38 @@ class Gateway:
             return problem
         if self._flow_installer.is_installing:
             return "flows from other gateways are still being installed"
-        # Prevent failback to a full table.
+        return self._find_capacity_problem()  # prevents failback to a full table
+
+    def _find_capacity_problem(self) -> str:
         if self._free_entries < max(len(self._remote_flows) - len(self._local_flows), 1):
             return f"the conntrack table has too few free entries for a takeover: {RAISE_MAX_HINT}"
         return ""
+
+    def find_takeover_problem(self) -> str:
+        """Returns why this gateway might not continue the others' connections now, or "" if it would."""
+        if problem := self._find_sync_problem():
+            return problem
+        if self._is_behind or self._was_paused:
+            return OVERLOADED
+        if self._flow_installer.missing_count:
+            return f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}"
+        if self.is_taking_over or not self._cluster.is_in_sync:
+            return "flows from other gateways are still being installed"
+        return self._find_capacity_problem()
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._get_backlog_age_s() > BACKLOG_S_MAX
+
+    def _get_backlog_age_s(self) -> float:
+        now = self._monotonic()
+        return max(self._events.backlog.get_age_s(now), self._cluster.probe.watch_backlog.measure(now).age_s)
+
+    def _measure_backlog(self) -> Backlog:
+        """Returns the kernel's events and the other gateways' changes that this agent has not processed."""
+        unread = self._events.count_unread() if self._roles.has_event_backlog else 0
+        unapplied = self._cluster.probe.watch_backlog.measure(self._monotonic()).changes
+        return Backlog(self._get_backlog_age_s(), unread + unapplied)
 
     def _find_sync_problem(self) -> str:
         """Returns the reason why this gateway does not exchange flows with the cluster, or "" if it does."""
@@ -354,6 +394,8 @@ class Gateway:
     def is_replicated(self) -> bool:
         """Whether the cluster has this gateway's connections, apart from the batch that is being written."""
         if self._was_active_at_start and not self._scanner.has_scanned:  # only a scan finds the older connections
+            return False
+        if self._events.backlog.get_age_s(self._monotonic()) > BACKLOG_S_MAX:
             return False
         is_blocked = self._cluster.is_write_blocked or self._find_sync_problem()
         return self._cluster.waiting_count <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
@@ -369,10 +411,13 @@ class Gateway:
         reason = self.get_not_ready_reason()
         missing = self._flow_installer.missing_count
         covered = audit_result.coverage * max(flows - waiting, 0)
+        backlog = self._measure_backlog()
+        needed = flows + missing + backlog.changes
         table_full = self._free_entries <= 0
         problem = reason or (
             f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}" if table_full or missing else self._find_sync_problem()
         )
+        problem = problem or (OVERLOADED if self._is_behind else "")
         return ConntrackMetrics(
             active=self._roles.is_active,
             ready=not reason,
@@ -380,10 +425,10 @@ class Gateway:
             flows=flows,
             others=len(self._remote_flows),
             waiting=waiting,
-            coverage=round(covered / (flows + missing), 4) if flows or missing else 1.0,
+            coverage=round(covered / needed, 4) if needed else 1.0,
             differing=audit_result.missing + audit_result.differing,
             write_s=written.last_s,
-            lag_s=round(self._cluster.writer.lag_s, 4),
+            lag_s=round(self._cluster.writer.lag_s + backlog.age_s, 4),
             events=counters.events,
             records=written.records,
             batches=written.batches,
@@ -400,6 +445,7 @@ class Gateway:
             healthy=not problem,
             problem=problem,
             replicated=self.is_replicated,
+            active_active=self._local_flows.role is GatewayRole.ACTIVE_ACTIVE,
         )
 
     def _update_clock(self) -> float:
@@ -434,10 +480,12 @@ class Gateway:
             self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
         )
         self._local_flows.is_input_delayed = had_backlog or self._local_flows.has_stale_events
+        started_s = self._monotonic()
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
         self._local_flows.is_input_delayed = False
         self._local_flows.counters.events += event_count
         self._roles.has_event_backlog = event_count == constants.READ_EVENTS_MAX
+        self._events.backlog.note_read(started_s, has_more=self._roles.has_event_backlog, has_lost=self._events.overrun)
         if not self._roles.has_event_backlog:
             self._local_flows.mark_events_drained()
         self._local_flows.has_stale_events = self._local_flows.has_stale_events and self._roles.has_event_backlog
@@ -463,6 +511,7 @@ class Gateway:
         self._timeouts.reload()
         if self._roles.addresses.detect_static_addresses(self._monotonic()):
             self._local_flows.end_out_of_scope_flows()
+        self._events.backlog.note_scan_start()
         self._scanner.start()
 
     def _scan_synchronously(self) -> None:
@@ -476,6 +525,8 @@ class Gateway:
         datagrams_max = 1 if self._roles.has_event_backlog else constants.DUMP_DATAGRAMS_MAX
         if not self._scanner.read(datagrams_max, is_delayed=self._was_paused):
             return
+        if self._scanner.dump.is_complete:
+            self._events.backlog.note_complete_scan()
         if not self._scanner.has_scanned:
             self._handle_missing_flows()
             self._flow_installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)

@@ -31,7 +31,7 @@ class ConntrackMetrics(AgentMetrics):
     differing: Annotated[int, Gauge("Sampled flows that were missing or different in the cluster at the last audit")]
     write_s: Annotated[float, Gauge("Latency of the last batch write to the cluster")]
     lag_s: Annotated[
-        float, Gauge("Replication lag: the latency of the last batch write, or how long writes have been failing")
+        float, Gauge("Replication lag: the age of unprocessed changes, plus the latency or outage of the writes")
     ]
     events: Annotated[int, Counter("Conntrack events processed")]
     records: Annotated[int, Counter("Records written to the cluster")]
@@ -56,6 +56,9 @@ class ConntrackMetrics(AgentMetrics):
     problem: str = ""
     """The reason why the gateway is not healthy, or "" if it is."""
     replicated: Annotated[bool, Gauge("1 unless the gateway may have connections that the cluster lacks")] = False
+    active_active: Annotated[bool, Gauge("1 if all gateways forward at the same time, so that none is a standby")] = (
+        False
+    )
 
     @property
     def rate_counters(self) -> tuple[int, ...]:
@@ -72,7 +75,7 @@ class ConntrackMetrics(AgentMetrics):
         )
 
     def health(self) -> AgentHealth:
-        role = "active" if self.active else "standby"
+        role = "active-active" if self.active_active else "active" if self.active else "standby"
         summary = f"{role}, {self.flows:,} flows, {self.others:,} remote"
         return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s, self.coverage)
 

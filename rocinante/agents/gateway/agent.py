@@ -60,7 +60,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             self._return_check,
             open_route_file(options.control),
             is_forwarding_enabled,
-            is_vrrp_member=bool(options.scope.virtual),
+            virtual_addresses=frozenset(options.scope.virtual),
         )
         self._queries = SystemQueries(lambda: self._cluster.client)
         self._upkeep = GatewayUpkeep(
@@ -124,7 +124,7 @@ class BalancingGatewayAgent(ConntrackAgent):
         if self._scope.return_addresses:
             problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
             problems.append(self._return_check.problem)
-        self._problem = next(filter(None, problems), "")
+        self._problem = self._host.path_problem = next(filter(None, problems), "")
         messages = [*missing, *filter(None, problems)]
         for message in messages:
             if message not in self._messages:

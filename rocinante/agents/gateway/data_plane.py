@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.local_balancer import EndingRoutes, get_route
+from rocinante.agents.conntrack.local_balancer import EndingRoutes, Route, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
-from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
+from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
@@ -52,6 +52,8 @@ class GatewayView(Protocol):
 
     def carries_traffic(self, address: bytes) -> bool: ...
 
+    def carries_entry(self, entry: ConntrackEntry, *, needs_current_packet: bool) -> bool: ...
+
 
 class NftablesDataPlane:
     """Implements `DataPlane` for the balancer, and `LocalBalancer` for replication."""
@@ -74,6 +76,8 @@ class NftablesDataPlane:
         """Those that flows had in the last count, or None if that is unknown."""
         self.exhausted_backends: tuple[Backend, ...] = ()
         """The backends for which this gateway's return address has hardly any free port."""
+        self.carried_counts: ConnectionCounts = {}
+        """The connections in the last count whose packets pass through this gateway."""
 
     @property
     def addresses(self) -> frozenset[bytes]:
@@ -141,13 +145,23 @@ class NftablesDataPlane:
         entries: Iterable[ConntrackEntry] = self._entries.list_entries(served)
         if self.return_paths.own and plan == self.plan:
             entries = self._count_return_ports(entries, is_complete=bool(served))
-        totals = Counter(get_route(entry) for entry in entries if entry.tcp_state not in CLOSED_STATES)
-        counts = {name: Counter[Backend]() for name in plan}
-        for (protocol, address, port, *target), count in totals.items():
-            if (owner := served.get(EntryFilter(protocol, address, port))) is not None and target != [address, port]:
-                name, frontend = owner
-                counts[name][plan[name].identify_backend(frontend, Backend(*target))] += count
-        return counts
+        sample = _EntrySample(entry for entry in entries if entry.tcp_state not in CLOSED_STATES)
+        totals = Counter(map(get_route, sample))
+        if plan == self.plan:
+            self.carried_counts = _group_by_backend(self._estimate_carried(sample.entries, totals), plan, served)
+        return _group_by_backend(totals, plan, served)
+
+    def _estimate_carried(self, sample: Sequence[ConntrackEntry], totals: Counter[Route]) -> Counter[Route]:
+        """A routed gateway carries the responses to its own return address, and any flow that has had a packet here
+        recently. An older packet proves nothing, because the route may have moved since."""
+        own = self.return_paths.own
+        sampled = Counter(map(get_route, sample))
+        carried = Counter(
+            get_route(entry)
+            for entry in sample
+            if entry.reply_destination in own or self._gateway.carries_entry(entry, needs_current_packet=bool(own))
+        )
+        return Counter({route: round(totals[route] * count / sampled[route]) for route, count in carried.items()})
 
     def _count_return_ports(self, entries: Iterable[ConntrackEntry], *, is_complete: bool) -> Iterator[ConntrackEntry]:
         """Passes the entries on, and counts the ports that they use. A closed connection keeps its port for a while."""
@@ -209,6 +223,36 @@ class NftablesDataPlane:
                 if get_route(entry) in filters and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)
             ]
         )
+
+
+class _EntrySample:
+    """Passes entries on, and keeps evenly spaced ones: all of a small table, and a bounded number of a large one."""
+
+    def __init__(self, source: Iterable[ConntrackEntry]) -> None:
+        self._source = source
+        self.entries: list[ConntrackEntry] = []
+
+    def __iter__(self) -> Iterator[ConntrackEntry]:
+        spacing = 1
+        for number, entry in enumerate(self._source):
+            if not number % spacing:
+                self.entries.append(entry)
+                if len(self.entries) >= CARRIED_SAMPLE_SIZE:
+                    del self.entries[1::2]
+                    spacing *= 2
+            yield entry
+
+
+def _group_by_backend(
+    totals: Counter[Route], plan: Plan, served: Mapping[EntryFilter, tuple[str, Frontend]]
+) -> ConnectionCounts:
+    counts = {name: Counter[Backend]() for name in plan}
+    for (protocol, address, port, target_address, target_port), count in totals.items():
+        target = Backend(target_address, target_port)
+        if (owner := served.get(EntryFilter(protocol, address, port))) and target != Backend(address, port):
+            name, frontend = owner
+            counts[name][plan[name].identify_backend(frontend, target)] += count
+    return counts
 
 
 def list_ending_filters(plan: Plan, *, are_spared: bool = False) -> Iterator[EntryFilter]:

@@ -1,12 +1,14 @@
-"""Collects a gateway's facts for `decide_serving`, and publishes the resulting routes. Performs no I/O of its own, and
-takes the time as an argument."""
+"""Collects a gateway's facts for `decide_serving` and `decide_readiness`, and publishes the resulting routes.
+Performs no I/O of its own, and takes the time as an argument."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from typing import Protocol
 
+from rocinante.agents.balancer.data_plane import ConnectionCounts
 from rocinante.agents.balancer.forwarding import check_forwarding
+from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts
 from rocinante.agents.balancer.serving import (
     AFTER_BOOT,
     UNKNOWN,
@@ -37,6 +39,11 @@ class ReplicationView(Protocol):
     @property
     def finished_takeovers(self) -> int: ...
 
+    @property
+    def is_replicated(self) -> bool: ...
+
+    def find_takeover_problem(self) -> str: ...
+
 
 class RulesView(Protocol):
     """What this process has applied. It is read from several threads."""
@@ -46,6 +53,9 @@ class RulesView(Protocol):
 
     @property
     def return_paths(self) -> ReturnPaths: ...
+
+    @property
+    def carried_counts(self) -> ConnectionCounts: ...
 
 
 class GatewayHost:
@@ -59,7 +69,7 @@ class GatewayHost:
         route_file: AgentStateStorage,
         is_forwarding_enabled: Callable[[int], bool],
         *,
-        is_vrrp_member: bool,
+        virtual_addresses: frozenset[bytes],
     ) -> None:
         self._gateway = gateway
         self._rules = rules
@@ -70,8 +80,13 @@ class GatewayHost:
         self._copies = self._announcements.copies
         self._observed_s = self._announcements.observed_s
         self._takeovers = 0
-        self.is_vrrp_member = is_vrrp_member
-        self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=is_vrrp_member)
+        self._virtual_addresses = virtual_addresses
+        self.is_vrrp_member = bool(virtual_addresses)
+        self._had_bgp_session = False
+        self.path_problem = ""
+        """Why some responses may not reach this gateway."""
+        self.lagging_links: tuple[str, ...] = ()
+        self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=self.is_vrrp_member)
         self.serving = AFTER_BOOT
         """The last decision."""
 
@@ -110,6 +125,23 @@ class GatewayHost:
         unattended = decide_serving(facts._replace(copies=_outdate(facts.copies)), previous)
         self._announcements.write(self.serving, unattended, facts.copies, observed_s)
         return self.serving
+
+    def collect_takeover_facts(self) -> TakeoverFacts:
+        """Without a return address, the responses reach only a gateway that shares its other addresses or its site."""
+        check = self._return_check
+        self._had_bgp_session |= check.bgp is BgpState.ESTABLISHED
+        return TakeoverFacts(
+            Replication(self._gateway.find_takeover_problem(), self._gateway.is_replicated),
+            self._gateway.is_standby,
+            self.path_problem or ("the last test of its return address has failed" if check.has_just_failed else ""),
+            check.bgp,
+            self._had_bgp_session,
+            self.lagging_links,
+            frozenset() if self._rules.return_paths.own else self._virtual_addresses or None,
+        )
+
+    def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:
+        return {} if self._gateway.is_withdrawn else self._rules.carried_counts
 
     def may_reset(self, links: Finding) -> bool:
         """Decides again with the facts that can change at any moment, because a reset cannot be undone."""

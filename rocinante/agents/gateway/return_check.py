@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
+from rocinante.agents.balancer.readiness import NO_BGP_DAEMON, BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.return_rules import TEST_PRIORITY
@@ -68,6 +69,7 @@ class ReturnPathCheck:
         """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
         self.duplicates: Sequence[str] = ()
         """The own addresses that another gateway also has. The tests then fail at random."""
+        self.bgp = BgpState.UNKNOWN
         self._problem = "the route of the return address has not been tested yet"
         self.finding = UNKNOWN if self._own else PASSED
         """It fails if no backend's responses arrive."""
@@ -97,7 +99,7 @@ class ReturnPathCheck:
         failed = [backend for backend, count in failures.items() if count and count >= constants.RETURN_TEST_FAILURES]
         has_passed = 0 in failures.values()
         if failed:
-            self._problem = self._describe_failure(min(failed, key=str))
+            self._problem = self._describe_failure(min(failed, key=str), is_complete=not has_passed)
             self.finding = PASSED if has_passed else Finding.failed(self.problem)
         elif has_passed or not any(failures.values()):
             self._problem = ""
@@ -114,8 +116,10 @@ class ReturnPathCheck:
                         by_host.setdefault(backend.address, (backend, datagram))
         return dict(by_host.values())
 
-    def _describe_failure(self, backend: Backend) -> str:
+    def _describe_failure(self, backend: Backend, *, is_complete: bool) -> str:
         address = format_address(self._own[len(backend.address)])
+        if is_complete and self.bgp is BgpState.STOPPED:
+            return f"withdrawn: {NO_BGP_DAEMON}, and no other route leads to the return address {address}"
         return (
             f"{backend.host} responds to this host, but not to its return address {address}: "
             f"add a route for {address} to this gateway or start BGP, and allow that source in the firewalls"

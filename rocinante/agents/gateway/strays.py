@@ -9,7 +9,6 @@ import math
 import socket
 from collections.abc import Iterable
 
-from rocinante.agents.balancer.serving import PASSED, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -22,11 +21,11 @@ def decode_stray(key: bytes) -> ConntrackEntry:
     return ConntrackEntry(source[:-4], destination[:-4], *ports, protocol=socket.IPPROTO_TCP)
 
 
-def check_links(links: Iterable[LinkView]) -> Finding:
-    """Passes if no other datacenter can have entries that are still to arrive."""
-    if all(link.state is LinkState.LIVE and link.lag_ms <= constants.LINK_LAG_MS_MAX for link in links):
-        return PASSED
-    return Finding.failed("a link is down or lags")
+def list_lagging_links(links: Iterable[LinkView]) -> tuple[str, ...]:
+    """Returns the other datacenters that can have entries that are still to arrive."""
+    return tuple(
+        link.datacenter for link in links if link.state is not LinkState.LIVE or link.lag_ms > constants.LINK_LAG_MS_MAX
+    )
 
 
 class StrayTracker:

@@ -10,13 +10,14 @@ from typing import Protocol
 
 from rocinante.agents.balancer.constants import COUNT_PAUSE_S_MAX
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.balancer.serving import UNKNOWN, Finding
+from rocinante.agents.balancer.readiness import BgpState
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway.host import GatewayHost, ReplicationView, RulesView
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
-from rocinante.agents.gateway.strays import StrayTracker, check_links, decode_stray
+from rocinante.agents.gateway.strays import StrayTracker, decode_stray, list_lagging_links
 from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
 from rocinante.flows import format_address
@@ -39,6 +40,8 @@ class UpkeepQueries(Protocol):
     def read_service(self, name: str) -> Iterable[ServiceStatus]: ...
 
     def list_links(self) -> Iterable[LinkView]: ...
+
+    def read_bgp_state(self) -> BgpState: ...
 
     def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]: ...
 
@@ -81,10 +84,11 @@ class GatewayUpkeep:
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan, now_s)
                 self._update_return_paths()
+                self._return_check.bgp = self._queries.read_bgp_state()
                 self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
                 self._return_check.run_round({} if self._gateway.is_standby else plan)
-            self._reset_lost_strays(now_s)
+            self._reset_lost_strays(self._check_links(), now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:
             self.problem = f"cannot maintain the return paths or reset stray connections: {error}"
@@ -123,14 +127,16 @@ class GatewayUpkeep:
         interfaces = self._queries.find_transit_interfaces(others)
         self._plane.set_return_paths(ReturnPaths(self._addresses.own, others, interfaces))
 
-    def _reset_lost_strays(self, now_s: float) -> None:
+    def _reset_lost_strays(self, links: Finding, now_s: float) -> None:
         keys = self._queries.list_strays()
-        may_reset = bool(keys) and self._host.may_reset(self._check_links())
+        may_reset = bool(keys) and self._host.may_reset(links)
         strays = list(map(decode_stray, self._strays.select_lost(keys, now_s, is_synchronized=may_reset)))
         arrived = self._queries.look_up(strays)
         self._plane.reset_connections([entry for index, entry in enumerate(strays) if index not in arrived])
 
     def _check_links(self) -> Finding:
         with suppress(RocinanteError):
-            return check_links(self._queries.list_links())
+            if not self._gateway.find_takeover_problem():  # otherwise the request would probably time out
+                self._host.lagging_links = list_lagging_links(self._queries.list_links())
+                return Finding.failed("a link is down or lags") if self._host.lagging_links else PASSED
         return UNKNOWN

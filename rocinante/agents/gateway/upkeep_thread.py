@@ -7,9 +7,11 @@ import time
 from collections.abc import Callable, Container, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.bgp import read_bgp_state
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.routes import find_transit_interfaces
 from rocinante.agents.gateway.ruleset import TABLE_NAME
@@ -33,6 +35,9 @@ class SystemQueries:
 
     def list_links(self) -> Iterable[LinkView]:
         return self._get_client().links(timeout_s=constants.UPKEEP_TIMEOUT_S)
+
+    def read_bgp_state(self) -> BgpState:
+        return read_bgp_state()
 
     def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]:
         return find_transit_interfaces(return_addresses)

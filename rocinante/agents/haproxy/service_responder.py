@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
+from rocinante.backends.readiness import describe_proxy
 from rocinante.backends.records import HAPROXY_AGENT, BalancerIdentity, encode_confirmation
 from rocinante.backends.report import PlanReport
 from rocinante.backends.settings import RemoteProxy
@@ -70,7 +71,13 @@ class ServiceResponder:
             problem=problem or self.report.counter.problem,
             forget_after_s=self._options.forget_after_s,
             service_count=service_count,
+            readiness=describe_proxy(self._find_takeover_problem(now_s, is_replicating=is_replicating)),
         )
+
+    def _find_takeover_problem(self, now_s: float, *, is_replicating: bool) -> str:
+        if any(server.table for server in self.servers) and not is_replicating:
+            return "HAProxy's stick tables are not in sync with the cluster"
+        return self.servers.find_problem(now_s, RemoteProxy.WARN)
 
     def close(self, *, withdraws: bool = True, is_serving: bool = True) -> None:
         self.follower.close()

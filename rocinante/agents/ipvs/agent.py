@@ -16,8 +16,10 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 from typing import Any, Final
 
+from rocinante.agents.backlog import OVERLOADED, Backlog, EventBacklog
+from rocinante.agents.balancer.readiness import Replication
 from rocinante.agents.clock import HostClock
-from rocinante.agents.constants import TASK_POLL_S
+from rocinante.agents.constants import BACKLOG_S_MAX, TASK_POLL_S
 from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.errors import AgentError
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
@@ -77,6 +79,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         self._writer = ClusterWriter[Any](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
         self._probe = ClusterProbe(self._writer.look_up, self._clock, time.monotonic())
+        self._report_backlog = EventBacklog()
         self._resources = ExitStack()
         self._resources.callback(self._writer.close)
         self._resources.callback(self._watcher.close)
@@ -139,6 +142,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
                 self._balancer.ending, is_active=self._is_active, commanded=self._balancer.commanded
             )
             self._balancer.has_shared_templates = self._is_replicated
+            self._balancer.replication = Replication(self._find_failover_problem(), self._is_replicated)
+            self._balancer.is_active = self._is_active or not self._table.services.addresses
         if now_s >= self._check_due_s:
             self._check_due_s = now_s + constants.KERNEL_CHECK_INTERVAL_S
             self._check_kernel()
@@ -174,15 +179,18 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
     def _read_reports(self) -> None:
         """Applies the datagrams of the master daemon."""
         entries: list[SyncEntry] = []
+        started_s, has_more = time.monotonic(), True
         for _ in range(constants.READ_DATAGRAMS_MAX):
             try:
                 entries += decode_datagram(self._receiver.recv(_DATAGRAM_BYTES_MAX))
             except BlockingIOError:
+                has_more = False
                 break
             except MalformedDatagram as error:
                 if not self._malformed:
                     self._log_line(f"ignoring a malformed sync datagram, and only counting further ones: {error}")
                 self._malformed += 1
+        self._report_backlog.note_read(started_s, has_more=has_more, has_lost=False)
         self._received += len(entries)
         if entries and self._has_snapshot and self._probe.has_responded:
             records = entries_to_records(entries, self._zone, self._clock.cluster_ms(), self._refresh_s)
@@ -191,6 +199,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
 
     def _read_changes(self) -> None:
         for change in self._watcher.read_changes(constants.READ_CHANGES_MAX):
+            self._probe.watch_backlog.note_change(change, time.monotonic())
             if change.kind is EventKind.PUT:
                 self._table.apply_batch(change.batch, self._clock.cluster_ms() if self._probe.has_responded else 0)
             elif change.kind is EventKind.DELETE:
@@ -313,7 +322,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         """Whether the cluster has this director's connections, apart from the batch that is being written."""
         waiting = len(self._table.dirty) + self._writer.unacked_flow_count
         is_blocked = self._writer.is_failing or self._find_cluster_problem()
-        return not self._has_unscanned_entries and waiting <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
+        is_behind = self._has_unscanned_entries or self._report_backlog.get_age_s(time.monotonic()) > BACKLOG_S_MAX
+        return not is_behind and waiting <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
 
     def _find_readiness_problem(self) -> str:
         """Returns the reason why this director should not get the traffic, or "" if it is ready.
@@ -341,6 +351,16 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         has_servers = any(self._table.services.methods.values())
         return "" if has_servers else "the kernel has no virtual service with a real server"
 
+    def _find_failover_problem(self) -> str:
+        """Returns why this director might not continue the others' connections now, or "" if it would."""
+        if self._measure_backlog().age_s > BACKLOG_S_MAX:
+            return OVERLOADED
+        return BACKUP_ONLY_PROBLEM if self._is_backup_only else self._find_takeover_problem()
+
+    def _measure_backlog(self) -> Backlog:
+        watch = self._probe.watch_backlog.measure(now_s := time.monotonic())
+        return watch._replace(age_s=max(watch.age_s, self._report_backlog.get_age_s(now_s)))
+
     def collect_metrics(self) -> IpvsMetrics:
         table = self._table
         writer = self._writer
@@ -349,8 +369,11 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
         if not self._was_ready:
             problem = problem or self._find_takeover_problem()
+        backlog = self._measure_backlog()
+        problem = problem or (OVERLOADED if backlog.age_s > BACKLOG_S_MAX else "")
         waiting = len(table.dirty) + writer.unacked_flow_count
         is_behind = time.monotonic() - self._all_written_s > constants.COVERAGE_GRACE_S
+        uncovered = backlog.changes + (min(waiting, len(table.local)) if is_behind else 0)
         return IpvsMetrics(
             ready=not not_ready,
             healthy=not problem,
@@ -359,8 +382,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             remote=len(table.remote),
             waiting=waiting,
             uninstalled=table.uninstalled_count,
-            coverage=max(1 - waiting / len(table.local), 0.0) if table.local and is_behind else 1.0,
-            lag_s=writer.lag_s,
+            coverage=1 - uncovered / (len(table.local) + backlog.changes) if uncovered else 1.0,
+            lag_s=writer.lag_s + backlog.age_s,
             received=self._received,
             skipped=self._skipped,
             malformed=self._malformed,

@@ -34,7 +34,7 @@ class IpvsDataPlane:
     def __init__(self, kernel: IpvsKernel, state_directory: Path, link: BalancerLink) -> None:
         self._kernel = kernel
         self._files = TrackFiles(state_directory)
-        self._link = link
+        self.link = link
         self._plan: Plan = {}
         self._settings: dict[RealServer, ServerSetting] = {}
         self._counter = ServerCounter()
@@ -59,11 +59,9 @@ class IpvsDataPlane:
         self._counter = ServerCounter()
         ending = frozenset(server for server, setting in self._settings.items() if setting.is_removed)
         loads = self._kernel.read_services().loads
-        self._cut_count += sum(
-            count_open(server, loads[server]) for server in loads.keys() & ending - self._link.ending
-        )
-        self._link.commanded = ending & server_plan.find_commanded(plan)
-        self._link.ending = ending
+        self._cut_count += sum(count_open(server, loads[server]) for server in loads.keys() & ending - self.link.ending)
+        self.link.commanded = ending & server_plan.find_commanded(plan)
+        self.link.ending = ending
         try:
             has_changed = self._files.write(self._settings)
         except OSError as error:
@@ -100,7 +98,7 @@ class IpvsDataPlane:
             yield f"{effect}: run `sysctl net.ipv4.vs.{name}={value}`"
 
     def count_connections(self, plan: Plan) -> ConnectionCounts:
-        if not self._link.has_shared_templates:
+        if not self.link.has_shared_templates:
             raise DataPlaneError("the cluster may lack some of this director's persistence entries")
         return self._counter.count(plan, self._kernel.read_services(), time.monotonic())
 

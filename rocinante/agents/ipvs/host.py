@@ -1,7 +1,9 @@
-"""Collects a director's facts for `decide_serving`."""
+"""Collects a director's facts for `decide_serving` and `decide_readiness`."""
 
 from __future__ import annotations
 
+from rocinante.agents.balancer.data_plane import ConnectionCounts
+from rocinante.agents.balancer.readiness import TakeoverFacts
 from rocinante.agents.balancer.serving import Finding, HostFacts, Serving, decide_serving
 from rocinante.agents.ipvs.data_plane import IpvsDataPlane
 
@@ -17,3 +19,10 @@ class DirectorHost:
 
     def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
         return decide_serving(HostFacts(has_rules, self._plane.forwarding, backend_path), previous)
+
+    def collect_takeover_facts(self) -> TakeoverFacts:
+        return TakeoverFacts(self._plane.link.replication, is_standby=not self._plane.link.is_active)
+
+    def select_carried(self, counts: ConnectionCounts) -> ConnectionCounts:
+        """The kernel's counters include the copies, so with several active directors, each counts them all."""
+        return counts if self._plane.link.is_active else {}

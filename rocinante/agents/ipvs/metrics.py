@@ -25,7 +25,7 @@ class IpvsMetrics(AgentMetrics):
     uninstalled: Annotated[int, Gauge("Remote records that have not been sent to the kernel yet")]
     coverage: Annotated[float, Gauge("Fraction of the local records that have been written to the cluster")]
     lag_s: Annotated[
-        float, Gauge("Replication lag: the latency of the last batch write, or how long writes have been failing")
+        float, Gauge("Replication lag: the age of unprocessed changes, plus the latency or outage of the writes")
     ]
     received: Annotated[int, Counter("Entries received from the master sync daemon")]
     skipped: Annotated[int, Counter("Received entries that cannot be shared, such as SIP templates")]

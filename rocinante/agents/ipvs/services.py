@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from rocinante.agents.balancer.readiness import Replication
 from rocinante.agents.ipvs.record_conversion import PROTOCOL_FWMARK, read_destination
 
 _FTP_PORT: Final = 21
@@ -41,6 +42,9 @@ class BalancerLink:
     """From the data plane: the ending servers that an operator has disabled or removed."""
     has_shared_templates: bool = False
     """From the loop: whether the cluster has this kernel's templates, so that the nodes can count them."""
+    replication: Replication = field(default=Replication("the agent is starting", is_replicated=False))
+    is_active: bool = False
+    """From the loop: whether the director may get traffic."""
 
 
 @dataclass(slots=True)

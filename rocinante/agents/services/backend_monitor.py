@@ -24,6 +24,7 @@ from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.balancing import SessionBalancer
 from rocinante.backends.connection_report import CallerHistory, ConnectionReport
 from rocinante.backends.pool import BackendPool
+from rocinante.backends.readiness import Readiness, describe_proxy
 from rocinante.backends.records import BalancerIdentity, parse_backend_address
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.client.aio.bridge import run_in_greenlet
@@ -192,9 +193,18 @@ class BackendMonitor:
         if self._has_sessions and self._store.affinity.problem is not None:  # claims may be queued
             for backend in self.pool.records:
                 self.pool.await_session(backend, now_s + constants.UNSTORED_SESSION_S)
+        if self._has_sessions:
+            self.status.readiness = self._describe_readiness()
         self.pool.advance(now_s)
         self.status.publish()
         await self.listings.update()
+
+    def _describe_readiness(self) -> Readiness:
+        """Uses a fixed text, because each change is a write, and an overloaded cluster affects all proxies at once."""
+        affinity = self._store.affinity
+        is_sharing = affinity.ready and affinity.problem is None
+        readiness = describe_proxy("" if is_sharing else "its sessions are not in sync: see `rocinante agent list`")
+        return readiness._replace(sessions=max(affinity.stats.flows - len(self.listings.published), 0))
 
     async def _check_backends(self) -> None:
         """Runs one round of checks. A backend is published before it is up, so its listing precedes its sessions."""

@@ -14,6 +14,7 @@ from rocinante.agents.services.cookie_scopes import CookieScopes
 from rocinante.agents.services.leases import LeaseLedger
 from rocinante.backends.connection_report import ConnectionReport
 from rocinante.backends.pool import BackendPool, Decision
+from rocinante.backends.readiness import Readiness, describe_proxy
 from rocinante.backends.records import (
     AFFINITY_AGENT,
     BalancerIdentity,
@@ -37,6 +38,9 @@ class KernelRules(Protocol):
     kind: str
     return_addresses: tuple[str, ...]
     used_return_addresses: tuple[str, ...]
+    readiness: Readiness
+    flow_counts: Mapping[Backend, tuple[int, int]]
+    """Each backend's `BackendEntry.flows` and `carried_flows`."""
 
     def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
         """Notes that the pool may have changed."""
@@ -64,6 +68,8 @@ class SharedStatus:
         rules: KernelRules | None = None,
     ) -> None:
         self._rules = rules
+        self.readiness = describe_proxy()
+        """That of a proxy."""
         self.has_cookie_fallback = False
         """Whether the proxy routes all requests by itself while the agent exits."""
         self._pool = pool
@@ -170,6 +176,9 @@ class SharedStatus:
         if self._rules is not None:
             leased |= self._rules.select_targeted(backends)
         self._connections.add_counts(entries, now_s, leased)
+        for backend, (flows, carried) in self._rules.flow_counts.items() if self._rules else ():
+            if entry := entries.get(str(backend)):
+                entries[str(backend)] = entry._replace(flows=flows, carried_flows=carried)
         is_verifying = group is None and bool(self._pool.list_unverified())
         is_in_effect = self._rules is None or self._rules.is_in_effect
         is_confirmed = leased.isdisjoint(self._pool.states) and is_in_effect and not is_verifying
@@ -195,6 +204,7 @@ class SharedStatus:
             due_s=find_report_due_s(self._pool, now_s),
             counts_connections=self._connections.is_required,
             problem=self._connections.problem,
+            readiness=(self._rules or self).readiness,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:

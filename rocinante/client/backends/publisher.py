@@ -14,6 +14,7 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from rocinante.backends.readiness import NOT_REPORTED, Readiness
 from rocinante.backends.records import (
     ABSENCE_MS_MAX,
     PYTHON_BALANCER,
@@ -33,6 +34,7 @@ from rocinante.client.shared_loop import SharedLoops
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
+from rocinante.formats.failover import BalancerState
 
 logger = logging.getLogger(__name__)
 _HOST_CHARACTERS_MAX: Final = 64
@@ -62,6 +64,7 @@ class StatusPublisher:
         self._is_persistent = kind != PYTHON_BALANCER
         self._due_s = math.inf
         self._report: BalancerReport | None = None
+        self._sessions: int | None = None
         self._disruptions = 0
         self._written_votes: tuple[BalancerReport, int] | None = None
         """The votes that the cluster has, and the number of disruptions before they were written."""
@@ -100,10 +103,12 @@ class StatusPublisher:
         forget_after_s: float = 0.0,
         service_count: int = 0,
         due_s: float = math.inf,
+        readiness: Readiness = NOT_REPORTED,
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them.
-        The next report must arrive by the monotonic time `due_s`."""
+        The next report must arrive by the monotonic time `due_s`. A new number of sessions waits for that report."""
+        self._sessions = readiness.sessions
         report = self._header._replace(
             entries=entries,
             intents_digest=intents_digest,
@@ -118,6 +123,7 @@ class StatusPublisher:
             forget_after_ms=round(1000 * forget_after_s),
             service_count=service_count,
             problem=problem[:_PROBLEM_CHARACTERS_MAX],
+            readiness=readiness._replace(sessions=None),
         )
         if (report, disruptions, due_s) != (self._report, self._disruptions, self._due_s):
             self._due_s = due_s
@@ -187,6 +193,7 @@ class StatusPublisher:
         is_due = is_repetition and (bool(votes.entries) or now_s - self._votes_written_s > votes_lifetime_s / 3)
         if (due_ms := 1000 * (self._due_s - now_s)) < report.silent_after_ms:
             report = report._replace(next_report_ms=max(1, math.ceil(due_ms)))
+        report = report._replace(readiness=report.readiness._replace(sessions=self._sessions))
         yield self._encode(StatusKind.REPORT, report, lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
@@ -215,7 +222,8 @@ def _describe_stopped(report: BalancerReport) -> BalancerReport:
         address: entry._replace(vote=Vote.PASSING if entry.vote == Vote.PASSING else Vote.UNCHECKED, is_occasional=True)
         for address, entry in report.entries.items()
     }
-    return report._replace(entries=entries, check_group=0)
+    readiness = report.readiness._replace(state=BalancerState.STOPPED, reason="")
+    return report._replace(entries=entries, check_group=0, readiness=readiness)
 
 
 def _is_outage(error: RocinanteError) -> bool:

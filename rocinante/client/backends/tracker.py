@@ -14,6 +14,7 @@ from functools import lru_cache
 
 from rocinante.backends.constants import CONNECTION_SETTLE_S
 from rocinante.backends.policy import plan_from_view
+from rocinante.backends.readiness import describe_proxy
 from rocinante.backends.records import PYTHON_BALANCER, BalancerIdentity, parse_address_keys
 from rocinante.backends.report import PlanReport
 from rocinante.backends.view import ServiceView
@@ -88,6 +89,7 @@ class BackendTracker(ClosingContext):
                     view.intents_digest,
                     disruptions=view.disruptions,
                     counts_connections=self._counts_connections,
+                    readiness=describe_proxy(),
                 )
                 if not self._loaded.done():
                     self._loaded.set_result(None)

@@ -6,6 +6,88 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class CheckFailoverRequest(_message.Message):
+    __slots__ = ("service", "without", "skip_sessions", "stale")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_FIELD_NUMBER: _ClassVar[int]
+    SKIP_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    without: _containers.RepeatedScalarFieldContainer[str]
+    skip_sessions: bool
+    stale: bool
+    def __init__(self, service: _Optional[str] = ..., without: _Optional[_Iterable[str]] = ..., skip_sessions: _Optional[bool] = ..., stale: _Optional[bool] = ...) -> None: ...
+
+class FailoverStatus(_message.Message):
+    __slots__ = ("outcome", "summary", "services", "now_ms", "reported_ms")
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
+    outcome: str
+    summary: str
+    services: _containers.RepeatedCompositeFieldContainer[ServiceFailover]
+    now_ms: int
+    reported_ms: int
+    def __init__(self, outcome: _Optional[str] = ..., summary: _Optional[str] = ..., services: _Optional[_Iterable[_Union[ServiceFailover, _Mapping]]] = ..., now_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
+
+class ServiceFailover(_message.Message):
+    __slots__ = ("name", "outcome", "balancers", "scenarios", "link_problems")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    BALANCERS_FIELD_NUMBER: _ClassVar[int]
+    SCENARIOS_FIELD_NUMBER: _ClassVar[int]
+    LINK_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    outcome: str
+    balancers: _containers.RepeatedCompositeFieldContainer[BalancerStatus]
+    scenarios: _containers.RepeatedCompositeFieldContainer[FailoverScenario]
+    link_problems: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., balancers: _Optional[_Iterable[_Union[BalancerStatus, _Mapping]]] = ..., scenarios: _Optional[_Iterable[_Union[FailoverScenario, _Mapping]]] = ..., link_problems: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class BalancerStatus(_message.Message):
+    __slots__ = ("host", "datacenter", "kind", "state", "reason", "connections", "sessions")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    host: str
+    datacenter: str
+    kind: str
+    state: str
+    reason: str
+    connections: int
+    sessions: int
+    def __init__(self, host: _Optional[str] = ..., datacenter: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., connections: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...
+
+class FailoverScenario(_message.Message):
+    __slots__ = ("place", "datacenter", "is_datacenter", "outcome", "result", "taken_over_by", "successors", "kept", "lost", "lost_with_backends")
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    IS_DATACENTER_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_OVER_BY_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSORS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    LOST_WITH_BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    place: str
+    datacenter: str
+    is_datacenter: bool
+    outcome: str
+    result: str
+    taken_over_by: _containers.RepeatedScalarFieldContainer[str]
+    successors: int
+    kept: int
+    lost: int
+    lost_with_backends: int
+    def __init__(self, place: _Optional[str] = ..., datacenter: _Optional[str] = ..., is_datacenter: _Optional[bool] = ..., outcome: _Optional[str] = ..., result: _Optional[str] = ..., taken_over_by: _Optional[_Iterable[str]] = ..., successors: _Optional[int] = ..., kept: _Optional[int] = ..., lost: _Optional[int] = ..., lost_with_backends: _Optional[int] = ...) -> None: ...
+
 class ListBackendsRequest(_message.Message):
     __slots__ = ("service", "address", "skip_sessions", "stale", "exclude")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
@@ -259,9 +341,9 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "former_instance", "service_count", "used_return_addresses")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "former_instance", "service_count", "used_return_addresses", "readiness")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners", "flows", "carried_flows")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -279,6 +361,8 @@ class BalancerReport(_message.Message):
         LOSS_FIELD_NUMBER: _ClassVar[int]
         IDLE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
         OWNERS_FIELD_NUMBER: _ClassVar[int]
+        FLOWS_FIELD_NUMBER: _ClassVar[int]
+        CARRIED_FLOWS_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -296,7 +380,26 @@ class BalancerReport(_message.Message):
         loss: int
         idle_sessions: int
         owners: str
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ...) -> None: ...
+        flows: int
+        carried_flows: int
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ..., flows: _Optional[int] = ..., carried_flows: _Optional[int] = ...) -> None: ...
+    class Readiness(_message.Message):
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions")
+        STATE_FIELD_NUMBER: _ClassVar[int]
+        REASON_FIELD_NUMBER: _ClassVar[int]
+        IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
+        TAKEOVER_GROUP_FIELD_NUMBER: _ClassVar[int]
+        HAS_BGP_SESSION_FIELD_NUMBER: _ClassVar[int]
+        LAGGING_LINKS_FIELD_NUMBER: _ClassVar[int]
+        SESSIONS_FIELD_NUMBER: _ClassVar[int]
+        state: str
+        reason: str
+        is_replicated: bool
+        takeover_group: int
+        has_bgp_session: bool
+        lagging_links: _containers.RepeatedScalarFieldContainer[str]
+        sessions: int
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -321,6 +424,7 @@ class BalancerReport(_message.Message):
     FORMER_INSTANCE_FIELD_NUMBER: _ClassVar[int]
     SERVICE_COUNT_FIELD_NUMBER: _ClassVar[int]
     USED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    READINESS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -345,7 +449,8 @@ class BalancerReport(_message.Message):
     former_instance: int
     service_count: int
     used_return_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., former_instance: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    readiness: BalancerReport.Readiness
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., former_instance: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions")

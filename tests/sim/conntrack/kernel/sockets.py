@@ -60,6 +60,10 @@ class SimulatedSocket:
             return self._next_dump_chunk()
         raise BlockingIOError
 
+    def getsockopt(self, _level: int, _option: int, /) -> int:
+        """Returns the memory of the queued messages."""
+        return 1_280 * len(self._receive_queue)
+
     def close(self) -> None:
         self._netlink.sockets.pop(self.port, None)
 

@@ -27,7 +27,9 @@ class Surroundings:
 
     def __init__(self, database, monkeypatch):
         self.state = ServiceState(database, "web")
-        self.store = mock.AsyncMock(affinity=SimpleNamespace(ready=True, problem=None, get=lambda _: None))
+        self.store = mock.AsyncMock(
+            affinity=SimpleNamespace(ready=True, problem=None, get=lambda _: None, stats=SimpleNamespace(flows=0))
+        )
         self.publisher = mock.Mock(problem="", denial="")
         self.follower = mock.Mock(view=DRAINED, denial="")
         self.checks = Counter()

@@ -1,0 +1,84 @@
+"""Decides whether a gateway or director could take over from the others. Performs no I/O.
+
+`decide_serving` leaves a host its traffic while moving it might not help. A planned failover needs more, so the result
+here is only reported, and never changes a route."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from rocinante.agents.balancer.serving import Serving, ServingState
+from rocinante.backends.readiness import ANY_DATACENTER, OWN_DATACENTER, Readiness
+from rocinante.backends.settings import ServiceConfig
+from rocinante.formats.failover import BalancerState
+
+NO_BGP_DAEMON: Final = "no BGP daemon is running"
+_NO_BGP_SESSION: Final = "no BGP session is established"
+
+
+class BgpState(Enum):
+    STOPPED = auto()
+    CONNECTING = auto()
+    ESTABLISHED = auto()
+    UNKNOWN = auto()
+
+
+class Replication(NamedTuple):
+    """How an agent exchanges flows with the cluster."""
+
+    problem: str = ""
+    """Why it may lack flows of the others."""
+    is_replicated: bool = True
+    """Whether the cluster has its own flows, apart from the newest."""
+
+
+class TakeoverFacts(NamedTuple):
+    """The defaults describe a director."""
+
+    replication: Replication
+    is_standby: bool
+    path_problem: str = ""
+    """Why some responses may not reach it, although it keeps its routes."""
+    bgp: BgpState = BgpState.UNKNOWN
+    had_bgp_session: bool = False
+    lagging_links: tuple[str, ...] = ()
+    shared_addresses: frozenset[bytes] | None = frozenset()
+    """The addresses that a successor needs apart from the service's, or None if it must be in this datacenter."""
+
+
+def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
+    state, reason = _select_state(serving, facts, rules_problem)
+    return Readiness(
+        state,
+        reason,
+        facts.replication.is_replicated,
+        OWN_DATACENTER if facts.shared_addresses is None else _hash_addresses(config, facts.shared_addresses),
+        facts.bgp is BgpState.ESTABLISHED,
+        facts.lagging_links,
+    )
+
+
+def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) -> tuple[BalancerState, str]:
+    lacks_routes = serving.state is ServingState.NO_RETURN_PATH
+    if facts.bgp is BgpState.STOPPED and (lacks_routes or facts.had_bgp_session):
+        return BalancerState.WITHDRAWN, NO_BGP_DAEMON
+    if serving.state.is_fault and not lacks_routes:
+        return BalancerState.FAILED, serving.reason
+    if facts.bgp is BgpState.CONNECTING and (lacks_routes or facts.had_bgp_session):
+        return BalancerState.FAILED, _NO_BGP_SESSION
+    if lacks_routes:
+        return BalancerState.FAILED, serving.reason
+    is_serving = serving.state in (ServingState.PREFERRED, ServingState.STANDBY)
+    if problem := facts.replication.problem or ("" if is_serving else serving.reason):
+        return BalancerState.DEGRADED, problem
+    if problem := rules_problem or facts.path_problem:
+        return BalancerState.DEGRADED, problem
+    return BalancerState.STANDBY if facts.is_standby else BalancerState.ACTIVE, ""
+
+
+def _hash_addresses(config: ServiceConfig, shared: Iterable[bytes]) -> int:
+    frontends = sorted(f"{item.protocol} {item.address}" for item in config.frontends)
+    return max(zlib.crc32(repr((frontends, sorted(shared))).encode()), ANY_DATACENTER + 1)

@@ -1,0 +1,63 @@
+"""What a balancer reports about its ability to take over from the others, and to be replaced by them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from rocinante.formats.failover import BalancerState
+from rocinante.pb.v1 import backend_pb2 as pb
+
+OWN_DATACENTER: Final = 0
+"""The takeover group of a balancer that only those in its datacenter can replace."""
+ANY_DATACENTER: Final = 1
+_REASON_BYTES_MAX: Final = 160
+_LAGGING_LINKS_MAX: Final = 3
+"""These limits leave room for an entry in each part of a report."""
+
+
+class Readiness(NamedTuple):
+    """The defaults describe an agent of 0.9.0 or older, which reports none of this."""
+
+    state: BalancerState = BalancerState.UNKNOWN
+    reason: str = ""
+    is_replicated: bool = False
+    """Whether the cluster has its connections or sessions, apart from the newest."""
+    takeover_group: int = ANY_DATACENTER
+    """Equal for the balancers of one kind that can continue each other's connections."""
+    has_bgp_session: bool = False
+    lagging_links: tuple[str, ...] = ()
+    """The datacenters whose flows do not reach a gateway's cluster in time."""
+    sessions: int | None = None
+    """The sessions that a proxy serves."""
+
+
+NOT_REPORTED: Final = Readiness()
+
+
+def describe_proxy(problem: str = "") -> Readiness:
+    """Returns the readiness of a balancer that stores sessions. `problem` says why it does not share them."""
+    return Readiness(BalancerState.DEGRADED if problem else BalancerState.ACTIVE, problem, is_replicated=not problem)
+
+
+def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None:
+    if readiness == NOT_REPORTED:
+        return None
+    bounded = readiness._replace(
+        reason=readiness.reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore"),
+        lagging_links=readiness.lagging_links[:_LAGGING_LINKS_MAX],
+    )
+    return pb.BalancerReport.Readiness(**bounded._asdict())
+
+
+def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
+    if not message.state:
+        return NOT_REPORTED
+    return Readiness(
+        BalancerState(message.state),
+        message.reason,
+        message.is_replicated,
+        message.takeover_group,
+        message.has_bgp_session,
+        tuple(message.lagging_links),
+        message.sessions if message.HasField("sessions") else None,
+    )

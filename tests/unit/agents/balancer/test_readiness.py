@@ -1,0 +1,70 @@
+"""Tests what a gateway reports about its ability to take over."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+
+import pytest
+
+from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts, decide_readiness
+from rocinante.agents.balancer.serving import Serving, ServingState
+from rocinante.agents.gateway import bgp
+from rocinante.backends.readiness import OWN_DATACENTER
+from tests.support.gateway_plans import plan_service
+from tests.support.serving_hosts import RoutedGateway
+
+CONFIG = plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1}).config
+FACTS = TakeoverFacts(Replication(), is_standby=False, bgp=BgpState.ESTABLISHED)
+
+
+def decide(state=ServingState.PREFERRED, config=CONFIG, rules_problem="", **facts):
+    return decide_readiness(Serving(state, "serving"), FACTS._replace(**facts), config, rules_problem)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "state", "reason"),
+    [
+        ({}, "active", ""),
+        ({"bgp": BgpState.STOPPED}, "active", ""),
+        ({"state": ServingState.STANDBY, "is_standby": True}, "standby", ""),
+        ({"bgp": BgpState.STOPPED, "had_bgp_session": True}, "withdrawn", "no BGP daemon is running"),
+        ({"bgp": BgpState.STOPPED, "state": ServingState.NO_RETURN_PATH}, "withdrawn", "no BGP daemon is running"),
+        ({"bgp": BgpState.CONNECTING, "had_bgp_session": True}, "failed", "no BGP session is established"),
+        ({"state": ServingState.NO_RETURN_PATH}, "failed", "serving"),
+        ({"state": ServingState.FORWARDING_DISABLED}, "failed", "serving"),
+        ({"state": ServingState.LAST_RESORT}, "degraded", "serving"),
+        ({"state": ServingState.STARTING}, "degraded", "serving"),
+        ({"replication": Replication("behind")}, "degraded", "behind"),
+        ({"rules_problem": "no rules"}, "degraded", "no rules"),
+        ({"path_problem": "no ports"}, "degraded", "no ports"),
+    ],
+)
+def test_state_follows_from_the_facts(arguments, state, reason):
+    assert decide(**arguments)[:2] == (state, reason)
+
+
+def test_takeover_needs_the_same_addresses():
+    other = replace(CONFIG, listen=plan_service("tcp", ["192.0.2.1:81"], {"10.0.0.1:80": 1}).config.listen)
+    groups = [decide(), decide(config=other), decide(shared_addresses=frozenset({b"1234"}))]
+    assert len({OWN_DATACENTER, *(item.takeover_group for item in groups)}) == 4
+    assert decide(shared_addresses=None).takeover_group == OWN_DATACENTER
+
+
+def test_withdrawn_gateway_is_not_told_to_add_a_route(tmp_path):
+    gateway = RoutedGateway(tmp_path)
+    gateway.bgp = BgpState.STOPPED
+    gateway.gets_responses = False
+    gateway.run(5)
+    assert gateway.fault.startswith("withdrawn: no BGP daemon is running")
+
+
+def test_bgp_state_follows_the_sockets(monkeypatch):
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(bgp, "_BGP_PORT", listener.getsockname()[1])
+        assert bgp.read_bgp_state() is BgpState.STOPPED
+        listener.listen()
+        assert bgp.read_bgp_state() is BgpState.CONNECTING
+        with socket.create_connection(listener.getsockname()):
+            assert bgp.read_bgp_state() is BgpState.ESTABLISHED
