@@ -83,6 +83,8 @@ class Reason(StrEnum):
     """Somebody else changed a backend's state during the request, or during `--wait`."""
     WAIT_TIMED_OUT = "WAIT_TIMED_OUT"
     """The duration of a command's `--wait` has passed. The change itself remains in effect."""
+    FAILOVER_NOT_SAFE = "FAILOVER_NOT_SAFE"
+    """The balancers in `failover status --without` cannot be stopped now."""
 
 
 HTTP_STATUS: Final[dict[Code, int]] = {

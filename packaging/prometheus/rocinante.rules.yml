@@ -213,6 +213,14 @@ groups:
         annotations:
           summary: 'Drains of {{ $labels.service }} will wait for a silent or stopped agent, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
           runbook_url: docs/alerts.md#rocinantedrainsblocked
+      - alert: RocinanteFailoverAtRisk
+        expr: >-
+          max by (cluster, datacenter, service) (rocinante_failover_at_risk * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A failover of {{ $labels.service }} may not succeed, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
+          runbook_url: docs/alerts.md#rocinantefailoveratrisk
       - alert: RocinanteLastBackendDeadline
         expr: >-
           max by (cluster, datacenter, service) (rocinante_backend_last_has_deadline * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0

@@ -76,7 +76,8 @@ class ServiceEvidence:
         for _, balancer in sorted(service.balancers.items()):
             is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)
             (self._excluded_balancers if is_excluded else self._balancers).append(balancer)
-        self._strangers = list(self._select_agents_without_report(agents))
+        self.strangers = list(self._select_agents_without_report(agents))
+        """The balancers that only the registry of agents knows."""
         self._is_applied = all(item.report.intents_digest == self._digest for item in self._balancers if item.is_live)
 
     def _is_excluded(self, *names: str) -> bool:
@@ -108,14 +109,14 @@ class ServiceEvidence:
         """Returns the agents that have a problem and no report, such as a HAProxy agent without `flows: write`."""
         return [
             describe_balancer(agent)
-            for agent in self._strangers
+            for agent in self.strangers
             if agent.status_instance and agent.problem and not self._is_excluded(agent.host, self._node.datacenter)
         ]
 
     def list_unconfirmed(self) -> Iterator[str]:
         """Yields each datacenter and balancer that may not know the current states."""
         node = self._node
-        yield from self._list_unconfirmed_datacenters()
+        yield from (cause for _, cause in self.list_unconfirmed_datacenters())
         if not (node.has_all_agents or self._is_excluded(node.datacenter)):
             yield f"datacenter {node.datacenter}: this node has not heard from all balancers yet"
         for balancer in self._balancers:
@@ -123,7 +124,7 @@ class ServiceEvidence:
                 yield _describe_absence(balancer, node.now_ms)
             elif balancer.report.intents_digest != self._digest:
                 yield f"{balancer}: has not confirmed the last change"
-        for agent in self._strangers:
+        for agent in self.strangers:
             if self._is_excluded(agent.host, node.datacenter):
                 continue
             if agent.state is AgentState.SILENT:
@@ -135,7 +136,8 @@ class ServiceEvidence:
             else:
                 yield f"{describe_balancer(agent)}: does not follow drains (version {agent.version})"
 
-    def _list_unconfirmed_datacenters(self) -> Iterator[str]:
+    def list_unconfirmed_datacenters(self) -> Iterator[tuple[str, str]]:
+        """Yields each datacenter whose reports may be missing, with the cause."""
         service = self._service
         reporting = {balancer.datacenter for balancer in service.balancers.values()}
         for link in self._node.links:
@@ -143,11 +145,11 @@ class ServiceEvidence:
             if self._is_excluded(name) or (name in self._node.known_datacenters and not service.has_run_in(name)):
                 continue
             if link.state is not LinkState.LIVE:
-                yield f"datacenter {name}: its link is {link.state}"
+                yield name, f"datacenter {name}: its link is {link.state}"
             elif link.lag_ms > constants.BACKEND_LINK_LAG_MS_MAX:
-                yield f"datacenter {name}: its link lags by {link.lag_ms // 1000} s"
+                yield name, f"datacenter {name}: its link lags by {link.lag_ms // 1000} s"
             elif name in service.datacenters and name not in reporting:
-                yield f"datacenter {name}: it lists backends, but none of its agents follows drains"
+                yield name, f"datacenter {name}: it lists backends, but none of its agents follows drains"
 
     def list_warnings(self) -> Iterator[str]:
         for balancer in self._balancers:
@@ -160,7 +162,7 @@ class ServiceEvidence:
             self._node.datacenter,
             *(link.datacenter for link in self._node.links),
             *(name for item in self._excluded_balancers for name in (item.report.host, item.datacenter)),
-            *(agent.host for agent in self._strangers),
+            *(agent.host for agent in self.strangers),
         }
         return sorted({self._exclude[name.lower()] for name in names if self._is_excluded(name)})
 
@@ -258,7 +260,7 @@ def list_absent(service: ServiceIndex, now_ms: int) -> Iterator[str]:
 
 
 def _describe_absence(balancer: Balancer, now_ms: int) -> str:
-    age = _format_age(now_ms - balancer.updated_ms)
+    age = format_age(now_ms - balancer.updated_ms)
     if balancer.report.stopped_ms:
         return f"{balancer}: stopped for {age}, but its proxy may still have users"
     return f"{balancer}: silent for {age}"
@@ -283,7 +285,7 @@ def _identify(agent: AgentView) -> tuple[int | None, bool]:
     return int(number) if number.isdecimal() else None, follows_drains
 
 
-def _format_age(age_ms: int) -> str:
+def format_age(age_ms: int) -> str:
     """Uses coarse units for a long time, so that the text does not change with each poll."""
     seconds = max(0, age_ms) // 1000
     return f"{seconds} s" if seconds < 120 else f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"

@@ -74,6 +74,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "kv": Subcommand("Put, get, delete, list and watch keys.", _CLUSTER_SECTION),
     "flow": Subcommand("Put, get, list, watch, rank and delete flows.", _CLUSTER_SECTION, "flow.commands:app"),
     "backend": Subcommand("List, drain, disable and enable backends.", _CLUSTER_SECTION),
+    "failover": Subcommand("Show whether a failover would succeed.", _CLUSTER_SECTION),
     "stick": Subcommand("List, get, put, watch and clear HAProxy stick tables.", _CLUSTER_SECTION, "stick_table:app"),
     "limit": Subcommand("Show rate-limited clients and reset their counters.", _CLUSTER_SECTION, "rate_limit:app"),
     "link": Subcommand("Show and manage links to other datacenters.", _CLUSTER_SECTION, "datacenter_link:app"),

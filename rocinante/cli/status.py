@@ -21,6 +21,7 @@ import typer
 from rocinante.cli.backend import fetch_services, notable_backends_to_json, print_notable_backends
 from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
+from rocinante.cli.failover import fetch_summary
 from rocinante.cli.help import option
 from rocinante.cli.output import (
     REFRESH_INTERVAL_S,
@@ -46,6 +47,7 @@ from rocinante.version import LATEST_VERSION_FEATURES
 if TYPE_CHECKING:
     from rocinante.client import Client, PeerStatus, Status
     from rocinante.formats.backends import ServiceStatus
+    from rocinante.formats.failover import FailoverStatus
     from rocinante.formats.health import Alert, ClusterEvent, Incident
 
 
@@ -81,12 +83,12 @@ def show_status(
 ) -> None:
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node responds. Backends that are down are named too, but affect
-    neither the cluster's health nor the exit status.
+    The exit status is 3 if no leader is known or no node responds. Backends that are down and a failover that is at
+    risk are named too, but affect neither the cluster's health nor the exit status.
 
-    JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down}`. A node that
-    responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its peers'
-    view of it."""
+    JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down, failover}`. A node
+    that responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its
+    peers' view of it."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
         if watch:
@@ -101,15 +103,16 @@ def show_status(
                 is_structured=cli_settings.is_json_or_yaml,
             )
             return
-        first_status, nodes, services = _fetch_overview(client, cli_settings)
+        first_status, nodes, services, failover = _fetch_overview(client, cli_settings)
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
         print_notable_backends(services, only_dead=True)
+        _print_failover(failover if failover and failover.outcome.is_at_risk else None)
     else:
-        _print_status(first_status, nodes, services, as_json=cli_settings.is_json_or_yaml)
+        _print_status(first_status, nodes, services, failover, as_json=cli_settings.is_json_or_yaml)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(
             f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
@@ -122,9 +125,10 @@ def show_status(
 
 def _fetch_overview(
     client: Client, cli_settings: CliSettings
-) -> tuple[Status, dict[str, Status | None], Sequence[ServiceStatus]]:
+) -> tuple[Status, dict[str, Status | None], Sequence[ServiceStatus], FailoverStatus | None]:
     first_status, nodes = _fetch_cluster_status(client, cli_settings)
-    return first_status, nodes, fetch_services(client, first_status)
+    services = fetch_services(client, first_status)
+    return first_status, nodes, services, fetch_summary(client) if services else None
 
 
 def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
@@ -136,15 +140,22 @@ def _print_status(
     first_status: Status,
     nodes: dict[str, Status | None],
     services: Sequence[ServiceStatus],
+    failover: FailoverStatus | None,
     *,
     as_json: bool,
     is_streaming: bool = False,
 ) -> None:
     if as_json:
         document = _cluster_status_to_json(first_status, nodes) | notable_backends_to_json(services)
+        document["failover"] = failover and {"outcome": failover.outcome, "summary": failover.summary}
         print_json(document, line=is_streaming)
     else:
-        _print_status_table(first_status, nodes, services)
+        _print_status_table(first_status, nodes, services, failover)
+
+
+def _print_failover(failover: FailoverStatus | None) -> None:
+    if failover is not None:
+        print_lines(f"Failover: {failover.summary}")
 
 
 def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
@@ -196,7 +207,10 @@ def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None
 
 
 def _print_status_table(
-    first_status: Status, nodes: dict[str, Status | None], services: Sequence[ServiceStatus]
+    first_status: Status,
+    nodes: dict[str, Status | None],
+    services: Sequence[ServiceStatus],
+    failover: FailoverStatus | None,
 ) -> None:
     response_count = sum(node_status is not None for node_status in nodes.values())
     leader = next(
@@ -208,6 +222,7 @@ def _print_status_table(
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
+    _print_failover(failover)
     print_notable_backends(services)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
         holders = sorted({name for node in nodes.values() if node is not None for name in node.upgrade_holders})

@@ -51,19 +51,28 @@ if TYPE_CHECKING:
         LinkState,
         LinkView,
     )
+    from rocinante.formats.failover import (
+        BalancerState,
+        BalancerStatus,
+        FailoverOutcome,
+        FailoverScenario,
+        FailoverStatus,
+        ServiceFailover,
+        StopConfirmation,
+    )
 
 __all__ = [
     "AffinityConflict", "AffinityStats", "AgentState", "AgentView", "BackendChange", "BackendChanges", "BackendFailure",
-    "BackendHealth", "BackendPlan",
-    "BackendState", "BackendStatus", "BackendTracker", "BackendUsage", "BatchReport", "Client",
-    "ConflictReason", "CutFlowsResult", "Decision", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind",
+    "BackendHealth", "BackendPlan", "BackendState", "BackendStatus", "BackendTracker", "BackendUsage", "BalancerState",
+    "BalancerStatus", "BatchReport", "Client", "ConflictReason", "CutFlowsResult", "Decision", "DeleteFlowsResult",
+    "DeleteProgress", "DeleteResult", "EventKind", "FailoverOutcome", "FailoverScenario", "FailoverStatus",
     "FlowAffinity", "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror",
     "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick",
     "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction",
     "LinkActionResult", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow",
-    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "ServiceStatus", "SnapshotResult",
-    "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch", "TimeChange",
-    "Txn", "TxnResult", "WriterCounters",
+    "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "ServiceFailover", "ServiceStatus",
+    "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
+    "StopConfirmation", "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
@@ -71,6 +80,9 @@ _LAZY_EXPORTS: Final = {
     "formats.backends": (
         "BackendChange BackendChanges BackendFailure BackendHealth BackendPlan BackendState BackendStatus BackendUsage "
         "ServiceStatus"
+    ),
+    "formats.failover": (
+        "BalancerState BalancerStatus FailoverOutcome FailoverScenario FailoverStatus ServiceFailover StopConfirmation"
     ),
     "client.backends.tracker": "BackendTracker",
     "client.affinity.affinity": "FlowAffinity",

@@ -195,6 +195,16 @@ def _translate_backend_request(request: Any) -> tuple[RestRequest, Callable[[Any
             return RestRequest("GET", path, query), lambda body: ParseDict(
                 body, backend_pb2.ListBackendsResponse(), ignore_unknown_fields=True
             )
+        case backend_pb2.CheckFailoverRequest():
+            query = build_query(
+                service=request.service,
+                without=",".join(request.without),
+                skip_sessions=request.skip_sessions,
+                consistency=request.stale and "stale",
+            )
+            return RestRequest("GET", "/v1/failover/status", query), lambda body: ParseDict(
+                body, backend_pb2.FailoverStatus(), ignore_unknown_fields=True
+            )
         case backend_pb2.ForgetBalancersRequest():
             content = json.dumps({"place": request.place}).encode()
             return RestRequest(

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Final
+
+FAULT_DETECTION_MS: Final = 5_000
+"""Time in which a balancer or a node notices a fault of its own."""
 
 
 class BalancerState(StrEnum):
@@ -107,3 +110,21 @@ class FailoverStatus:
     services: tuple[ServiceFailover, ...]
     now_ms: Annotated[int, "The cluster time (Unix ms)"]
     reported_ms: Annotated[int, "Every balancer that is not silent or stopped has reported since this cluster time"]
+
+
+class StopConfirmation:
+    """Decides when a series of results for `without` allows the stop.
+
+    A report can be several seconds old, and a balancer needs a moment to notice a fault. The result must therefore stay
+    safe until every balancer has reported again, so that no fault from before the first safe result is missed."""
+
+    def __init__(self) -> None:
+        self._due_ms: int | None = None
+
+    def update(self, status: FailoverStatus) -> bool:
+        """Returns whether the balancers can be stopped now."""
+        if status.outcome is not FailoverOutcome.SAFE:
+            self._due_ms = None
+            return False
+        self._due_ms = self._due_ms or status.now_ms + FAULT_DETECTION_MS
+        return status.reported_ms >= self._due_ms

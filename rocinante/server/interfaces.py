@@ -21,6 +21,7 @@ from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
+from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
 from rocinante.formats.health import Incident as Incident
@@ -392,6 +393,16 @@ class BackendDirectoryInterface(Protocol):
     def describe_drain(self, service: str, address: str, exclude: Collection[str] = ()) -> ServiceStatus | None:
         """Returns a service with only this address and its sessions, even if no balancer lists it any more. Returns
         None for an unknown service. Raises FlowError."""
+
+    @property
+    def failovers_at_risk(self) -> Mapping[str, bool]:
+        """Whether the last periodic check has found a failover of each service unsafe or unknown."""
+
+    def check_failover(
+        self, services: Container[str] | None, without: Collection[str] = (), *, counts_sessions: bool = False
+    ) -> FailoverStatus:
+        """Assesses the services with these stored names, or all. `counts_sessions` may scan the flows. Raises NotFound
+        for an unknown name in `without`."""
 
     def find_forgettable(self, place: str, services: Container[str] | None = None) -> dict[str, list[bytes]]:
         """Describes the silent and stopped balancers of a host or datacenter, each with the keys of its records.

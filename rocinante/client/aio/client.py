@@ -466,6 +466,7 @@ class AsyncBackends(AsyncWrapper):
     list = wrap_blocking(backends.BackendClient.list)
     set_state = wrap_blocking(backends.BackendClient.set_state)
     change_states = wrap_blocking(backends.BackendClient.change_states)
+    check_failover = wrap_blocking(backends.BackendClient.check_failover)
     forget = wrap_blocking(backends.BackendClient.forget)
     track = wrap_factory(BackendTracker, backends.BackendClient.track)
 

@@ -10,6 +10,7 @@ from rocinante.client.methods import ClientMethod
 from rocinante.errors import InvalidArgument
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.dataclass_convert import message_to_dataclass
+from rocinante.formats.failover import FailoverStatus
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
 
@@ -22,6 +23,7 @@ _FORGET: Final = ClientMethod("/rocinante.v1.Backend/Forget", pb.ForgetBalancers
 _SET_STATE: Final = ClientMethod(
     "/rocinante.v1.Backend/SetState", pb.SetBackendStateRequest, pb.SetBackendStateResponse
 )
+_CHECK_FAILOVER: Final = ClientMethod("/rocinante.v1.Backend/CheckFailover", pb.CheckFailoverRequest, pb.FailoverStatus)
 _CHANGE: Final = ClientMethod("/rocinante.v1.Backend/Change", pb.ChangeBackendsRequest, pb.ChangeBackendsResponse)
 
 
@@ -53,6 +55,28 @@ class CommonBackends:
         )
         response = self._connection.read(_LIST, request, timeout_s)
         return tuple(message_to_dataclass(ServiceStatus, item) for item in response.services)
+
+    def check_failover(
+        self,
+        service: str = "",
+        *,
+        without: Iterable[str] = (),
+        sessions: bool = True,
+        stale: bool = False,
+        timeout_s: float | None = None,
+    ) -> FailoverStatus:
+        """Returns the balancers of all datacenters, and the result of losing each host and each datacenter, or else all
+        those in `without` together. Before you stop them, poll until a `StopConfirmation` accepts the result.
+        `sessions=False` uses session counts that are up to a minute old, which saves a scan.
+
+        Raises NotFound for an unknown name in `without`. Needs nodes later than 0.9.0."""
+        request = pb.CheckFailoverRequest(
+            service=service,
+            without=[without] if isinstance(without, str) else without,
+            skip_sessions=not sessions,
+            stale=stale,
+        )
+        return message_to_dataclass(FailoverStatus, self._connection.read(_CHECK_FAILOVER, request, timeout_s))
 
     def forget(self, place: str, *, timeout_s: float | None = None) -> tuple[str, ...]:
         """Ends the wait for the silent and stopped balancers of a host or datacenter that has been retired, and

@@ -10,6 +10,8 @@ from typing import Final, NamedTuple
 
 from rocinante.backends.drains import abridge, add_deadline_result, find_remaining_use, judge_drain, judge_unknown_port
 from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence, list_absent
+from rocinante.backends.failover import ServiceFacts
+from rocinante.backends.failover_status import check_failover, read_service_facts
 from rocinante.backends.index import ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
 from rocinante.backends.return_addresses import list_return_addresses, list_shared_return_addresses
@@ -20,6 +22,7 @@ from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
+from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.health import BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE, Alert
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
@@ -75,6 +78,7 @@ class BackendDirectory:
         self.session_counts = SessionCountCache(node.state, self._count_balancers, node.now_ms, monotonic)
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
+        self.failovers_at_risk: Mapping[str, bool] = {}
         self.alerts: list[Alert] = []
         node.state.on_flow_changes = self._note_changes
         node.state.on_time_correction = self.feed.note_time_correction
@@ -112,7 +116,7 @@ class BackendDirectory:
     # --- periodic checks
 
     def refresh(self) -> None:
-        """Updates `latest` and `alerts`, and once a minute the history of the sessions."""
+        """Updates `latest`, `failovers_at_risk` and `alerts`, and once a minute the history of the sessions."""
         if (now_s := self._monotonic()) >= self._refresh_due_s:
             self._refresh(now_s)
             pause_s = (self._monotonic() - now_s) / constants.BACKEND_REFRESH_TIME_SHARE
@@ -136,6 +140,8 @@ class BackendDirectory:
             for service in services
         ]
         self.alerts = [alert for service in services for alert in _list_alerts(service)]
+        failover = self.check_failover(None)
+        self.failovers_at_risk = {service.name: service.outcome.is_at_risk for service in failover.services}
         oldest_s = now_s - constants.FORMER_BACKEND_S
         recent = {key: time_s for key, time_s in self._listed_s.items() if time_s > oldest_s}
         self._listed_s = recent | dict.fromkeys(backends, now_s)
@@ -164,6 +170,29 @@ class BackendDirectory:
             for item in self._describe_services(query._replace(address=other))
         )
         return replace(status, backends=(judge_unknown_port(backend, others),))
+
+    def check_failover(
+        self, services: Container[str] | None, without: Collection[str] = (), *, counts_sessions: bool = False
+    ) -> FailoverStatus:
+        agents = self._group_agents()
+        node = self._gather_knowledge()
+        with self.feed.open_index() as index:
+            node = node._replace(now_ms=self._node.now_ms())
+            facts = [
+                read_service_facts(service, agents.get(name, ()), node)
+                for name, service in index.services.items()
+                if services is None or name in services
+            ]
+        facts = [self._with_sessions(item, counts_sessions=counts_sessions) for item in facts]
+        return check_failover(facts, without, node.now_ms)
+
+    def _with_sessions(self, facts: ServiceFacts, *, counts_sessions: bool) -> ServiceFacts:
+        """Only the loss of a datacenter with proxies needs the number of each backend's sessions."""
+        if not facts.has_links or all(member.keeps_connections for member in facts.members):
+            return facts
+        if counts_sessions and (found := self._describe_services(_Query(facts.name, counts_sessions=True))):
+            return facts._replace(backends=found[0].backends)
+        return facts._replace(backends=[self._with_last_count(facts.name, item) for item in facts.backends])
 
     def _list_other_ports(self, service: str, address: str) -> list[str]:
         with self.feed.open_index() as index:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
-from rocinante.server.api.handlers import backends, drains
+from rocinante.server.api.handlers import backends, drains, failover
 from rocinante.server.auth.permissions import READ_BACKENDS, WRITE_BACKENDS
 
 
@@ -19,6 +19,7 @@ class BackendService(GrpcService):
             "Change": RpcMethod(WRITE_BACKENDS, self.change_states),
             "Forget": RpcMethod(WRITE_BACKENDS, self.forget),
             "CountSessions": RpcMethod(READ_BACKENDS, self.count_sessions),
+            "CheckFailover": RpcMethod(READ_BACKENDS, self.check_failover),
         }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
@@ -46,6 +47,16 @@ class BackendService(GrpcService):
             ],
             refresh_after_ms=round(1000 * result.refresh_after_s),
         )
+
+    async def check_failover(self, ctx: GrpcContext, request: pb.CheckFailoverRequest) -> pb.FailoverStatus:
+        status = await failover.check_failover(
+            ctx,
+            request.service,
+            request.without,
+            counts_sessions=not request.skip_sessions,
+            linearizable=not request.stale,
+        )
+        return await ctx.offload(lambda: dataclass_to_message(pb.FailoverStatus, status))
 
     async def forget(self, ctx: GrpcContext, request: pb.ForgetBalancersRequest) -> pb.ForgetBalancersResponse:
         return pb.ForgetBalancersResponse(forgotten=await drains.forget_balancers(ctx, request.place))

@@ -6,7 +6,7 @@ from typing import Final
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.server.api.handlers import backends, drains
+from rocinante.server.api.handlers import backends, drains, failover
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import JsonObject
 from rocinante.server.api.rest.routing import (
@@ -29,6 +29,10 @@ SKIP_SESSIONS: Final = flag_param("skip_sessions", "Omit the session counts, whi
 EXCLUDE: Final = list_param("exclude", STRING, "Hosts and datacenters whose balancers a drain does not wait for")
 DRAINED_SERVICE: Final = text_param("service", "The backend's service. Required")
 DRAINED_ADDRESS: Final = text_param("address", "The backend, as IP:PORT. Required")
+WITHOUT: Final = list_param(
+    "without", STRING, "Hosts and datacenters that are lost together; by default each one alone"
+)
+OLD_SESSIONS: Final = flag_param("skip_sessions", "Use session counts that are up to a minute old, which saves a scan")
 FORGET_BODY: Final = JsonBody("ForgetBalancersRequest", {"place": "lb3"})
 STATE_BODY: Final = JsonBody(
     "BackendStateRequest", {"address": "10.0.0.5:8000", "state": "draining", "service": "web", "force": True}
@@ -78,6 +82,24 @@ def check_safe_to_stop(ctx: RestContext) -> JsonObject:
         drains.check_safe_to_stop(ctx, ctx[DRAINED_SERVICE], ctx[DRAINED_ADDRESS], ctx[EXCLUDE])
     )
     return {"services": [dataclass_to_dict(status)], "now_ms": ctx.node.now_ms()}
+
+
+@routes(
+    "GET /v1/failover/status",
+    READ_BACKENDS,
+    SERVICE,
+    WITHOUT,
+    OLD_SESSIONS,
+    LINEARIZABLE,
+    responses=response_spec("The services that have a balancer, sorted by name", "FailoverStatus"),
+    errors=(404,),
+)
+def check_failover(ctx: RestContext) -> JsonObject:
+    """Lists the balancers of all datacenters, and says who would take over from each host and datacenter."""
+    status = failover.check_failover(
+        ctx, ctx[SERVICE], ctx[WITHOUT], counts_sessions=not ctx[OLD_SESSIONS], linearizable=ctx[LINEARIZABLE]
+    )
+    return dataclass_to_dict(ctx.run_synchronously(status))
 
 
 @routes(

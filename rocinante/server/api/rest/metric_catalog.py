@@ -275,6 +275,7 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
         _gauge(
             "backend_last_has_deadline", "1 if a deadline will disable a service's last working backend.", "service"
         ),
+        _gauge("failover_at_risk", "1 if the loss of a host or datacenter is unsafe or unknown.", "service"),
         _gauge("backend_failing_observers", "Agents whose last check of a backend failed.", "backend", "service"),
         _gauge("backend_sessions", "Sessions of a backend, counted once a minute.", "backend", "service"),
         _gauge("backend_growth", "Largest growth factor of a backend's flows over the previous hour; 0 if below 10."),

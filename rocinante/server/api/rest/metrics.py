@@ -112,6 +112,10 @@ class NodeCollector(Collector):
             *_link_samples(node.links.link_statuses()),
             *_balancer_samples(node.balancers),
             *_backend_samples(node.monitor.backends.latest),
+            *(
+                _make_sample("failover_at_risk", is_at_risk, service=service)
+                for service, is_at_risk in islice(node.monitor.backends.failovers_at_risk.items(), _BACKENDS_MAX)
+            ),
             growth,
             queue_depth,
         ]

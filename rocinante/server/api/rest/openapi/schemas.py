@@ -10,6 +10,7 @@ from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
+from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
     NODE_METRIC_NAMES,
@@ -178,6 +179,7 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
     "ServiceStatuses": object_schema(
         services=list_of(object_schema(**field_schemas(ServiceStatus))), now_ms=_UNIX_TIME
     ),
+    "FailoverStatus": object_schema(**field_schemas(FailoverStatus)),
     "ForgetBalancersRequest": object_schema(place=with_description(TEXT, "The name of a host or datacenter")),
     "ForgottenBalancers": object_schema(forgotten=with_description(list_of(TEXT), "Each as SERVICE: BALANCER")),
     "BackendStateRequest": object_schema(

@@ -1,0 +1,283 @@
+"""Decides whether the balancers of a service could take over from each other. Performs no I/O.
+
+**Unknown is never safe.** The routers' choices are not visible from here, so the loss of a place is safe only if:
+
+- the state of every balancer and link of the service is known;
+- the cluster has the connections or sessions of the lost balancers;
+- no remaining balancer may get traffic that it could not serve;
+- the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
+  same datacenter, or else those of the others.
+
+Each report is indexed once. The loss of a host then costs only as much as its own reports."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from rocinante.backends.failover_members import Member
+from rocinante.backends.votes import Vote
+from rocinante.formats.backends import BackendStatus
+from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverScenario, ServiceFailover
+
+_NAMES_MAX: Final = 5
+_CAUSES_MAX: Final = 3
+_RANKS: Final = {outcome: rank for rank, outcome in enumerate(FailoverOutcome)}
+
+
+class ServiceFacts(NamedTuple):
+    name: str
+    members: Sequence[Member]
+    backends: Sequence[BackendStatus]
+    link_problems: Mapping[str, str]
+    """By the datacenter whose flows or reports may be missing."""
+    has_links: bool
+    reported_ms: int = 0
+    """Every balancer that is not silent or stopped has reported since this time."""
+
+
+class _Loss(NamedTuple):
+    place: str
+    datacenter: str
+    members: Sequence[Member]
+    datacenters: frozenset[str] = frozenset()
+    """Those that are lost with their backends."""
+
+
+def assess_service(facts: ServiceFacts, without: Collection[str] = ()) -> ServiceFailover:
+    """Returns the result of losing each host and each datacenter, or else of losing all those in `without` together.
+    There is no scenario if the service has none of them."""
+    members = sorted(facts.members, key=lambda item: (item.status.datacenter, len(item.status.host), item.status.host))
+    facts = facts._replace(members=members)
+    losses = _select_loss(facts, without) if without else _list_single_losses(facts)
+    fleets: dict[frozenset[str], _Fleet] = {}
+    scenarios = []
+    for loss in losses:
+        if loss.datacenters not in fleets:
+            fleets[loss.datacenters] = _Fleet(facts, loss.datacenters)
+        scenarios.append(fleets[loss.datacenters].assess(loss))
+    return ServiceFailover(
+        facts.name,
+        find_worst(item.outcome for item in scenarios),
+        tuple(member.status for member in members),
+        tuple(scenarios),
+        tuple(facts.link_problems.values()),
+    )
+
+
+def find_worst(outcomes: Iterable[FailoverOutcome]) -> FailoverOutcome:
+    return max(outcomes, key=_RANKS.__getitem__, default=FailoverOutcome.SAFE)
+
+
+def summarize(services: Sequence[ServiceFailover], without: Collection[str] = ()) -> str:
+    """Returns the worst scenario in one line."""
+    scenarios = [(service.name, item) for service in services for item in service.scenarios]
+    outcome = find_worst(item.outcome for _, item in scenarios)
+    if outcome is FailoverOutcome.SAFE:
+        subject = ",".join(without) or "every balancer"
+        return f"{subject} can be taken over" if scenarios else "no balancer reports on a service"
+    name, worst = next(pair for pair in scenarios if pair[1].outcome is outcome)
+    others = sum(item.outcome is not FailoverOutcome.SAFE for _, item in scenarios) - 1
+    return f"{name} is {outcome} if {worst.place} fails: {worst.result}" + (f" (and {others} more)" if others else "")
+
+
+def _list_single_losses(facts: ServiceFacts) -> Iterator[_Loss]:
+    hosts: dict[tuple[str, str], list[Member]] = defaultdict(list)
+    datacenters: dict[str, list[Member]] = defaultdict(list)
+    for member in facts.members:
+        hosts[member.status.host, member.status.datacenter].append(member)
+        datacenters[member.status.datacenter].append(member)
+    yield from (_Loss(host, datacenter, members) for (host, datacenter), members in hosts.items())
+    if facts.has_links or len(datacenters) > 1:
+        yield from (_Loss(name, name, members, frozenset({name})) for name, members in datacenters.items())
+
+
+def _select_loss(facts: ServiceFacts, without: Collection[str]) -> Iterator[_Loss]:
+    """A datacenter whose link is down may have balancers that have never been heard of."""
+    names = {name.lower() for name in without}
+    known = chain(facts.link_problems, (member.status.datacenter for member in facts.members))
+    datacenters = frozenset(name for name in known if name.lower() in names)
+    members = [
+        item for item in facts.members if item.status.host.lower() in names or item.status.datacenter in datacenters
+    ]
+    if members or datacenters:
+        yield _Loss(",".join(without), "", members, datacenters)
+
+
+@dataclass(slots=True)
+class _Site:
+    """The balancers of one takeover group in one datacenter, with a known state."""
+
+    ready: list[Member] = field(default_factory=list)
+    degraded: list[Member] = field(default_factory=list)
+    unavailable: list[Member] = field(default_factory=list)
+    stranded: list[Member] = field(default_factory=list)
+    """The ready ones without a usable backend."""
+    failing: dict[str, list[Member]] = field(default_factory=lambda: defaultdict(list))
+    """The ready ones whose check of each backend fails."""
+
+
+@dataclass(slots=True)
+class _Findings:
+    faults: list[str] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)
+    """Why no balancer is meant to take over."""
+    successors: dict[int, _Site] = field(default_factory=dict)
+
+
+class _Fleet:
+    """The balancers of a service, indexed for the losses that include the backends of `lost_datacenters`."""
+
+    def __init__(self, facts: ServiceFacts, lost_datacenters: Set[str]) -> None:
+        self._facts = facts
+        self._lost_backends = {
+            item.address: item
+            for item in facts.backends
+            if item.datacenters and set(item.datacenters) <= lost_datacenters
+        }
+        self._usable = {item.address for item in facts.backends if item.is_usable} - self._lost_backends.keys()
+        self._unknown = [member for member in facts.members if not member.status.state.is_known]
+        self._flows = Counter[str]()
+        """The connections to each backend. Every gateway and director has them all."""
+        self._groups: dict[tuple[object, ...], dict[str, _Site]] = defaultdict(lambda: defaultdict(_Site))
+        for member in facts.members:
+            if member.status.state.is_known:
+                self._add(member, self._groups[member.group][member.status.datacenter])
+
+    def _add(self, member: Member, site: _Site) -> None:
+        state = member.status.state
+        has_backend = False
+        for address, entry in member.entries.items():
+            self._flows[address] = max(self._flows[address], entry.flows)
+            if entry.vote >= Vote.FAILING:
+                site.failing[address] += [member] if state.is_ready else []
+            elif address in self._usable and (member.has_failover or not entry.is_guest):
+                has_backend = has_backend or not entry.is_draining
+        if not state.is_ready:
+            (site.degraded if state is BalancerState.DEGRADED else site.unavailable).append(member)
+            return
+        site.ready.append(member)
+        # With `failover`, a standby backend has no entry until it is used.
+        if not (has_backend or (member.has_failover and self._usable - member.entries.keys())):
+            site.stranded.append(member)
+
+    def assess(self, loss: _Loss) -> FailoverScenario:
+        lost = set(loss.members)
+        findings = _Findings()
+        parts: dict[tuple[tuple[object, ...], str], list[Member]] = defaultdict(list)
+        for member in loss.members:
+            if member.status.state.is_known:
+                parts[member.group, member.status.datacenter].append(member)
+        for (group, datacenter), members in parts.items():
+            self._examine(members, self._groups[group], datacenter, lost, findings)
+        unknown = [*self._facts.link_problems.values(), *map(Member.describe_state, self._unknown[:_CAUSES_MAX])]
+        if findings.faults:
+            outcome, causes = FailoverOutcome.UNSAFE, findings.faults + unknown
+        elif unknown:
+            outcome, causes = FailoverOutcome.UNKNOWN, unknown
+        else:
+            outcome, causes = FailoverOutcome.UNPROTECTED if findings.gaps else FailoverOutcome.SAFE, findings.gaps
+        sites = findings.successors.values()
+        names = tuple(item.status.host for item in _take((site.ready for site in sites), lost, _NAMES_MAX))
+        lost_ready = sum(
+            item.status.state.is_ready and id(self._groups[group][datacenter]) in findings.successors
+            for (group, datacenter), members in parts.items()
+            for item in members
+        )
+        counts = self._count(loss.members, outcome)
+        result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or _describe_success(loss.members, counts)
+        successors = sum(len(site.ready) for site in sites) - lost_ready
+        return FailoverScenario(
+            loss.place, loss.datacenter, bool(loss.datacenters), outcome, result, names, successors, *counts
+        )
+
+    def _examine(
+        self,
+        members: Sequence[Member],
+        sites: Mapping[str, _Site],
+        datacenter: str,
+        lost: Set[Member],
+        found: _Findings,
+    ) -> None:
+        """Examines the lost `members` of one takeover group and datacenter."""
+        ready = {name: site for name, site in sites.items() if _take([site.ready], lost, 1)}
+        successors = [ready[datacenter]] if datacenter in ready else list(ready.values())
+        found.successors |= {id(site): site for site in successors}
+        faults = [f"{item} has not shared its {_name_users(item)}" for item in members if not item.is_replicated]
+        faults += map(Member.describe_state, _take((site.degraded for site in sites.values()), lost))
+        faults += [f"{item} has no usable backend" for item in _take((site.stranded for site in successors), lost)]
+        for address in self._list_used_backends(members):
+            failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
+            faults += [f"{item} cannot reach the backend {address}" for item in failing]
+        if not successors:
+            faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
+            found.gaps.append(self._explain_gap(members[0]))
+        found.faults += faults
+
+    def _list_used_backends(self, members: Iterable[Member]) -> Iterable[str]:
+        """Returns the backends that work for these balancers, and that their users would still need."""
+        return dict.fromkeys(
+            address
+            for member in members
+            for address, entry in member.entries.items()
+            if entry.vote < Vote.FAILING and address not in self._lost_backends
+            if (entry.flows if member.keeps_connections else not entry.is_guest)
+        )
+
+    def _explain_gap(self, member: Member) -> str:
+        kind = member.status.kind
+        if any(group[0] == kind and group != member.group for group in self._groups):
+            return f"no other {kind} has the addresses of {member}"
+        return f"no other {kind} has the service"
+
+    def _count(self, members: Sequence[Member], outcome: FailoverOutcome) -> tuple[int | None, int | None, int | None]:
+        """Returns how many connections or sessions are kept, lost, and lost with their backends."""
+        if outcome is FailoverOutcome.UNKNOWN:
+            return None, None, None
+        if all(item.keeps_connections for item in members):
+            carried = Counter[str]()
+            for member in members:
+                if member.status.connections != 0:
+                    carried.update({address: entry.carried_flows for address, entry in member.entries.items()})
+            # Two gateways carry a connection if each sees one direction.
+            counts = [
+                min(count, self._flows[name]) for name, count in carried.items() if name not in self._lost_backends
+            ]
+            affected = None if any(item.status.connections is None for item in members) else sum(counts)
+            doomed: int | None = sum(self._flows[address] for address in self._lost_backends)
+        else:
+            doomed = _add_known(item.sessions for item in self._lost_backends.values())
+            total = _add_known(item.status.sessions for item in members)
+            affected = None if total is None or doomed is None else max(total - doomed, 0)
+        return (affected, 0, doomed) if outcome is FailoverOutcome.SAFE else (0, affected, doomed)
+
+
+def _take(lists: Iterable[Iterable[Member]], lost: Set[Member], limit: int = _CAUSES_MAX) -> list[Member]:
+    return list(islice((item for item in chain.from_iterable(lists) if item not in lost), limit))
+
+
+def _add_known(counts: Iterable[int | None]) -> int | None:
+    numbers = list(counts)
+    return None if None in numbers else sum(filter(None, numbers))
+
+
+def _name_users(member: Member) -> str:
+    return "connections" if member.keeps_connections else "sessions"
+
+
+def _describe_success(members: Sequence[Member], counts: tuple[int | None, int | None, int | None]) -> str:
+    kept, _, doomed = counts
+    if all(item.keeps_connections for item in members):
+        noun, verbs = "connection", ("continues", "continue")
+    else:
+        noun, verbs = "session", ("keeps its backend", "keep their backends")
+    if kept is None:
+        text = f"its {noun}s {verbs[1]}"
+    elif kept > 1:
+        text = f"{'' if doomed else 'all '}{kept:,} {noun}s {verbs[1]}"
+    else:
+        text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
+    return text + (f"; {doomed:,} {noun}{'s' * (doomed > 1)} would end with its backends" if doomed else "")

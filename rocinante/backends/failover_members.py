@@ -1,0 +1,98 @@
+"""Derives the state of each balancer of a service from its report. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from rocinante.backends import records
+from rocinante.backends.evidence import format_age
+from rocinante.backends.index import Balancer
+from rocinante.backends.readiness import NOT_REPORTED, OWN_DATACENTER
+from rocinante.backends.votes import BackendEntry
+from rocinante.formats.agents import AgentView
+from rocinante.formats.failover import BalancerState, BalancerStatus
+
+_KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
+_KINDS: Final = _KERNEL_KINDS | {records.AFFINITY_AGENT: "proxy", records.HAPROXY_AGENT: "HAProxy"}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Member:
+    """A balancer of one service."""
+
+    status: BalancerStatus
+    group: tuple[object, ...]
+    """Equal for the balancers that can take over from each other."""
+    entries: Mapping[str, BackendEntry]
+    is_replicated: bool = False
+    has_failover: bool = False
+    keeps_connections: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.status.host} in {self.status.datacenter}"
+
+    def describe_state(self) -> str:
+        state, reason = self.status.state, self.status.reason
+        if state is BalancerState.FAILED:
+            return f"{self} cannot serve: {reason}"
+        return f"{self} is {state}: {reason}" if state.is_known else f"{self}: {reason}"
+
+
+def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
+    balancers = list(balancers)
+    static = {
+        address
+        for item in balancers
+        if not item.is_inactive and item.report.readiness.state is BalancerState.ACTIVE
+        if not item.report.readiness.has_bgp_session
+        for address in item.report.return_addresses
+    }
+    return [_build_member(item, *_find_state(item, static, now_ms)) for item in balancers]
+
+
+def describe_stranger(agent: AgentView, datacenter: str) -> Member:
+    """Describes a balancer that the nodes know only through the registry of agents."""
+    reason = agent.problem or f"its agent (version {agent.version}) writes no report"
+    return Member(BalancerStatus(agent.host, datacenter, "proxy", BalancerState.UNKNOWN, reason), (), {})
+
+
+def _find_state(balancer: Balancer, static_addresses: set[str], now_ms: int) -> tuple[BalancerState, str]:
+    """`static_addresses` are the return addresses whose routes work without BGP."""
+    report = balancer.report
+    readiness = report.readiness
+    age = format_age(now_ms - balancer.updated_ms)
+    if report.stopped_ms or readiness.state is BalancerState.STOPPED:
+        return BalancerState.STOPPED, f"its agent has been stopped for {age}"
+    if not balancer.is_live:
+        return BalancerState.SILENT, f"its agent has been silent for {age}"
+    if readiness == NOT_REPORTED:
+        return BalancerState.UNKNOWN, "its agent is version 0.9.0 or older"
+    # A standby cannot test its return address, because the responses go to the active gateway.
+    lacks_routes = not (readiness.has_bgp_session or static_addresses.issuperset(report.return_addresses))
+    if readiness.state is BalancerState.STANDBY and lacks_routes:
+        return BalancerState.WITHDRAWN, "it has no BGP session"
+    return readiness.state, readiness.reason
+
+
+def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Member:
+    report = balancer.report
+    readiness = report.readiness
+    is_kernel = report.kind in _KERNEL_KINDS
+    connections = sessions = None
+    if state in (BalancerState.WITHDRAWN, BalancerState.FAILED):
+        connections = 0
+    elif state.is_known and not is_kernel:
+        sessions = readiness.sessions
+    elif state.is_known and not report.problem:
+        connections = sum(entry.carried_flows for entry in report.entries.values())
+    kind = _KINDS.get(report.kind, report.kind)
+    return Member(
+        BalancerStatus(report.host, balancer.datacenter, kind, state, reason, connections, sessions),
+        (kind, balancer.datacenter if readiness.takeover_group == OWN_DATACENTER else readiness.takeover_group),
+        report.entries,
+        readiness.is_replicated,
+        report.has_failover,
+        is_kernel,
+    )

@@ -1,0 +1,70 @@
+"""Collects the facts for failover.py from the index of the status records, and combines the services' results.
+Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
+from rocinante.backends.evidence import NodeKnowledge, ServiceEvidence
+from rocinante.backends.failover import ServiceFacts, assess_service, find_worst, summarize
+from rocinante.backends.failover_members import describe_stranger, list_members
+from rocinante.backends.index import Balancer, ServiceIndex
+from rocinante.backends.status import describe_backends
+from rocinante.errors import NotFound
+from rocinante.formats.agents import AgentView
+from rocinante.formats.datacenter_links import LinkState
+from rocinante.formats.failover import FailoverStatus
+
+
+def read_service_facts(service: ServiceIndex, agents: Iterable[AgentView], node: NodeKnowledge) -> ServiceFacts:
+    """Copies what `check_failover` needs, so that the index can be released."""
+    evidence = ServiceEvidence(service, agents, node)
+    balancers = list(service.balancers.values())
+    skews_ms = {link.datacenter: max(link.clock_skew_ms, 0) for link in node.links}
+    times_ms = (item.updated_ms - skews_ms.get(item.datacenter, 0) for item in balancers if not item.is_inactive)
+    return ServiceFacts(
+        service.name,
+        [
+            *list_members(balancers, node.now_ms),
+            *(describe_stranger(item, node.datacenter) for item in evidence.strangers),
+        ],
+        describe_backends(service, node.datacenter, node.now_ms),
+        _find_lagging_links(service, balancers, node) | dict(evidence.list_unconfirmed_datacenters()),
+        bool(node.links),
+        min(times_ms, default=node.now_ms),
+    )
+
+
+def _find_lagging_links(service: ServiceIndex, balancers: Iterable[Balancer], node: NodeKnowledge) -> dict[str, str]:
+    """Returns the links that lead to other datacenters. Only the gateways there know about those from a third one."""
+    problems = {
+        item.datacenter: f"datacenter {item.datacenter}: its link from {source} is down or lags"
+        for item in balancers
+        for source in item.report.readiness.lagging_links
+        if item.datacenter != node.datacenter and not item.is_inactive and service.has_run_in(source)
+    }
+    for link in node.links:
+        is_behind = link.out_state is not LinkState.LIVE or link.out_lag_ms > BACKEND_LINK_LAG_MS_MAX
+        if is_behind and link.via == link.datacenter and service.has_run_in(link.datacenter):
+            problems[link.datacenter] = f"datacenter {link.datacenter}: its link from {node.datacenter} is down or lags"
+    return problems
+
+
+def check_failover(services: Sequence[ServiceFacts], without: Collection[str], now_ms: int) -> FailoverStatus:
+    """Omits the services that `without` does not affect. Raises NotFound if a name in it affects none."""
+    _check_places(services, without)
+    pairs = [(facts, assess_service(facts, without)) for facts in sorted(services, key=lambda facts: facts.name)]
+    results = tuple(result for _, result in pairs if result.scenarios)
+    outcome = find_worst(result.outcome for result in results)
+    reported_ms = min((facts.reported_ms for facts, result in pairs if result.scenarios), default=now_ms)
+    return FailoverStatus(outcome, summarize(results, without), results, now_ms, min(reported_ms, now_ms))
+
+
+def _check_places(services: Sequence[ServiceFacts], without: Collection[str]) -> None:
+    known = {name.lower() for facts in services if without for name in facts.link_problems}
+    for facts in services if without else ():
+        known.update(name.lower() for item in facts.members for name in (item.status.host, item.status.datacenter))
+    for name in without:
+        if name.lower() not in known:
+            raise NotFound(f"no balancer has the host or datacenter {name!r:.80}: check `rocinante failover status`")

@@ -1,0 +1,271 @@
+"""Tests what a node concludes about the loss of each balancer and datacenter."""
+
+from __future__ import annotations
+
+import pytest
+
+from rocinante.backends import failover
+from rocinante.backends.readiness import NOT_REPORTED, OWN_DATACENTER, Readiness, describe_proxy
+from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT
+from rocinante.errors import NotFound
+from rocinante.formats.backends import BackendState
+from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.failover import FAULT_DETECTION_MS, BalancerState, FailoverOutcome, StopConfirmation
+from tests.support.balancers import make_report
+from tests.unit.server.monitoring.fleet import Fleet
+from tests.unit.server.monitoring.status_records import DEAD, START_MS, UP, A, B
+
+LINK = LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)
+READY = Readiness(BalancerState.ACTIVE, is_replicated=True, takeover_group=7, has_bgp_session=True)
+GUEST = UP._replace(is_guest=True)
+SAFE, UNPROTECTED, UNKNOWN, UNSAFE = FailoverOutcome
+
+
+class Sites(Fleet):
+    """lb1 and lb2 in dc1 carry 30 and 20 connections to A. lb3 in dc2 lists B, and has the copies."""
+
+    def __init__(self):
+        super().__init__()
+        self.link_views = [LINK]
+        self.report_all()
+
+    def report_all(self):
+        for number in 1, 2, 3:
+            self.report_gateway(number)
+
+    def report_gateway(self, number, entries=None, fields=(), **readiness):
+        if number < 3:
+            defaults, origin = {A: UP._replace(flows=50, carried_flows=40 - 10 * number)}, "dc1"
+        else:
+            defaults, origin = {A: GUEST._replace(flows=50), B: UP}, "dc2"
+        fields = {"kind": CONNTRACK_AGENT, "readiness": READY._replace(**readiness)} | dict(fields)
+        self.report(number, defaults | (entries or {}), origin, **fields)
+
+    def check(self, *without):
+        return self.directory.check_failover(None, without, counts_sessions=True)
+
+    def find(self, place):
+        """Returns the scenario of a place, which must equal the result of naming it."""
+        (scenario,) = (item for item in self.check().services[0].scenarios if item.place == place)
+        (named,) = self.check(place).services[0].scenarios
+        assert (named.outcome, named.result, named.kept) == (scenario.outcome, scenario.result, scenario.kept)
+        return scenario
+
+    def list_states(self):
+        return [item.state for item in self.check().services[0].balancers]
+
+
+@pytest.fixture
+def sites():
+    return Sites()
+
+
+def test_host_is_taken_over_within_its_datacenter(sites):
+    scenario = sites.find("lb1")
+    assert (scenario.outcome, scenario.taken_over_by, scenario.successors) == (SAFE, ("lb2",), 1)
+    assert (scenario.kept, scenario.lost, scenario.result) == (30, 0, "all 30 connections continue")
+    assert [item.connections for item in sites.check().services[0].balancers] == [30, 20, 0]
+    assert sites.check().summary == "every balancer can be taken over"
+
+
+def test_connections_that_end_with_their_backends_are_counted_apart(sites):
+    scenario = sites.find("dc1")
+    assert (scenario.outcome, scenario.taken_over_by) == (SAFE, ("lb3",))
+    assert (scenario.kept, scenario.lost, scenario.lost_with_backends) == (0, 0, 50)
+    (hosts,) = sites.check("lb1", "LB2").services[0].scenarios
+    assert (hosts.outcome, hosts.taken_over_by, hosts.kept, hosts.lost_with_backends) == (SAFE, ("lb3",), 50, 0)
+
+
+def test_connection_with_two_gateways_counts_once(sites):
+    sites.report_gateway(2, {A: UP._replace(flows=50, carried_flows=50)})
+    assert sites.check("lb1", "lb2").services[0].scenarios[0].kept == 50
+
+
+@pytest.mark.parametrize(
+    ("state", "text"),
+    [(BalancerState.FAILED, "lb3 in dc2 cannot serve: why"), (BalancerState.WITHDRAWN, "lb3 in dc2 is withdrawn: why")],
+)
+def test_gateway_without_traffic_matters_only_as_a_successor(sites, state, text):
+    sites.report_gateway(3, state=state, reason="why")
+    scenario = sites.find("dc1")
+    assert (scenario.outcome, scenario.successors, scenario.result) == (UNSAFE, 0, text)
+    assert [sites.find(place).outcome for place in ("lb1", "lb3", "dc2")] == [SAFE] * 3
+    assert sites.check().summary == f"web is unsafe if dc1 fails: {text}"
+    assert sites.check("lb1", "lb2").services[0].scenarios[0].lost == 50
+
+
+def test_degraded_gateway_endangers_every_loss_but_its_own(sites):
+    sites.report_gateway(3, state=BalancerState.DEGRADED, reason="it lags")
+    assert [sites.find(place).outcome for place in ("lb1", "dc1", "lb3")] == [UNSAFE, UNSAFE, SAFE]
+
+
+def test_gateway_with_unshared_connections_cannot_be_stopped(sites):
+    sites.report_gateway(1, is_replicated=False)
+    assert sites.find("lb1").result == "lb1 in dc1 has not shared its connections"
+    assert sites.find("lb2").outcome is SAFE
+
+
+def test_successor_must_reach_the_backends_in_use(sites):
+    sites.report_gateway(3, {A: DEAD._replace(is_guest=True)})
+    assert sites.check("lb1", "lb2").services[0].scenarios[0].result == f"lb3 in dc2 cannot reach the backend {A}"
+    assert sites.find("lb1").outcome is SAFE
+    assert sites.find("dc1").outcome is SAFE, "that backend would be lost anyway"
+
+
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_successor_needs_a_usable_backend_that_survives(sites, has_failover):
+    sites.set_state(B, BackendState.DRAINING)
+    sites.report_gateway(3, fields={"has_failover": has_failover})
+    assert sites.find("dc1").result == "lb3 in dc2 has no usable backend"
+    assert sites.check("lb1", "lb2").outcome is (SAFE if has_failover else UNSAFE)
+    assert sites.find("lb1").outcome is SAFE
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"stopped_ms": START_MS}, "has been stopped for 0 s"),
+        ({"readiness": READY._replace(state=BalancerState.STOPPED)}, "has been stopped for 0 s"),
+        ({"readiness": NOT_REPORTED}, "is version 0.9.0 or older"),
+    ],
+)
+def test_unknown_balancer_makes_every_loss_unknown(sites, fields, text):
+    sites.report_gateway(3, fields=fields)
+    scenarios = sites.check().services[0].scenarios
+    assert {(item.outcome, item.result, item.kept) for item in scenarios} == {
+        (UNKNOWN, f"lb3 in dc2: its agent {text}", None)
+    }
+
+
+def test_silent_balancer_stays_listed_until_it_is_forgotten(sites):
+    sites.now_s = 30
+    sites.report_gateway(1)
+    sites.report_gateway(3)
+    assert sites.list_states() == ["active", "silent", "active"]
+    assert sites.find("lb1").result == "lb2 in dc1: its agent has been silent for 30 s"
+    sites.forget("lb2")
+    assert sites.find("lb1").taken_over_by == ("lb3",)
+    assert sites.check().outcome is SAFE
+
+
+def test_balancer_without_a_report_is_unknown(sites):
+    sites.balancers.record_report(make_report(9, name="web", host="lb9", pid=9, version="0.6.0"))
+    assert sites.find("lb1").result == "lb9 in dc1: its agent (version 0.6.0) writes no report"
+
+
+@pytest.mark.parametrize(
+    "change", [{"state": LinkState.DOWN}, {"lag_ms": 6_000}, {"out_state": LinkState.PAUSED}, {"out_lag_ms": 6_000}]
+)
+def test_broken_link_makes_every_loss_unknown(sites, change):
+    sites.link_views = [
+        LinkView(**{"state": LinkState.LIVE, "out_state": LinkState.LIVE} | change, datacenter="dc2", via="dc2")
+    ]
+    (service,) = sites.check().services
+    assert {item.outcome for item in service.scenarios} == {UNKNOWN}
+    assert service.link_problems[0].startswith("datacenter dc2: its link")
+
+
+@pytest.mark.parametrize(("source", "outcome"), [("dc1", UNKNOWN), ("dc9", SAFE)])
+def test_gateway_reports_the_links_of_its_own_datacenter(sites, source, outcome):
+    sites.report_gateway(3, lagging_links=(source,))
+    assert sites.check().outcome is outcome
+
+
+@pytest.mark.parametrize(("master_has_session", "state"), [(True, "withdrawn"), (False, "standby")])
+def test_standby_needs_bgp_unless_its_master_works_without(sites, master_has_session, state):
+    shared = {"return_addresses": ("10.255.1.1",)}
+    sites.report_gateway(1, fields=shared, has_bgp_session=master_has_session)
+    sites.report_gateway(2, fields=shared, state=BalancerState.STANDBY, has_bgp_session=False)
+    assert sites.list_states()[1] == state
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"takeover_group": 8}, "no other gateway has the addresses of lb1 in dc1"),
+        ({"fields": {"kind": IPVS_AGENT}}, "no other gateway has the service"),
+    ],
+)
+def test_other_kind_or_address_does_not_protect(sites, change, text):
+    sites.report_gateway(3, **change)
+    assert (sites.find("dc1").outcome, sites.find("dc1").result) == (UNPROTECTED, text)
+    sites.directory.refresh()
+    assert sites.directory.failovers_at_risk == {"web": False}
+
+
+def test_gateway_that_keeps_the_clients_address_needs_one_in_its_datacenter(sites):
+    for number in 1, 2, 3:
+        sites.report_gateway(number, takeover_group=OWN_DATACENTER)
+    assert [sites.check(*places).outcome for places in (["lb1"], ["lb1", "lb2"])] == [SAFE, UNPROTECTED]
+
+
+def test_metric_follows_the_result(sites):
+    sites.report_gateway(3, state=BalancerState.FAILED)
+    sites.directory.refresh()
+    assert sites.directory.failovers_at_risk == {"web": True}
+
+
+def test_unknown_place_is_an_error(sites):
+    with pytest.raises(NotFound, match="lb4"):
+        sites.check("lb1", "lb4")
+    with pytest.raises(NotFound):
+        sites.directory.check_failover({"api"}, ["lb1"])
+
+
+def test_sessions_of_proxies_keep_their_backends():
+    fleet = Fleet()
+    fleet.link_views = [LINK]
+    fleet.report(1, {A: UP}, readiness=describe_proxy()._replace(sessions=5))
+    fleet.report(2, {B: UP}, "dc2", readiness=describe_proxy())
+    for name in "ann", "bob":
+        fleet.add_session(name)
+    scenarios = fleet.directory.check_failover(None, counts_sessions=True).services[0].scenarios
+    assert [item.result for item in scenarios] == [
+        "all 5 sessions keep their backends",
+        "its sessions keep their backends",
+        "3 sessions keep their backends; 2 sessions would end with its backends",
+        "its sessions keep their backends",
+    ]
+
+
+def test_single_datacenter_has_no_scenario_of_its_own():
+    fleet = Fleet()
+    fleet.report(1, {A: UP}, readiness=describe_proxy())
+    assert [item.place for item in fleet.directory.check_failover(None).services[0].scenarios] == ["lb1"]
+
+
+def test_stop_is_confirmed_only_by_reports_that_follow_the_first_safe_result(sites):
+    confirmation = StopConfirmation()
+    assert not confirmation.update(sites.check("lb1"))
+    sites.now_s = FAULT_DETECTION_MS / 1000 - 1
+    sites.report_all()
+    assert not confirmation.update(sites.check("lb1"))
+    sites.now_s += 1
+    sites.report_gateway(1)
+    sites.report_gateway(2)
+    assert not confirmation.update(sites.check("lb1"))
+    sites.report_gateway(3)
+    assert confirmation.update(sites.check("lb1"))
+    sites.report_gateway(2, state=BalancerState.DEGRADED)
+    assert not confirmation.update(sites.check("lb1"))
+    sites.report_all()
+    assert not confirmation.update(sites.check("lb1"))
+
+
+def test_report_from_a_clock_that_is_ahead_does_not_count_as_newer(sites):
+    sites.link_views = [LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE, clock_skew_ms=8_000)]
+    assert sites.check("lb1").reported_ms == START_MS - 8_000
+
+
+@pytest.mark.parametrize("readiness", [READY, READY._replace(state=BalancerState.DEGRADED), NOT_REPORTED])
+def test_work_grows_linearly_with_the_balancers(monkeypatch, readiness):
+    def count_steps(balancers):
+        fleet = Fleet()
+        for number in range(1, balancers + 1):
+            fleet.report(number, {A: UP, B: DEAD}, f"dc{number % 2 + 1}", readiness=readiness)
+        steps = []
+        monkeypatch.setattr(failover.Member, "__hash__", lambda member: steps.append(1) or id(member))
+        assert len(fleet.directory.check_failover(None).services[0].scenarios) == balancers + 2
+        return len(steps)
+
+    assert count_steps(200) <= 4.2 * count_steps(50)
