@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from rocinante.agents.balancer.agent import BalancingAgent
+from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -193,6 +194,7 @@ class RoutedGateway(GatewayHost):
         self.can_send = self.can_receive = self.is_connected = False
         self.has_session = False
         """Whether the router has a BGP session with this host."""
+        self.bgp_state = BgpState.CONNECTING
         self.booted_at = inf
         options = replace(world.plan.agent_options)
         super().__init__(world.scheduler, name, datacenter.flows, b"", world.plan.kernel_settings, options)

@@ -214,6 +214,9 @@ class Invariants:
         facts = self._gateways[gateway]
         return max(facts.ready.since, facts.replicating.since) <= self._scheduler.now - COPY_S
 
+    def is_cut(self, flow: Flow) -> bool:
+        return self._flows[flow].is_cut
+
     def owes(self, gateway: RoutedGateway, flow: Flow) -> bool:
         facts, now = self._flows[flow], self._scheduler.now
         is_owed = flow.is_open and not facts.is_cut and facts.owed_until.get(gateway, -inf) > now

@@ -191,6 +191,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "FilteredTable": on_host(FakeFilteredTable),
         "CtnetlinkClient": on_host(lambda host: CtnetlinkClient(host.netlink.open)),
         "find_transit_interfaces": lambda _addresses: frozenset(),
+        "read_bgp_state": on_host(lambda host: host.bgp_state),
         "is_forwarding_enabled": lambda _size: True,
         "list_strict_rp_filters": list,
         "_read_routes": on_host(lambda host, _table: set(host.routes)),

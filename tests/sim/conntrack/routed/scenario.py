@@ -43,6 +43,7 @@ class RoutedSimulation(runner.Simulation):
             injector.is_active = False
             world.heal()
             world.invariants.check_recovery()
+            world.failover.check_liveness()
             if scheduler.random_float() < DRAIN_PROBABILITY:
                 world.invariants.check_drain()
 

@@ -4,14 +4,18 @@ The leader's index and vote counting, and the agent's follower and publisher, ar
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from rocinante.backends.evidence import NodeKnowledge
+from rocinante.backends.failover import ServiceFacts
+from rocinante.backends.failover_status import check_failover, read_service_facts
 from rocinante.backends.index import ServiceIndex, StatusIndex
 from rocinante.backends.return_addresses import list_return_addresses
 from rocinante.backends.status import describe_backends
+from rocinante.backends.upkeep import list_forgettable
 from rocinante.backends.verdict_planner import VerdictPlanner
 from rocinante.backends.view import StatusRecord, StatusRecords
 from rocinante.client import EventKind, FlowChange
@@ -21,6 +25,7 @@ from rocinante.flows.session import StatusKind
 from rocinante.flows.value import pack_value, times_ms, unpack_record, unpack_variable_fields
 from rocinante.formats.backends import ServiceStatus
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.failover import FailoverStatus
 from rocinante.tables.flow_rows import StoredFlow
 from tests.sim.scheduler import Scheduler, current_host
 
@@ -45,6 +50,7 @@ class StatusCluster(LinkedCluster):
         self._changed: dict[bytes, None] = {}
         self._plan_at = inf
         self._statuses: dict[str, tuple[object, ServiceStatus]] = {}
+        self._facts: tuple[float, list[ServiceFacts]] = -inf, []
         self.mirrors: list[FakeStatusMirror] = []
 
     def set_up(self, up: bool) -> None:
@@ -75,6 +81,27 @@ class StatusCluster(LinkedCluster):
             status = ServiceStatus(name, len(service.balancers), (), backends, return_addresses=addresses)
             self._statuses[name] = version, status
         return [self._statuses[name][1]]
+
+    def list_links(self) -> list[LinkView]:
+        states = {True: LinkState.LIVE, False: LinkState.DOWN}
+        return [
+            LinkView(name, name, states[link.is_live], out_state=states[self.outgoing[name].is_live])
+            for name, link in self.incoming.items()
+        ]
+
+    def check_failover(self, without: Sequence[str]) -> FailoverStatus:
+        if self._facts[0] != self.scheduler.now:
+            node = NodeKnowledge(self.name, self.now_ms(), self.list_links(), self.incoming, has_all_agents=True)
+            facts = [read_service_facts(service, (), node) for service in self._index.services.values()]
+            self._facts = self.scheduler.now, facts
+        return check_failover(self._facts[1], without, self.now_ms())
+
+    def list_hosts(self) -> set[str]:
+        return {item.report.host for service in self._index.services.values() for item in service.balancers.values()}
+
+    def forget(self, place: str) -> None:
+        for service in self._index.services.values():
+            self.delete(tuple(key for keys in list_forgettable(service, place, ()).values() for key in keys))
 
     def _publish_records(self, origin: str, records: dict[bytes, bytes]) -> None:
         for key in records:
@@ -133,8 +160,7 @@ class FakeServiceClient:
         self.connect().put_records(records, ttl)
 
     def links(self, timeout_s: float) -> list[LinkView]:
-        links = self.connect().incoming.items()
-        return [LinkView(name, name, LinkState.LIVE if link.is_live else LinkState.DOWN) for name, link in links]
+        return self.connect().list_links()
 
     def list(self, name: str, **_: object) -> Iterable[ServiceStatus]:
         return self.connect().describe(name)

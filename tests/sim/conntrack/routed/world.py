@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from rocinante.agents.balancer.readiness import BgpState
 from rocinante.backends.constants import CHECK_INTERVAL_S
 from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.backends.settings import BackendConfig, HealthCheckConfig, Protocol, ServiceConfig
@@ -21,6 +22,7 @@ from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.kernel.packet import TCP
 from tests.sim.scheduler import Scheduler
 
+from .failover import FailoverOracle
 from .firewall import SERVICE_ADDRESS, SERVICE_NAMES, SERVICE_PORT
 from .host import RoutedGateway
 from .invariants import COPY_S, Invariants
@@ -70,6 +72,7 @@ class World:
         self.network = Network(self.gateways)
         self.traffic = Traffic(self)
         self.invariants = Invariants(self)
+        self.failover = FailoverOracle(self)
         self.faults = Counter[tuple[Fault, object]]()
         self.changed_at = 0.0
         """The last time at which a fault began or ended, or an operator acted."""
@@ -127,6 +130,7 @@ class World:
             pair.run_scripts()
         if int(self.scheduler.now) % _CHECK_INTERVAL_TICKS == 0:
             self.invariants.check_periodically()
+            self.failover.check_periodically()
         self.scheduler.schedule(_TICK_S, None, "tick", self._tick)
 
     # --- faults
@@ -226,6 +230,8 @@ class World:
     def _detect_paths(self) -> None:
         for gateway in self.gateways:
             gateway.has_session = gateway.is_connected and not self.has(Fault.BIRD_STOPPED, gateway)
+            without_session = BgpState.STOPPED if self.has(Fault.BIRD_STOPPED, gateway) else BgpState.CONNECTING
+            gateway.bgp_state = BgpState.ESTABLISHED if gateway.has_session else without_session
         self.network.peerings = {pair for pair in permutations(self.datacenters, 2) if self._has_wan(*pair)}
         self.network.invalidate_routes()
         for pair in self.pairs:
