@@ -72,7 +72,8 @@ class Balancer(NamedTuple):
         report = self.report
         label = report.kind, report.host, report.pid, report.stopped_ms
         observation = report.check_timeout_ms, report.check_group, report.cookie_scopes
-        return self.datacenter, self.is_live, self.is_absent, observation, label
+        addresses = report.return_addresses, report.used_return_addresses
+        return self.datacenter, self.is_live, self.is_absent, observation, label, addresses
 
     def __str__(self) -> str:
         return f"{self.report.kind} on {self.report.host} in {self.datacenter}, pid {self.report.pid}"
@@ -185,6 +186,10 @@ class ServiceIndex:
         """The number of balancers and listings of each datacenter."""
         self._datacenter_records: dict[bytes, tuple[str, int]] = {}
         """The name and the deadline in each record of a datacenter that has had the service."""
+        self.return_addresses: dict[str, int] = {}
+        """The number of gateways that have each address, or whose flows use it."""
+        self.return_address_records: dict[bytes, tuple[str, int]] = {}
+        """The address and the deadline in each record of a return address that a report has had."""
         self._listings: dict[bytes, tuple[str, str]] = {}
         self.observers: set[int] = set()
         """The observers in all datacenters, including the silent ones."""
@@ -249,7 +254,9 @@ class ServiceIndex:
             _set_or_remove(self.verdict_records, key, flow and flow.value)
             self.revision += 1
         elif kind == StatusKind.DATACENTER:
-            _set_or_remove(self._datacenter_records, key, flow and _decode_datacenter_record(flow))
+            _set_or_remove(self._datacenter_records, key, flow and _decode_named_record(flow))
+        elif kind == StatusKind.RETURN_ADDRESS:
+            _set_or_remove(self.return_address_records, key, flow and _decode_named_record(flow))
         elif kind == LISTING_PORT:
             listing = flow and _decode_listing(flow)
             for item, step in (self._listings.get(key), -1), (listing, 1):
@@ -315,6 +322,8 @@ class ServiceIndex:
             if balancer is None:
                 continue
             _add_count(self.datacenters, balancer.datacenter, step)
+            for address in balancer.report.return_addresses + balancer.report.used_return_addresses:
+                _add_count(self.return_addresses, address, step)
             if balancer.is_inactive:
                 (self.inactive.add if step > 0 else self.inactive.remove)(balancer.report.instance)
             if not balancer.is_absent:
@@ -383,7 +392,7 @@ def _decode_listing(flow: StoredFlow) -> tuple[str, str] | None:
     return (str(Backend(unmap_address(backend[0]), backend[1])), flow.origin) if backend else None
 
 
-def _decode_datacenter_record(flow: StoredFlow) -> tuple[str, int]:
+def _decode_named_record(flow: StoredFlow) -> tuple[str, int]:
     return unpack_variable_fields(flow.value)[1].decode(errors="replace"), times_ms(flow.value)[0]
 
 

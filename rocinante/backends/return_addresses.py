@@ -1,18 +1,45 @@
-"""Collects the return addresses of a service's gateways from their reports."""
+"""Collects the return addresses of a service's gateways from their reports.
+
+Flows keep their address after its gateway has retired, and a report can be deleted before any other gateway has read
+it. The leader therefore also keeps a record of each address for a week."""
 
 from __future__ import annotations
 
 from collections import Counter
 
+from rocinante.backends import constants
 from rocinante.backends.index import ServiceIndex
+from rocinante.backends.records import ABSENCE_MS_MAX
+from rocinante.flows import FlowRecord
+from rocinante.flows.session import StatusKind, status_flow
 
 
 def list_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
     """Returns those that a gateway has, or that flows still use."""
-    reports = [balancer.report for balancer in service.balancers.values()]
+    return tuple(sorted(service.return_addresses))
+
+
+def list_retired_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
+    """Returns those that no report has any more."""
     return tuple(
-        sorted({item for report in reports for item in report.return_addresses + report.used_return_addresses})
+        sorted({item for item, _ in service.return_address_records.values()} - service.return_addresses.keys())
     )
+
+
+def plan_return_address_records(service: ServiceIndex, now_ms: int) -> list[FlowRecord]:
+    """Returns the records that are missing or old."""
+    deadlines_ms = dict(service.return_address_records.values())
+    renewed_ms = now_ms + ABSENCE_MS_MAX - constants.DATACENTER_RECORD_RENEWAL_MS
+    old = [item for item in service.return_addresses if deadlines_ms.get(item, renewed_ms) < renewed_ms]
+    missing = sorted(service.return_addresses.keys() - deadlines_ms.keys())
+    return [
+        FlowRecord(
+            status_flow(service.stored_name, StatusKind.RETURN_ADDRESS, address),
+            deadline_ms=now_ms + ABSENCE_MS_MAX,
+            application_data=address.encode(),
+        )
+        for address in sorted(old) + missing[: max(constants.RETURN_ADDRESS_RECORDS_MAX - len(deadlines_ms), 0)]
+    ]
 
 
 def list_shared_return_addresses(service: ServiceIndex) -> tuple[str, ...]:

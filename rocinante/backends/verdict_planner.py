@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.index import ServiceIndex, StatusIndex
+from rocinante.backends.return_addresses import plan_return_address_records
 from rocinante.backends.upkeep import ObsoleteReportFinder, plan_datacenter_records
 from rocinante.backends.verdicts import (
     COOKIE_SCOPES_MAX,
@@ -80,6 +81,7 @@ class VerdictPlanner:
         due_s = max(trusted_s, now_s + (self._obsolete_reports.forget_due_ms - now_ms) / 1000)
         for name, service in sorted(index.services.items()):
             puts += plan_datacenter_records(service, self._datacenter, now_ms)
+            puts += plan_return_address_records(service, now_ms)
             due_s = min(due_s, now_s + (service.silence_due_ms - now_ms) / 1000)
             if not service.observer_count:
                 self._counts.pop(name, None)

@@ -71,6 +71,7 @@ class StatusKind(IntEnum):
     REPORT = 4
     VERDICT = 5
     DATACENTER = 6
+    RETURN_ADDRESS = 7
 
 
 def session_flow(service: str, key: str | bytes) -> FlowTuple:

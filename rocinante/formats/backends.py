@@ -129,6 +129,9 @@ class ServiceStatus:
     shared_return_addresses: Annotated[
         tuple[str, ...], "Those that several running gateways have, as a VRRP pair does"
     ] = ()
+    retired_return_addresses: Annotated[
+        tuple[str, ...], "Those that gateways had within the last week, and that none reports any more"
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,7 +109,7 @@ class ListBackendsResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses", "absent", "shared_return_addresses")
+    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses", "absent", "shared_return_addresses", "retired_return_addresses")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class ServiceStatus(_message.Message):
     RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     ABSENT_FIELD_NUMBER: _ClassVar[int]
     SHARED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     name: str
     balancers: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
@@ -128,7 +129,8 @@ class ServiceStatus(_message.Message):
     return_addresses: _containers.RepeatedScalarFieldContainer[str]
     absent: _containers.RepeatedScalarFieldContainer[str]
     shared_return_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    retired_return_addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
     __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning")

@@ -14,7 +14,11 @@ from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_status import check_failover, read_service_facts
 from rocinante.backends.index import ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
-from rocinante.backends.return_addresses import list_return_addresses, list_shared_return_addresses
+from rocinante.backends.return_addresses import (
+    list_retired_return_addresses,
+    list_return_addresses,
+    list_shared_return_addresses,
+)
 from rocinante.backends.status import add_deadline_warning, describe_backends, explain_stranding
 from rocinante.backends.upkeep import list_forgettable
 from rocinante.flows.session import StatusKind, abbreviate_service, try_abbreviate
@@ -293,6 +297,7 @@ class BackendDirectory:
             unconfirmed=abridge(evidence.list_unconfirmed()),
             warnings=abridge(evidence.list_warnings()),
             return_addresses=list_return_addresses(service),
+            retired_return_addresses=list_retired_return_addresses(service),
             shared_return_addresses=list_shared_return_addresses(service),
             excluded=tuple(evidence.list_excluded()),
         )

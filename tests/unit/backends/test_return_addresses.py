@@ -1,9 +1,10 @@
-"""Tests which return addresses a node reports as shared."""
+"""Tests which return addresses a node reports as shared or retired."""
 
 from __future__ import annotations
 
 import pytest
 
+from rocinante.backends import constants
 from rocinante.backends.return_addresses import list_shared_return_addresses
 from tests.unit.server.monitoring.status_records import UP, A, StatusNode
 
@@ -18,3 +19,25 @@ def test_rebooted_gateway_does_not_share_an_address_with_its_previous_process(se
         node.now_s += 5
     with node.directory.feed.open_index() as index:
         assert list_shared_return_addresses(index.services["web"]) == shared
+
+
+def test_address_is_retired_after_its_report_has_been_deleted():
+    node = StatusNode()
+    node.list_backend(A)
+    node.report(1, {A: UP})
+    node.publish()
+    records = node.report(1, {A: UP}, return_addresses=ADDRESSES, used_return_addresses=("10.255.0.2",))
+    node.publish()
+    assert not node.directory.list_services("web")[0].retired_return_addresses
+    node.delete(*(record.key for record in records))
+    (service,) = node.directory.list_services("web")
+    assert not service.return_addresses
+    assert service.retired_return_addresses == (*ADDRESSES, "10.255.0.2")
+
+
+def test_limited_number_of_addresses_is_recorded_and_renewed_hourly(monkeypatch):
+    monkeypatch.setattr(constants, "RETURN_ADDRESS_RECORDS_MAX", 1)
+    node = StatusNode()
+    node.report(1, {A: UP}, check_timeout_ms=0, return_addresses=(*ADDRESSES, "10.255.0.2"))
+    for node.now_s, expected in ((0, [b"10.255.0.1"]), (3000, []), (4000, [b"10.255.0.1"])):
+        assert [record.application_data for record in node.publish().puts] == expected
