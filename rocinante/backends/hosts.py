@@ -33,7 +33,7 @@ class BalancerProcess(NamedTuple):
 
 
 class HostIndex:
-    """The processes of all services. The noted changes never exceed the indexed reports, even if nobody takes them."""
+    """The processes of all services. The noted changes never exceed the indexed reports, even if never taken."""
 
     def __init__(self) -> None:
         self.processes: dict[str, dict[BalancerProcess, set[str]]] = {}

@@ -177,7 +177,7 @@ BACKEND_NODES: Final = (
     ),
     _rule(
         "a former leader finishes its count",
-        "node/test_verdicts.py::test_count_is_discarded_if_the_leader_steps_down_meanwhile",
+        "node/test_verdicts.py::test_count_is_discarded_if_the_leader_steps_down_during_it",
         _PUBLISHER,
         "planner is not self._planner or ",
         "",

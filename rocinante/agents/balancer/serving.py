@@ -49,7 +49,7 @@ class FlowCopies(Enum):
     OUTDATED = auto()
     """Its agent was absent, and has not caught up."""
     RECEIVED = auto()
-    """An outage of the cluster does not change this. A gateway cannot tell whether the others share the outage, and
+    """An outage of the cluster does not change this. A gateway cannot know whether the others share the outage, and
     moving its traffic would break the flows that have begun since."""
 
 
@@ -184,5 +184,5 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
     if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
         # The shared return address must move with the service: to a standby that has its agent, and to no other.
         return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.BACKUP)
-    # With outdated copies, a gateway still has the entries for its own return address, and nobody else has the newest.
+    # With outdated copies, a gateway still has the entries for its own return address, and only it has the newest.
     return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

@@ -1,4 +1,4 @@
-"""Changes a gateway's role (roles.py) when its virtual addresses move or a command says so, and starts the installs
+"""Changes a gateway's role (roles.py) when its virtual addresses move or on a command, and starts the installs
 that the new role needs."""
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Keeps the addresses that a gateway should attract in a routing table, from which a routing daemon announces them.
 
 This is a process of its own, because the routes must also change if the agent stays away, or if the rules disappear
-meanwhile. No packet uses the table. Its routes remain when this process stops."""
+during its absence. No packet uses the table. Its routes remain when this process stops."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Checks of one backend overlap, and a round is recorded only when its slowest check ends. A result is *outdated* if a
 recorded check that ended after it began had another outcome, or if the backend has been enabled since. A round discards
-such a result. Any other check is repeated once, because somebody waits for it."""
+such a result. Any other check is repeated once, because a caller waits for it."""
 
 from __future__ import annotations
 

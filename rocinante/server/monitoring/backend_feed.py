@@ -1,7 +1,7 @@
 """Keeps the index of the status records in step with the state machine.
 
 The thread that applies the log only notes the keys of changed records. It finds them by looking at two bytes of each
-IPv6 key, without Python code per flow. Whoever uses the index first reads the newest record of each noted key.
+IPv6 key, without Python code per flow. Each user of the index first reads the newest record of each noted key.
 
 That takes as long as there are changes, so the event loop and the threads `apply` and `housekeeping` never use the
 index. Reading the records locks the state machine for only one chunk at a time."""

@@ -57,7 +57,7 @@ class FaultCatalog:
         self._lagging: set[Gateway] = set()
         self._unused_numbers = {site: list(GATEWAY_NUMBERS[2:]) for site in (1, 2)}
         self.retired: set[str] = set()
-        """The gateways that are gone for good, and that the operator has yet to forget."""
+        """The gateways that were retired, and that the operator has yet to forget."""
         for address in lab.backends:
             self._start_server(address)
 

@@ -95,7 +95,7 @@ class RouteSnapshot:
         return frozenset(name for name in names if not self._outages.has_any((Part.HOST, name)))
 
     def _choose_hop(self, site: int, hops: tuple[str, ...], source: str) -> str:
-        """Asks the kernel once for each set of next hops. Its hash covers only the addresses."""
+        """Queries the kernel once for each set of next hops. Its hash covers only the addresses."""
         if hops not in self._ecmp_choices:
             lines = "".join(f"route get {SERVICE} from {address} iif up0\n" for address in SOURCES)
             output = self._routers[site].run("sh", "-c", "ip -json -force -batch - || true", text=lines)

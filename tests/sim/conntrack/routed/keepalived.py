@@ -34,7 +34,7 @@ class VrrpPair:
         return self._failures[host, name] < _FALL
 
     def elect(self) -> None:
-        """Makes each host a master unless it hears a better one. A master keeps the address in a tie."""
+        """Makes each host a master unless a better one reaches it. A master keeps the address in a tie."""
         worse, better = sorted(
             self.hosts, key=lambda host: (self._priorities.get(host, 0), bool(host.virtual_addresses))
         )

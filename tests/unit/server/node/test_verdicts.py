@@ -149,7 +149,7 @@ def test_slow_count_is_published_and_restarts_the_wait(leader):
     assert leader.verdict.backends[A].is_down
 
 
-def test_count_is_discarded_if_the_leader_steps_down_meanwhile(leader):
+def test_count_is_discarded_if_the_leader_steps_down_during_it(leader):
     def step_down():
         leader.role = RaftRole.FOLLOWER
         leader.run(STEP_S)
