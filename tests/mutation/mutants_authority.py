@@ -60,9 +60,9 @@ AUTHORITY: Final = (
     _mutant(
         "a copy that is missing after a restart is ended",
         "conntrack/flow_removals",
-        "        if not carries_flow(self.get_evidence(flow)):\n",
-        "        if False:\n",
-        f"{_SIMULATED}copy_that_is_deleted_while_the_agent_is_stopped_is_restored_and_verified",
+        "if not carries_flow(self.get_evidence(LocalFlow(key, value, self._scan_number, 0, self._epoch))):",
+        "if False:",
+        f"{_SIMULATED}copy_that_is_deleted_while_the_agent_is_stopped_is_restored",
     ),
     _mutant(
         "packets on a copy give no authority",
@@ -118,7 +118,7 @@ AUTHORITY: Final = (
         "conntrack/flow_removals",
         "self.active_since_ms if self.is_routed_here(flow) else NO_PACKET",
         "NO_PACKET",
-        f"{_SIMULATED}flush_of_the_idle_master_harms_nobody",
+        f"{_SIMULATED}flush_of_the_idle_master_harms_no_connection",
     ),
     _mutant(
         "a takeover undoes an earlier cut",

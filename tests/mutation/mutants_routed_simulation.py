@@ -7,12 +7,14 @@ from typing import Final
 from tests.mutation.mutant import Mutant, agent_mutant
 
 _SCENARIOS: Final = "tests/sim/conntrack/routed/test_scenarios.py::test_"
+_VERIFICATION: Final = "tests/unit/agents/conntrack/test_verification.py::test_"
+_UPKEEP: Final = "tests/unit/agents/gateway/test_upkeep.py::test_"
 
 
-def _mutant(name: str, module: str, old: str, new: str, test: str = "", seed: int = 0) -> Mutant:
+def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
     patch = f"agents/{module}.py", old, new
-    script = test and f"{_SCENARIOS}{test}"
-    return agent_mutant("conntrack.routed", f"routed: {name}", "found here", patch, script=script, seed=seed)
+    script = test if "::" in test else f"{_SCENARIOS}{test}"
+    return agent_mutant("conntrack.routed", f"routed: {name}", "found here", patch, script=script)
 
 
 ROUTED_SIMULATION: Final = (
@@ -22,28 +24,28 @@ ROUTED_SIMULATION: Final = (
         "found here",
         ("agents/conntrack/flow_removals.py", "elif route in ending.commanded and", "elif route in ending.all and"),
         ("agents/conntrack/dirty_flows.py", "if last_packet_ms is None or", "if True or"),
-        seed=3,
+        script=f"{_SCENARIOS}wan_outage_breaks_no_flow_and_allows_a_later_move",
     ),
     _mutant(
         "a gateway without its agent attracts flows",
         "gateway/announcements",
         "now_s - observed_s > AGENT_ABSENCE_S",
         "False",
-        seed=83,
+        "gateway_without_agent_does_not_attract_the_flows_of_others",
     ),
     _mutant(
         "gateways that boot without their cluster share their responses",
         "balancer/serving",
         "if facts.copies is FlowCopies.RECEIVED:",
         "if True:",
-        seed=259,
+        "gateways_that_boot_without_their_cluster_serve_new_flows[ecmp]",
     ),
     _mutant(
         "a retired gateway's return address loses its route",
         "gateway/upkeep",
         "self._plane.used_return_addresses or ()",
         "()",
-        seed=48,
+        f"{_UPKEEP}new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it",
     ),
     _mutant(
         "a restarted agent takes a closed connection for a new one",
@@ -53,13 +55,6 @@ ROUTED_SIMULATION: Final = (
         "restarted_agent_adopts_a_close_without_reviving_the_connection",
     ),
     _mutant(
-        "a revived connection is not verified",
-        "conntrack/dirty_flows",
-        "and _is_revived(flow, remote_value):",
-        "and False:",
-        "connection_that_was_reset_elsewhere_ends_after_its_record_has_expired",
-    ),
-    _mutant(
         "a copy stays although a full sync lacks its record",
         "conntrack/remote_flows",
         "        return removed",
@@ -67,25 +62,11 @@ ROUTED_SIMULATION: Final = (
         "copy_of_a_connection_that_ended_while_its_gateway_was_cut_off_is_removed",
     ),
     _mutant(
-        "a connection whose reset only shortened its entry's timeout is not verified",
-        "conntrack/flow_removals",
-        "if value is not None and self._is_long_lived(",
-        "if False and self._is_long_lived(",
-        "connection_ends_after_a_reset_that_the_kernel_could_not_validate",
-    ),
-    _mutant(
         "an event from before a pause counts as a current packet",
         "conntrack/local_flows",
         "if entry.protocol == _TCP or not self._scope.return_addresses:",
         "if True:",
         "udp_flow_that_left_a_paused_agent_keeps_its_new_backend",
-    ),
-    _mutant(
-        "a missing flow that is newer than the saved state is not verified",
-        "conntrack/gateway",
-        "self._local_flows.verify_if_own(key, value)",
-        "pass",
-        "new_connection_that_is_reset_while_its_agent_is_down_ends",
     ),
     _mutant(
         "a close that arrives in its record's last second is ignored",
@@ -109,39 +90,18 @@ ROUTED_SIMULATION: Final = (
         "vrrp_pair_serves_new_flows_while_its_agents_are_stopped",
     ),
     _mutant(
-        "a write that overtakes a connection's end is not verified",
-        "conntrack/local_flows",
-        "self.flows_to_verify.append(flow)  # the write may undo",
-        "pass  # the write may undo",
-        seed=2191,
-    ),
-    _mutant(
-        "an entry that is restored after its client's reset is not verified",
-        "conntrack/flow_removals",
-        "self.flows_to_verify.append(flow)  # its client may",
-        "pass  # its client may",
-        seed=2350,
-    ),
-    _mutant(
         "the copy of a SYN keeps a stray from being reset",
         "gateway/upkeep_thread",
         " if entry.tcp_state != TcpState.SYN_SENT}",
         "}",
-        seed=3021,
-    ),
-    _mutant(
-        "a keepalive is sent only once",
-        "gateway/tcp_reset",
-        "for each in (schedule, self._keepalives):",
-        "for each in (schedule,):",
-        "verification_of_a_revived_connection_outlasts_a_network_fault",
+        f"{_UPKEEP}copy_of_a_lone_syn_does_not_count_as_a_strays_entry",
     ),
     _mutant(
         "a UDP flow's new translation counts as an earlier stage of its old one",
         "conntrack/installer",
         "return key[_PROTOCOL_OFFSET] != _TCP and not has_same_nat(",
         "return False and not has_same_nat(",
-        "udp_flow_that_began_anew_during_a_wan_outage_keeps_its_new_backend",
+        "udp_flow_that_began_again_during_a_wan_outage_keeps_its_new_backend",
     ),
     _mutant(
         "a UDP flow yields to a newer record with an older packet",
@@ -149,5 +109,145 @@ ROUTED_SIMULATION: Final = (
         "if carries_flow(TrafficEvidence(rival_ms, holds_address=True), flow.packet_ms):",
         "if True:",
         "udp_flow_that_has_returned_to_its_first_gateway_keeps_its_first_backend",
+    ),
+    _mutant(
+        "a removed entry that returns is not verified",
+        "conntrack/flow_removals",
+        "self.doubted_keys.append(flow.key)",
+        "pass",
+        f"{_VERIFICATION}entry_that_is_installed_again_gets_keepalives_while_it_exists",
+    ),
+    _mutant(
+        "a write that overtakes a connection's end is not verified",
+        "conntrack/flow_removals",
+        "self.doubted_keys.append(flow.key)",
+        "pass",
+        "connection_ends_although_a_write_in_flight_has_undone_its_close",
+    ),
+    _mutant(
+        "an entry that is restored after its client's reset is not verified",
+        "conntrack/flow_removals",
+        "self.doubted_keys.append(flow.key)",
+        "pass",
+        "tests/sim/conntrack/test_authority.py::test_withdrawn_gateway_cuts_nothing",
+    ),
+    _mutant(
+        "a connection whose record was deleted is not verified",
+        "conntrack/dirty_flows",
+        "self.doubted_keys.append(key)",
+        "pass",
+        f"{_VERIFICATION}connection_whose_record_was_deleted_gets_keepalives",
+    ),
+    _mutant(
+        "a keepalive is sent only once",
+        "conntrack/verification",
+        "self._schedule(remaining, attempt + 1, now_s)",
+        "pass",
+        f"{_VERIFICATION}connection_whose_record_was_deleted_gets_keepalives",
+    ),
+    _mutant(
+        "a connection without an entry gets keepalives",
+        "conntrack/verification",
+        "if flow is not None and (entry :=",
+        "if (entry :=",
+        f"{_VERIFICATION}entry_that_is_installed_again_gets_keepalives_while_it_exists",
+    ),
+    _mutant(
+        "a closed connection gets keepalives",
+        "conntrack/verification",
+        "value[STATE_OFFSET] == _ESTABLISHED and ",
+        "",
+        f"{_VERIFICATION}keepalives_stop_when_the_connection_has_ended",
+    ),
+    _mutant(
+        "an ending connection gets keepalives",
+        "conntrack/verification",
+        " and times_ms(value)[0] > ending_ms",
+        "",
+        f"{_VERIFICATION}keepalives_stop_when_the_connection_has_ended",
+    ),
+    _mutant(
+        "a resynchronization skips the withheld flows",
+        "conntrack/verification",
+        " local_flows.withheld,",
+        "",
+        f"{_VERIFICATION}resynchronization_includes_the_flows_that_wait_for_their_entry",
+    ),
+    _mutant(
+        "a resynchronization forgets the earlier doubts",
+        "conntrack/verification",
+        "chain(keys, pending,",
+        "chain(keys,",
+        f"{_VERIFICATION}resynchronization_includes_the_flows_that_wait_for_their_entry",
+    ),
+    _mutant(
+        "keepalives have no rate limit",
+        "conntrack/verification",
+        " and len(entries) < keepalives_left",
+        "",
+        f"{_VERIFICATION}repeated_resynchronization_verifies_each_connection_once_at_a_limited_rate",
+    ),
+    _mutant(
+        "a start or takeover verifies nothing",
+        "gateway/agent",
+        "self.gateway.verify_all_connections()",
+        "pass",
+        "takeover_verifies_a_connection_whose_close_died_with_the_master",
+    ),
+    _mutant(
+        "a gap in the replication verifies nothing",
+        "gateway/upkeep",
+        "self._gateway.verify_all_connections()",
+        "pass",
+        f"{_UPKEEP}all_connections_are_verified_once_after_a_gap",
+    ),
+    _mutant(
+        "a link's outage is no gap",
+        "gateway/sync_gaps",
+        ", *previous.values()]",
+        "]",
+        f"{_UPKEEP}all_connections_are_verified_once_after_a_gap",
+    ),
+    _mutant(
+        "a standby sends no keepalives",
+        "gateway/data_plane",
+        "submit_keepalives(filter(self._is_balanced, entries),",
+        "submit_keepalives(self._select_open(entries),",
+        "standby_verifies_a_close_that_it_forwarded_without_its_agent",
+    ),
+    _mutant(
+        "a standby keeps its own flows to itself after a restart",
+        "conntrack/dirty_flows",
+        " or bool(self._scope.return_addresses)",
+        "",
+        "standby_writes_a_flow_that_it_began_without_its_agent",
+    ),
+    _mutant(
+        "a forgotten gateway's address is never learned",
+        "gateway/upkeep",
+        "listed | needed",
+        "listed",
+        "flows_survive_if_their_gateway_is_forgotten_before_another_has_learned_its_address",
+    ),
+    _mutant(
+        "a count misses the unknown return addresses",
+        "gateway/data_plane",
+        "!= entry.source:",
+        "in paths.own | paths.others:",
+        "flows_survive_if_their_gateway_is_forgotten_before_another_has_learned_its_address",
+    ),
+    _mutant(
+        "a retired address is announced without flows",
+        "gateway/upkeep",
+        "listed | needed",
+        "listed | retired",
+        f"{_UPKEEP}forgotten_address_is_announced_only_while_flows_use_it",
+    ),
+    agent_mutant(
+        "conntrack.routed",
+        "routed: a return address is lost with its report",
+        "found here",
+        ("backends/verdict_planner.py", "puts += plan_return_address_records(service, now_ms)", "pass"),
+        script="tests/unit/backends/test_return_addresses.py::test_address_is_retired_after_its_report_has_been_deleted",
     ),
 )

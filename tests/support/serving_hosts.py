@@ -88,9 +88,13 @@ class FakeReplication:
     finished_takeovers: int = 1
     is_replicated: bool = True
     problem: str = ""
+    verifications: int = 0
 
     def find_takeover_problem(self):
         return self.problem
+
+    def verify_all_connections(self):
+        self.verifications += 1
 
 
 class Gateway(Host):
@@ -103,7 +107,7 @@ class Gateway(Host):
         self.replication = FakeReplication()
         self.reaches_cluster = True
         self.reported = ADDRESSES[1:]
-        self.shared = ()
+        self.shared = self.retired = ()
         self.links = []
         self.bgp = BgpState.ESTABLISHED
         self.strays = []
@@ -150,7 +154,17 @@ class Gateway(Host):
 
     def read_service(self, name):
         self._check_cluster()
-        return [ServiceStatus(name, 1, (), (), return_addresses=self.reported, shared_return_addresses=self.shared)]
+        return [
+            ServiceStatus(
+                name,
+                1,
+                (),
+                (),
+                return_addresses=self.reported,
+                shared_return_addresses=self.shared,
+                retired_return_addresses=self.retired,
+            )
+        ]
 
     def list_links(self):
         self._check_cluster()

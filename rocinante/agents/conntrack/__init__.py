@@ -9,6 +9,7 @@
 | flow_removals | what the removal of an entry means for the other gateways; their cuts |
 | packet_times | when a connection last had a packet here, which decides who may end it |
 | local_balancer, withheld_flows | the interface to agents/gateway; the flows that it keeps from being installed |
+| verification | which connections get keepalives, because their close may have been lost |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
 | helper_monitor | finding the sequence number adjustments of NAT helpers, which cause no event |

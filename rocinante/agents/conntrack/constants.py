@@ -85,6 +85,16 @@ CURRENT_PACKET_AGE_MS: Final = 30_000
 after which such a flow is cut."""
 WITHHELD_RECORD_RETENTION_MS: Final = 3_600_000
 """Time for which a backend must be dead before a gateway ends the records of flows that it does not carry."""
+KEEPALIVE_PAUSES_S: Final = (7, 10, 20, 60, 120)
+"""The pause before each keepalive of a connection in doubt. The first lets the gateways settle a contested cut, and the
+others outlast the fault that may have hidden the close."""
+VERIFICATION_INTERVAL_S: Final = 0.1
+VERIFICATION_BATCH_SIZE: Final = 250
+VERIFICATION_CHECKS_MAX: Final = 5_000
+"""Maximum numbers of connections in doubt that get keepalives, and that are checked, per interval. Most have simply
+been closed."""
+DOUBTED_FLOWS_MAX: Final = 1_000_000
+"""Number of connections that wait for the same attempt, beyond which further ones are not verified."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
 TAKEOVER_TIMEOUT_S: Final = 120.0

@@ -36,25 +36,12 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.flows import TcpState
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, read_cut_time_ms, read_last_packet_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
 _CLOCK_TOLERANCE_MS: Final = 1_000
 """Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
-_RECENT_PACKET_MS: Final = 2_000
-"""Age up to which a packet shows that its connection has not been closed through another gateway."""
-
-
-def _is_revived(flow: LocalFlow, remote_value: bytes | None) -> bool:
-    """Returns whether a flow is an open connection that the cluster lacks, or has as closed. This gateway may have
-    missed its end."""
-    if flow.value[STATE_OFFSET] != TcpState.ESTABLISHED:
-        return False
-    if remote_value is not None:
-        return remote_value[STATE_OFFSET] in CLOSED_STATES
-    return flow.confirmed_ms < 0 or flow.written_ms < 0
 
 
 class DirtyFlows:
@@ -75,8 +62,8 @@ class DirtyFlows:
         """Flows that were removed from the kernel and whose final record has not been written yet."""
         self._orphans: dict[bytes, OrphanedFlow] = {}
         """Flows whose record was deleted from the cluster although the kernel still has their entry."""
-        self.flows_to_verify: list[LocalFlow] = []
-        """Flows that were kept although they may have been closed. The caller has the balancer verify them."""
+        self.doubted_keys: list[bytes] = []
+        """Flows for which there was a sign of their end. The caller takes them (verification.py)."""
         self._scan_number = 0
         """Sequence number of the latest table scan."""
         self.role = GatewayRole.UNMANAGED
@@ -185,8 +172,8 @@ class DirtyFlows:
         traffic since."""
         if from_event:
             return remote_value is None or state_differs(value, remote_value)
-        if remote_value is None:
-            return self.was_sole_forwarder or not self._is_standby
+        if remote_value is None:  # routes can lead to a standby too
+            return self.was_sole_forwarder or not self._is_standby or bool(self._scope.return_addresses)
         if self._is_standby or self._scope.is_routed_elsewhere(entry) or has_newer_seqadj(value, remote_value):
             return has_newer_seqadj(value, remote_value)
         is_stage_behind = is_earlier_connection_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
@@ -327,7 +314,7 @@ class DirtyFlows:
         for key in keys:
             if (flow := self._flows.get(key)) is None or flow.written_ms == ENDED_REMOTELY:
                 continue
-            self.flows_to_verify.append(flow)  # the response shows an idle connection to the gateway that carries it
+            self.doubted_keys.append(key)  # the response also shows an idle connection to the gateway that carries it
             if self._may_carry(flow):
                 self.mark_dirty(flow)
             else:  # an in-flight write from this gateway may have been deleted too
@@ -393,7 +380,6 @@ class DirtyFlows:
         if only_stored:
             candidates = (flow for flow in candidates if self._has_cluster_record(flow))
         taken = []
-        recent_ms = self.now_ms - _RECENT_PACKET_MS
         for flow in list(islice(candidates, limit)):
             if self._ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
                 continue
@@ -401,8 +387,6 @@ class DirtyFlows:
             after_ms = flow.written_ms
             if self._dirty.pop(flow.key, None):
                 remote_value = self._remote_flows.get_live(flow.key)
-                if flow.packet_ms < recent_ms and _is_revived(flow, remote_value):
-                    self.flows_to_verify.append(flow)
                 if remote_value is not None:
                     flow.value = merge_remote_record(flow.value, remote_value)
                     after_ms = max(after_ms, times_ms(remote_value)[1])
@@ -429,6 +413,9 @@ class DirtyFlows:
             # The entry was since installed from this record.
             elif current.is_replica and has_newer_seqadj(flow.value, b""):
                 self.mark_dirty(current)
+
+    def keys(self) -> Iterable[bytes]:
+        return self._flows.keys()
 
     def flows(self) -> list[LocalFlow]:
         """Returns all flows in the local kernel."""

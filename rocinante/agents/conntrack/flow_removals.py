@@ -210,7 +210,6 @@ class FlowRemovals(DirtyFlows):
             else:
                 self._retain_record(flow)
                 self.keys_to_restore.append(flow.key)
-                self.flows_to_verify.append(flow)  # its client may have had the reset
 
     def _publish_cut(self, flow: LocalFlow, cut_ms: int) -> None:
         remote_value = self._remote_flows.get_live(flow.key)
@@ -248,22 +247,13 @@ class FlowRemovals(DirtyFlows):
         if flow.written_ms < 0 and not has_remote_record:
             return  # the flow was never written to the cluster
         if has_remote_record and not (early or is_unwritten):
-            self._verify_long_lived_record(flow.key)
             self._remote_flows.handle_local_expiry(flow.key, self.now_ms + self.grace_ms)
             return
         if not early and flow.epoch != self._epoch:  # no packets since this gateway took over
-            self._verify_long_lived_record(flow.key)
             self._retain_record(flow)
             return
         if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _IMMINENT_EXPIRY_MS:
             self._queue_end_record(flow, value)
-
-    def _verify_long_lived_record(self, key: bytes) -> None:
-        """Verifies a flow whose entry has expired long before its record. A reset that the kernel cannot validate only
-        shortens the timeout, and a close from before a process pause is not written."""
-        value = self._remote_flows.get_live(key)
-        if value is not None and self._is_long_lived(flow := LocalFlow(key, value, self._scan_number)):
-            self.flows_to_verify.append(flow)
 
     def _queue_end_record(self, flow: LocalFlow, value: bytes) -> None:
         self._queue_final_record(flow, make_end_record(value, self.now_ms))
@@ -280,6 +270,7 @@ class FlowRemovals(DirtyFlows):
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
         write the end of the flow."""
         del self._flows[flow.key]
+        self.doubted_keys.append(flow.key)
         if self.helper_flows:
             self.helper_flows.pop(flow.key, None)
         self._dirty.pop(flow.key, None)
@@ -289,18 +280,12 @@ class FlowRemovals(DirtyFlows):
         """Handles a flow whose conntrack entry was removed while no agent was running. `value` is its current record.
 
         The connection has ended if its packets can only have come here. Otherwise the entry may have been a copy."""
-        flow = LocalFlow(key, value, self._scan_number, 0, self._epoch)
-        if not carries_flow(self.get_evidence(flow)):
-            self.flows_to_verify.append(flow)
-        elif times_ms(value)[0] - self.grace_ms > self.now_ms:
+        if not carries_flow(self.get_evidence(LocalFlow(key, value, self._scan_number, 0, self._epoch))):
+            return
+        if times_ms(value)[0] - self.grace_ms > self.now_ms:
             self.end_remote_flow(key, value)
         else:  # it may simply have expired
             self._remote_flows.remove(key)
-
-    def verify_if_own(self, key: bytes, value: bytes) -> None:
-        """Verifies a flow without an entry if it began here. The previous agent's saved state lacks its newest ones."""
-        if (entry := record_to_entry(key, value, 0)) and entry.reply_destination in self._scope.return_addresses:
-            self.flows_to_verify.append(LocalFlow(key, value, self._scan_number))
 
     def end_remote_flow(self, key: bytes, value: bytes) -> None:
         """Queues the final record of a flow that has no entry. `value` is its current record."""

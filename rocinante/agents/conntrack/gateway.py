@@ -45,6 +45,7 @@ from rocinante.agents.conntrack.saved_state import (
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
+from rocinante.agents.conntrack.verification import ConnectionVerifier
 from rocinante.agents.conntrack.withheld_flows import WithheldFlows
 from rocinante.agents.constants import BACKLOG_S_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
@@ -97,8 +98,7 @@ class Gateway:
         self._install_mode = install_mode
         self._log_line = log_line
         self._addresses = addresses
-        self._clock = clock
-        self._monotonic = monotonic
+        self._clock, self._monotonic = clock, monotonic
         self._timeouts = KernelTimeouts(read_default_timeouts)
         default_timeouts_s, longest_timeouts_s = self._timeouts.defaults_s, self._timeouts.longest_s
         self._state_store = state_store
@@ -124,6 +124,7 @@ class Gateway:
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._withheld_flows = WithheldFlows(local_flows, remote_flows)
+        self._verifier = ConnectionVerifier(local_flows, remote_flows)
         self._auditor = FlowAuditor(self._local_flows)
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
@@ -158,6 +159,10 @@ class Gateway:
     @is_withdrawn.setter
     def is_withdrawn(self, is_withdrawn: bool) -> None:
         self._local_flows.is_withdrawn = is_withdrawn
+
+    def verify_all_connections(self) -> None:
+        """Has the balancer send keepalives for all open connections. Thread-safe."""
+        self._verifier.has_resynchronized = True
 
     def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
@@ -196,6 +201,7 @@ class Gateway:
             self._cluster.flush(now)
         self._flow_installer.run_step()
         self._roles.finish_takeover_if_installed()
+        self._verifier.run_step(now)
         self._timeout_refresher.refresh_due_entries(now)
         if self._reply_holder is not None:
             self._reply_holder.release_due_packets(release_all=self._cluster.is_unavailable)
@@ -233,7 +239,8 @@ class Gateway:
             timeout_s = constants.FLUSH_INTERVAL_S_MAX
         else:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
-        timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(self._monotonic()))
+        now = self._monotonic()
+        timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(now), max(self._verifier.due_s - now, 0.0))
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
 
     def drain(self, should_abort: Callable[[], bool] = lambda: False) -> None:
@@ -551,5 +558,3 @@ class Gateway:
         for key, value in list(self._flow_installer.iter_missing_flows()):
             if saved_state.had_record(key, value, may_be_delayed=self._remote_flows.is_from_other_datacenter(key)):
                 self._local_flows.handle_missing_flow(key, value)
-            else:
-                self._local_flows.verify_if_own(key, value)

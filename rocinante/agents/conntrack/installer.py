@@ -130,10 +130,6 @@ class FlowInstaller:
         self._delete_terminated_entries()
         if self._local_flows.keys_to_restore:
             self._restore_copies()
-        if self._local_flows.flows_to_verify and not self.is_installing:
-            flows, self._local_flows.flows_to_verify = self._local_flows.flows_to_verify, []
-            entries = (record_to_entry(flow.key, flow.value, 0) for flow in flows)
-            self._local_flows.balancer.verify_connections([entry for entry in entries if entry is not None])
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)

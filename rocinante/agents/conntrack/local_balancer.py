@@ -36,8 +36,8 @@ class LocalBalancer(Protocol):
         """Resets the open TCP connections of its services among these, which have no entry. `is_contestable` means that
         another gateway may turn out to carry them."""
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
-        """Makes the ends of those connections reset them if they have closed them."""
+    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
+        """Sends a keepalive to the ends of those connections, which reset them if they have closed them."""
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         """Returns the original tuples of the connections whose clients have confirmed a reset since the last call."""
@@ -52,7 +52,7 @@ class NoBalancer:
     def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
         """Does nothing, because only the clients of services are reset."""
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
+    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
         """Does nothing, because only the clients of services are probed."""
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:

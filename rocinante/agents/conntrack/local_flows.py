@@ -341,8 +341,6 @@ class LocalFlows(FlowRemovals):
         # This gateway's in-flight write will overwrite the remote record.
         elif flow.is_in_flight and key not in self._dirty:
             own_value, flow.last_scan = flow.value, self._scan_number
-            if self._is_long_lived(flow) and times_ms(value)[0] < self.now_ms + 1000 * SHORT_TIMEOUT_S:
-                self.flows_to_verify.append(flow)  # the write may undo the connection's end
             flow.value = extend_established_deadline(
                 merge_remote_record(own_value, value), value, self._default_timeouts_s
             )

@@ -3,11 +3,12 @@
 | Modules | Purpose |
 | --- | --- |
 | agent, prerequisites | the agent with `--services`; what the host must provide for it |
-| data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; telling both ends |
+| data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; resetting both ends |
 | buckets, ruleset | which client gets which backend; the rules for that |
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
 | upkeep, upkeep_thread, strays | maintaining those; its thread; when a connection without an entry is reset |
+| sync_gaps | when all connections must be verified |
 | host | the gateway's facts for `agents/balancer/serving.py` |
 | announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |
 | routes | the host's routes |

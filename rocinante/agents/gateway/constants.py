@@ -25,8 +25,9 @@ RESET_PAUSES_S: Final = (1, 1, 1, 2, 2, 4, 4, 4, 8, 8, 16, 32, *[60] * 13)
 DELAYED_PROBE_S: Final = 7
 """Delay of a probe that needs the other gateways' entries to be settled. It exceeds `CUT_HOLD_MS` by the time in which
 they contest a cut, and this gateway installs the entry again."""
-KEEPALIVE_PAUSES_S: Final = (10, 20, 60, 120)
-"""The pauses between the keepalives for one end of a connection. The fault that hid its close may not have ended."""
+SYNC_GAP_S_MAX: Final = 10.0
+"""Time out of sync after which a gateway verifies all its connections. A closed entry outlasts a shorter gap, and
+its removal puts the connection in doubt."""
 RESET_REPEATS_PER_S: Final = 10_000
 """Maximum rate of repeated probes, so that a large cut does not delay replication."""
 RESET_BUFFER_BYTES: Final = 32 * MIB

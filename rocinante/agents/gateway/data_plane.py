@@ -73,7 +73,7 @@ class NftablesDataPlane:
         self.ending_routes = EndingRoutes()
         self.return_paths = NO_RETURN_PATHS
         self.used_return_addresses: frozenset[bytes] | None = None
-        """Those that flows had in the last count, or None if that is unknown."""
+        """The translated sources that flows had in the last count, or None if that is unknown."""
         self.exhausted_backends: tuple[Backend, ...] = ()
         """The backends for which this gateway's return address has hardly any free port."""
         self.carried_counts: ConnectionCounts = {}
@@ -166,10 +166,9 @@ class NftablesDataPlane:
     def _count_return_ports(self, entries: Iterable[ConntrackEntry], *, is_complete: bool) -> Iterator[ConntrackEntry]:
         """Passes the entries on, and counts the ports that they use. A closed connection keeps its port for a while."""
         paths = self.return_paths
-        addresses = paths.own | paths.others
         ports = Counter[tuple[bytes, int, bytes, int]]()
         for entry in entries:
-            if entry.reply_destination in addresses:
+            if entry.reply_destination != entry.source:
                 ports[entry.reply_destination, entry.protocol, entry.reply_source, entry.reply_source_port] += 1
             yield entry
         self.used_return_addresses = frozenset(key[0] for key in ports) if is_complete else None
@@ -192,8 +191,9 @@ class NftablesDataPlane:
         if entries := self._select_open(filter(self._is_balanced, deleted)):
             self._resets.submit(entries, delays_backends=is_contestable)
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry]) -> None:
-        self._resets.submit_keepalives(self._select_open(filter(self._is_balanced, entries)))
+    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
+        """A standby sends keepalives too, because it may be the only gateway that has seen a close."""
+        self._resets.submit_keepalives(filter(self._is_balanced, entries), attempt)
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         return self._resets.take_confirmations()

@@ -19,7 +19,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -59,9 +59,8 @@ class Probe(NamedTuple):
 class ProbeSchedule:
     """The probes that must be repeated, in one queue for each attempt. Takes the time as an argument."""
 
-    def __init__(self, pauses_s: Sequence[int] = constants.RESET_PAUSES_S) -> None:
-        self._pauses_s = pauses_s
-        self._queues: list[deque[tuple[float, Probe]]] = [deque() for _ in pauses_s]
+    def __init__(self) -> None:
+        self._queues: list[deque[tuple[float, Probe]]] = [deque() for _ in constants.RESET_PAUSES_S]
         self._size = 0
 
     def __len__(self) -> int:
@@ -69,7 +68,7 @@ class ProbeSchedule:
 
     def add(self, probe: Probe, now_s: float, attempt: int = 0) -> None:
         if attempt < len(self._queues) and self._size < constants.RESET_CONNECTIONS_MAX:
-            self._queues[attempt].append((now_s + self._pauses_s[attempt], probe))
+            self._queues[attempt].append((now_s + constants.RESET_PAUSES_S[attempt], probe))
             self._size += 1
 
     def repeat_due(self, send: Callable[[Probe], Probe | None], now_s: float, limit: int) -> None:
@@ -95,7 +94,7 @@ class ProbeQueue:
         """The connections whose client, or whose backend, has not been sent a probe yet."""
         self._delayed: deque[tuple[float, Probe]] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         self._schedule = ProbeSchedule()
-        self._keepalives = ProbeSchedule(constants.KEEPALIVE_PAUSES_S)
+        self._keepalives = deque[Probe](maxlen=constants.RESET_CONNECTIONS_MAX)
         self._confirmations: deque[Probe] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
 
     @property
@@ -111,16 +110,14 @@ class ProbeQueue:
         self._clients.extend(entries)
         backends = [entry for entry in entries if entry.reply_source]
         if delays_backends:
-            self._delay(map(_make_backend_probe, backends), now_s)
+            self._delayed.extend([(now_s + constants.DELAYED_PROBE_S, _make_backend_probe(item)) for item in backends])
         else:
             self._backends.extend(backends)
 
-    def add_keepalives(self, entries: Collection[ConntrackEntry], now_s: float) -> None:
+    def add_keepalives(self, entries: Iterable[ConntrackEntry], attempt: int) -> None:
         probes = (make(entry) for entry in entries for make in (_make_client_probe, _make_backend_probe))
-        self._delay((probe._replace(sequence=_KEEPALIVE_SEQUENCE) for probe in probes), now_s)
-
-    def _delay(self, probes: Iterable[Probe], now_s: float) -> None:
-        self._delayed.extend([(now_s + constants.DELAYED_PROBE_S, probe) for probe in probes])
+        ack = attempt % 2 * _HALF_SEQUENCE_SPACE
+        self._keepalives.extend([probe._replace(sequence=_KEEPALIVE_SEQUENCE, keepalive_ack=ack) for probe in probes])
 
     def cancel_repetitions(self) -> None:
         """Call it before the rules are replaced. They then refuse every repetition, which would confirm nothing."""
@@ -138,7 +135,7 @@ class ProbeQueue:
 
     def send_next(self, now_s: float) -> bool:
         """Sends the next first probe and returns True, or else repeats a limited number of those that are due."""
-        schedule = self._schedule
+        schedule = self._schedule  # `cancel_repetitions` may replace it
         if self._clients:
             entry = self._clients.popleft()
             probe, is_repeatable = _make_client_probe(entry), bool(entry.reply_source)
@@ -146,11 +143,12 @@ class ProbeQueue:
             probe, is_repeatable = _make_backend_probe(self._backends.popleft()), True
         elif self._delayed and self._delayed[0][0] <= now_s:
             probe, is_repeatable = self._delayed.popleft()[1], True
-            schedule = schedule if probe.sequence == PROBE_SEQUENCE else self._keepalives
+        elif self._keepalives:
+            probe, is_repeatable = self._keepalives.popleft(), False
         else:
-            limit = int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S)
-            for each in (schedule, self._keepalives):
-                each.repeat_due(partial(self._attempt, each), now_s, limit)
+            schedule.repeat_due(
+                partial(self._attempt, schedule), now_s, int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S)
+            )
             return False
         if (repetition := self._attempt(schedule, probe)) and is_repeatable:
             schedule.add(repetition, now_s)
@@ -166,8 +164,6 @@ class ProbeQueue:
             return None
         except OSError:  # the rules have not seen it
             return probe
-        if probe.sequence == _KEEPALIVE_SEQUENCE:
-            return probe._replace(keepalive_ack=probe.keepalive_ack ^ _HALF_SEQUENCE_SPACE)
         return probe._replace(is_repeated=True)
 
 
@@ -210,8 +206,8 @@ class ResetSender:
         self._queue.add(entries, time.monotonic(), delays_backends=delays_backends)
         self._wakeup.set()
 
-    def submit_keepalives(self, entries: Collection[ConntrackEntry]) -> None:
-        self._queue.add_keepalives(entries, time.monotonic())
+    def submit_keepalives(self, entries: Iterable[ConntrackEntry], attempt: int) -> None:
+        self._queue.add_keepalives(entries, attempt)
         self._wakeup.set()
 
     def close(self) -> None:

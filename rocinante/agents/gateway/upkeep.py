@@ -1,5 +1,6 @@
 """The periodic work of a balancing gateway that waits for the cluster or for backends: learning the return addresses,
-testing its own, and resetting the strays. Performs no I/O of its own, and takes the time as an argument."""
+testing its own, resetting the strays, and noticing gaps in the replication. Performs no I/O of its own, and takes the
+time as an argument."""
 
 from __future__ import annotations
 
@@ -18,6 +19,7 @@ from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.strays import StrayTracker, decode_stray, list_lagging_links
+from rocinante.agents.gateway.sync_gaps import SyncGapDetector
 from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
 from rocinante.flows import format_address
@@ -75,6 +77,7 @@ class GatewayUpkeep:
         """The return addresses in those reports."""
         self._counted_by_s = -math.inf
         self._strays = StrayTracker()
+        self._gaps = SyncGapDetector()
         self.problem = ""
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
@@ -88,7 +91,7 @@ class GatewayUpkeep:
                 self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
                 self._return_check.run_round({} if self._gateway.is_standby else plan)
-            self._reset_lost_strays(self._check_links(), now_s)
+            self._reset_lost_strays(self._check_links(now_s), now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:
             self.problem = f"cannot maintain the return paths or reset stray connections: {error}"
@@ -113,7 +116,11 @@ class GatewayUpkeep:
                     self._counted_by_s = now_s + COUNT_PAUSE_S_MAX
                 self._listed = listed
                 is_counted = len(reported) == len(plan) and now_s >= self._counted_by_s
-                self._addresses.update(listed, self._plane.used_return_addresses if is_counted else None)
+                used = self._plane.used_return_addresses
+                retired = {address for found in reported.values() for address in found.retired_return_addresses}
+                # A host may have a retired address by now, so it counts only if flows use it.
+                needed = retired.intersection(map(format_address, used or ()))
+                self._addresses.update(listed | needed, used if is_counted else None)
 
     def _find_duplicates(self) -> list[str]:
         """Returns the own return addresses that another gateway also has. Only a VRRP pair may share one."""
@@ -134,9 +141,12 @@ class GatewayUpkeep:
         arrived = self._queries.look_up(strays)
         self._plane.reset_connections([entry for index, entry in enumerate(strays) if index not in arrived])
 
-    def _check_links(self) -> Finding:
+    def _check_links(self, now_s: float) -> Finding:
+        """Also has all connections verified if a gap in the replication has ended."""
         with suppress(RocinanteError):
             if not self._gateway.find_takeover_problem():  # otherwise the request would probably time out
                 self._host.lagging_links = list_lagging_links(self._queries.list_links())
+                if self._gateway.has_all_flows and self._gaps.has_gap_ended(self._host.lagging_links, now_s):
+                    self._gateway.verify_all_connections()
                 return Finding.failed("a link is down or lags") if self._host.lagging_links else PASSED
         return UNKNOWN

@@ -47,7 +47,7 @@ class RecordingBalancer:
     def reset_connections(self, deleted, *, is_contestable=False):
         self.resets += [is_contestable] * len(deleted)
 
-    def verify_connections(self, entries):
+    def verify_connections(self, entries, attempt):
         self.verified += len(entries)
 
     def take_reset_connections(self):
@@ -171,12 +171,11 @@ def test_copy_that_vanishes_without_an_event_ends_nothing(gateways):
     assert gateways.list_holders() == gateways.hosts
 
 
-def test_copy_that_is_deleted_while_the_agent_is_stopped_is_restored_and_verified(gateways):
+def test_copy_that_is_deleted_while_the_agent_is_stopped_is_restored(gateways):
     gateways.second.agent.stop()
     gateways.delete(gateways.second)
     gateways.start_agent(gateways.second)
     gateways.assert_unharmed()
-    assert gateways.balancers[gateways.second].verified == 1
 
 
 @pytest.mark.parametrize("has_services", [True, False])
@@ -240,6 +239,7 @@ def test_withdrawn_gateway_cuts_nothing(gateways, delay_s):
     gateways.wait(delay_s)
     gateways.first.agent.gateway.is_withdrawn = True
     gateways.assert_unharmed()
+    assert gateways.balancers[gateways.first].verified, "its client may have had the reset"
 
 
 def test_flow_cut_cannot_be_contested(gateways):
@@ -255,7 +255,7 @@ def test_flow_cut_cannot_be_contested(gateways):
 
 @pytest.mark.parametrize("has_failed_over", [False, True])
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_flush_of_the_idle_master_harms_nobody(monkeypatch, is_stopped, has_failed_over):
+def test_flush_of_the_idle_master_harms_no_connection(monkeypatch, is_stopped, has_failed_over):
     gateways = Gateways(monkeypatch, has_vrrp=True)
     if has_failed_over:  # the new master has had no packet
         gateways.first.set_active(False)
@@ -377,9 +377,9 @@ def test_tombstone_ends_only_the_flows_that_no_gateway_carries(gateways, has_car
     gateways.first.site._remove_flows(EventKind.EXPIRE, "dc1", (gateways.key,))
     if has_carrier:
         gateways.assert_unharmed()
-        assert gateways.balancers[gateways.first].verified == 1
+        assert gateways.balancers[gateways.first].verified
     else:
-        gateways.wait(5)
+        gateways.wait(9)
         assert gateways.balancers[gateways.second].verified, "an idle client gets a chance to show itself"
         gateways.wait(SETTLE_S)
         assert gateways.list_holders() == [gateways.first]

@@ -1,7 +1,7 @@
 """Checks what the clients see. The README states the four invariants.
 
 The checker knows which gateways *owe* a flow, and so must forward its packets. It derives that from the faults and the
-packets, and asks an agent only whether it is ready."""
+packets, and queries only an agent's readiness."""
 
 from __future__ import annotations
 
@@ -108,9 +108,6 @@ class FlowFacts:
     witnesses: dict[RoutedGateway, float] = field(default_factory=dict)
     """The gateways that have seen the connection end, and can still report that."""
     is_end_known: bool = False
-    is_end_written: bool = False
-    verifiers: list[tuple[RoutedGateway, int]] = field(default_factory=list)
-    """The gateway and the generation of each agent that must verify it with keepalives."""
 
 
 class Invariants:
@@ -128,9 +125,6 @@ class Invariants:
             facts, agent = self._gateways[gateway], gateway.agent
             is_running = agent.is_running and not agent.is_stopping
             is_timely = is_running and gateway.options == world.plan.agent_options
-            if agent.exists and facts.absent.since < inf and _is_standby(gateway):
-                for flow_facts in self._flows.values():
-                    flow_facts.witnesses.pop(gateway, None)
             facts.running.update(is_running, now)
             facts.absent.update(not agent.exists, now)
             facts.replicating.update(is_timely and gateway.reaches_cluster, now)
@@ -197,13 +191,6 @@ class Invariants:
         if is_healthy and not self._world.faults and flow.protocol == TCP and flow.ended_at <= now - COPY_S:
             facts.cut_at = now
 
-    def note_record(self, flow: Flow, writer: object, value: bytes) -> None:
-        """Notes a write to a cluster."""
-        self._flows[flow].is_end_written |= value[STATE_OFFSET] in CLOSED_STATES
-        for gateway in self._world.gateways:
-            if writer is gateway.agent and _is_open(value) and flow.state is not FlowState.OPEN:
-                self._flows[flow].verifiers.append((gateway, gateway.agent.generation))
-
     def _release(self, flow: Flow, gateway: RoutedGateway) -> None:
         facts = self._flows[flow]
         facts.owed_until.pop(gateway, None)
@@ -225,7 +212,7 @@ class Invariants:
     # --- no harm, and survival
 
     def check_packet(self, flow: Flow, gateway: RoutedGateway, packet: Packet, result: Packet | None) -> None:
-        """Checks what a gateway has made of a packet, and updates the flow's mapping."""
+        """Checks how a gateway has handled a packet, and updates the flow's mapping."""
         facts, now = self._flows[flow], self._scheduler.now
         is_forwarded = result is not None and result.destination != packet.source
         mapping = flow.mapping
@@ -277,12 +264,10 @@ class Invariants:
             raise SimulationFailure(f"service: {problem}")
 
     def _note_reporter(self, facts: FlowFacts) -> None:
-        """A gateway that has seen a connection end, and has not written that, must at least send keepalives."""
+        """A gateway that has seen a connection end must report that once it can replicate."""
         for gateway, seen_at in facts.witnesses.items():
             if max(seen_at, self._gateways[gateway].replicating.since) <= self._scheduler.now - COPY_S:
                 facts.is_end_known = True
-                if not facts.is_end_written:
-                    facts.verifiers.append((gateway, gateway.agent.generation))
 
     def _check_cut(self, flow: Flow) -> None:
         self._scheduler.count("cuts checked")
@@ -371,7 +356,7 @@ class Invariants:
         return ""
 
     def _try_new_flow(self, client: bytes, protocol: int, flow_hash: int) -> str:
-        """Returns why a new flow would fail, or "" if it would work or the manual says that it does not."""
+        """Returns why a new flow would fail, or "" if it would work or the manual states that it does not."""
         network = self._world.network
         if (gateway := network.route_request(client, flow_hash)) is None:
             return "has no route"
@@ -482,9 +467,8 @@ class Invariants:
         return ""
 
     def _must_be_forgotten(self, flow: Flow, facts: FlowFacts) -> bool:
-        """Returns whether a gateway could report the end of a connection. One that has missed that must probe it."""
-        is_probed = all(gateway.agent.generation == generation for gateway, generation in facts.verifiers)
-        return flow.protocol == TCP and flow.state is not FlowState.OPEN and facts.is_end_known and is_probed
+        """Returns whether a gateway could report the end of a connection."""
+        return flow.protocol == TCP and flow.state is not FlowState.OPEN and facts.is_end_known
 
     def _find_stale_state(self) -> str:
         """Ignores what expires within `STALE_S`, and the entries of a standby, which count only after a takeover."""

@@ -13,7 +13,7 @@ from rocinante.backends.evidence import NodeKnowledge
 from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_status import check_failover, read_service_facts
 from rocinante.backends.index import ServiceIndex, StatusIndex
-from rocinante.backends.return_addresses import list_return_addresses
+from rocinante.backends.return_addresses import list_retired_return_addresses, list_return_addresses
 from rocinante.backends.status import describe_backends
 from rocinante.backends.upkeep import list_forgettable
 from rocinante.backends.verdict_planner import VerdictPlanner
@@ -75,10 +75,13 @@ class StatusCluster(LinkedCluster):
         if (service := self.get_service(name)) is None:
             return []
         addresses = list_return_addresses(service)
-        version = service.revision, service.record_count, addresses
+        retired = list_retired_return_addresses(service)
+        version = service.revision, service.record_count, addresses, retired
         if name not in self._statuses or self._statuses[name][0] != version:
             backends = tuple(describe_backends(service, self.name, self.now_ms()))
-            status = ServiceStatus(name, len(service.balancers), (), backends, return_addresses=addresses)
+            status = ServiceStatus(
+                name, len(service.balancers), (), backends, return_addresses=addresses, retired_return_addresses=retired
+            )
             self._statuses[name] = version, status
         return [self._statuses[name][1]]
 
@@ -190,7 +193,7 @@ class FakeStatusMirror:
         self._cluster = client.host.datacenter.status
         self._records: dict[bytes, StatusRecord] | None = None
         self._wants_votes = self._is_outdated = self.closed = False
-        self._heard_at = -inf
+        self._last_contact_at = -inf
         self._cluster.mirrors.append(self)
         self._process.on_exit.append(lambda: self._cluster.mirrors.remove(self))
         self._schedule_load()
@@ -201,8 +204,8 @@ class FakeStatusMirror:
         if self._client.host.reaches_cluster:
             if self._is_outdated:
                 self._load()
-            self._heard_at = now
-        return now - self._heard_at
+            self._last_contact_at = now
+        return now - self._last_contact_at
 
     def get_records(self) -> StatusRecords:
         if self._records is None:

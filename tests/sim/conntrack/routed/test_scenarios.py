@@ -8,11 +8,13 @@ from itertools import permutations
 
 import pytest
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, KEEPALIVE_PAUSES_S
+from rocinante.agents.conntrack.record_conversion import with_update_time
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import TCP, UDP
+from tests.sim.conntrack.kernel.table import KernelSettings
 from tests.sim.scheduler import Scheduler, activate_scheduler
 
 from .invariants import ABSENCE_S, COPY_S, CUT_S, RESTORE_S, SCAN_S, SERVICE_S
@@ -126,6 +128,16 @@ def test_flows_survive_the_replacement_of_all_gateways() -> None:
         assert not list_broken(world, flows)
 
 
+def test_flows_survive_if_their_gateway_is_forgotten_before_another_has_learned_its_address() -> None:
+    with start(TCP, layouts=(Layout.SINGLE,)) as world:
+        flows = open_flows(world, 2)
+        with fault(world, Fault.AGENT_STOPPED, *world.gateways):
+            world.run_for(2)
+            world.replace_gateway(*world.gateways)
+        world.run_for(SERVICE_S)
+        assert not list_broken(world, flows)
+
+
 def test_site_without_backends_serves_new_flows_with_failover() -> None:
     with start(TCP, layouts=TWO_GATEWAYS, has_failover=True) as world:
         world.begin(Fault.POWER, *world.datacenters[0].servers)
@@ -206,7 +218,7 @@ def test_new_connection_that_is_reset_while_its_agent_is_down_ends() -> None:
         with fault(world, Fault.AGENT_KILLED, *world.gateways):
             flow.close(resets=True)
             world.run_for(12)
-        world.run_for(10)
+        world.run_for(15)
         assert not list_holders(world, flow)
 
 
@@ -236,6 +248,85 @@ def test_verification_of_a_revived_connection_outlasts_a_network_fault() -> None
         assert not list_holders(world, flow)
 
 
+def test_verification_of_a_revived_connection_outlasts_its_agent() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.AGENT_KILLED, world.gateways[1]):
+            flow.close(resets=True)
+            world.run_for(27)
+        world.run_for(3)
+        with fault(world, Fault.AGENT_KILLED, *world.gateways):
+            assert list_holders(world, flow)
+        world.run_for(15)
+        assert not list_holders(world, flow)
+
+
+def test_standby_verifies_a_close_that_it_forwarded_without_its_agent() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        (flow,) = open_flows(world, 1)
+        master, standby = world.gateways
+        with fault(world, Fault.AGENT_KILLED, standby), fault(world, Fault.BIRD_STOPPED, master):
+            world.run_for(1)
+            flow.close(resets=True)
+            world.run_for(12)
+            assert list_holders(world, flow) == [master]
+        world.run_for(60)  # the kernel cannot validate the first resets
+        assert master.virtual_addresses
+        assert not list_holders(world, flow)
+
+
+def test_standby_writes_a_flow_that_it_began_without_its_agent() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        master, standby = world.gateways
+        with fault(world, Fault.AGENT_KILLED, standby), fault(world, Fault.BIRD_STOPPED, master):
+            world.run_for(1)
+            flows = open_flows(world, 1)
+        world.run_for(COPY_S)
+        assert flows[0].find_request_gateway() is master
+        assert not list_broken(world, flows)
+
+
+def test_takeover_verifies_a_connection_whose_close_died_with_the_master() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        (flow,) = open_flows(world, 1)
+        world.run_for(sum(KEEPALIVE_PAUSES_S))
+        flow.close(resets=True)
+        world.begin(Fault.POWER, world.gateways[0])
+        world.run_for(2)
+        assert list_holders(world, flow)
+        world.run_for(10)
+        assert not list_holders(world, flow)
+
+
+def test_connection_ends_although_a_write_in_flight_has_undone_its_close() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS, link_latency_s=0.5) as world:
+        (flow,) = open_flows(world, 1)
+        world.run_for(sum(KEEPALIVE_PAUSES_S))
+        world.move_route(world.datacenters[1])
+        flow.close(resets=True)
+        world.run_for(0.1)
+        cluster = world.datacenters[0].flows
+        cluster.write([(flow.key, with_update_time(cluster.get(flow.key), cluster.now_ms()))])
+        world.run_for(2)
+        assert list_holders(world, flow)
+        world.run_for(10)
+        assert not list_holders(world, flow)
+
+
+def test_connection_ends_although_its_record_was_rewritten_during_a_link_outage() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS, kernel_settings=KernelSettings(liberal=True, events=1, acct=True)) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.LINK, *permutations(world.datacenters)):
+            assert not list_broken(world, [flow])
+            world.move_route(world.datacenters[1])
+            flow.close(resets=True)
+            world.run_for(70)  # the first gateway writes its counters after a minute
+        world.run_for(1)
+        assert list_holders(world, flow) == world.gateways
+        world.run_for(15)
+        assert not list_holders(world, flow)
+
+
 def test_end_record_does_not_uncover_an_older_record_of_another_datacenter() -> None:
     with start(TCP, layouts=(Layout.SINGLE,) * 3) as world:
         (flow,) = open_flows(world, 1)
@@ -246,7 +337,7 @@ def test_end_record_does_not_uncover_an_older_record_of_another_datacenter() -> 
             assert not list_holders(world, flow)
 
 
-def test_udp_flow_that_began_anew_during_a_wan_outage_keeps_its_new_backend() -> None:
+def test_udp_flow_that_began_again_during_a_wan_outage_keeps_its_new_backend() -> None:
     with start(UDP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1, BUSY_S)
         with fault(world, Fault.WAN, *permutations(world.datacenters)):

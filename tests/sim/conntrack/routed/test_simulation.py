@@ -10,10 +10,9 @@ from tests.sim.runner import run_seeds
 pytestmark = pytest.mark.slow
 
 SEEDS = (1, 3, 48, 83, 259)
-"""All but the first detect a mutant."""
 REGRESSION_SEEDS = (
     *(4, 8, 13, 32, 34, 38, 39, 46, 86, 88, 173, 195, 199, 214, 247, 314, 318, 361, 373),
-    *(1137, 1260, 1291, 2139, 2191, 2192, 2350, 3021),
+    *(1137, 1260, 1291, 2139, 2191, 2192, 2350, 3021, 4021, 4149, 4338, 5019, 5020, 5165),
 )
 """Seeds that have detected a bug."""
 

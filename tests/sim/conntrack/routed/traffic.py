@@ -261,7 +261,6 @@ class Traffic:
         return str(self.by_port.get(ct_tuple[3], ct_tuple))
 
     def on_write(self, cluster: FakeFlowCluster, key: bytes, _old: bytes | None, value: bytes, _: float) -> None:
-        self._world.invariants.note_record(self.by_key[key], cluster.scheduler.current_host, value)
         lifetime_s = (read_deadline_ms(value) - cluster.now_ms()) // 1000
         kind = "a cut" if read_cut_time_ms(value) is not None else f"state {value[STATE_OFFSET]}"
         cluster.scheduler.record_trace(f"{cluster.name} stores {kind} of {self.by_key[key]} for {lifetime_s} s")

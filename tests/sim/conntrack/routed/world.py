@@ -16,7 +16,7 @@ from rocinante.backends.constants import CHECK_INTERVAL_S
 from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.backends.settings import BackendConfig, HealthCheckConfig, Protocol, ServiceConfig
 from rocinante.backends.upkeep import list_forgettable
-from rocinante.flows import Backend, format_address
+from rocinante.flows import Backend
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.kernel.packet import TCP
@@ -25,7 +25,7 @@ from tests.sim.scheduler import Scheduler
 from .failover import FailoverOracle
 from .firewall import SERVICE_ADDRESS, SERVICE_NAMES, SERVICE_PORT
 from .host import RoutedGateway
-from .invariants import COPY_S, Invariants
+from .invariants import Invariants
 from .keepalived import VrrpPair
 from .links import Link, LinkedCluster
 from .network import Datacenter, Network, Server
@@ -279,8 +279,7 @@ class World:
         )
 
     def replace_gateway(self, old: RoutedGateway) -> RoutedGateway:
-        """Retires a gateway, and adds another one. Outside a pair, its address is new. As the manual says, the operator
-        runs `backend forget` only if another ready gateway has learned the addresses, and the links are live."""
+        """Retires a gateway, runs `backend forget`, and adds another one. Outside a pair, its address is new."""
         self._record_change(f"{old} is replaced")
         self.faults[Fault.POWER, old] += 1
         self._apply_host_faults(old)
@@ -291,16 +290,7 @@ class World:
         for pair in self.pairs:
             pair.hosts = [new if host is old else host for host in pair.hosts]
         cluster = old.datacenter.status
-        addresses = {format_address(old.return_address), *dict(old.routes)}
-        is_linked = all(link.live_since <= self.scheduler.now - COPY_S for link in cluster.incoming.values())
-        may_forget = (
-            cluster.up
-            and is_linked
-            and any(
-                self.invariants.is_settled(item) and addresses <= dict(item.routes).keys() for item in self.gateways
-            )
-        )
-        for service in filter(None, map(cluster.get_service, old.datacenter.services if may_forget else ())):
+        for service in filter(None, map(cluster.get_service, old.datacenter.services if cluster.up else ())):
             cluster.delete(tuple(key for keys in list_forgettable(service, old.name, ()).values() for key in keys))
         self.apply_faults()
         return new

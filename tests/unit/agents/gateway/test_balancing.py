@@ -152,7 +152,7 @@ def test_replaced_rules_cancel_the_repeated_probes() -> None:
     assert not kernel.resets
 
 
-def test_ending_routes_tell_commands_from_inferences() -> None:
+def test_ending_routes_distinguish_commands_from_inferences() -> None:
     service = plan_service("udp", [FRONTEND], {str(THIRD): 1}, ending=[str(FIRST), str(SECOND)])
     plane = FakeKernel().plane
     plane.apply({"dns": replace(service, commanded=frozenset({SECOND}))})

@@ -71,18 +71,19 @@ def test_backend_of_a_contestable_cut_is_probed_after_the_hold():
 def test_keepalives_alternate_between_the_halves_of_the_sequence_space():
     sent = []
     queue = ProbeQueue(sent.append)
-    queue.add_keepalives([CONNECTION], 0)
-    for now_s in range(300):
-        queue.send_next(now_s)
+    for attempt in range(5):
+        queue.add_keepalives([CONNECTION], attempt)
+    while queue.send_next(0):
+        pass
     acks = [int.from_bytes(encode_probe(probe)[28:32]) for probe in sent if probe.is_for_client]
     assert acks == [0, 1 << 31, 0, 1 << 31, 0]
 
 
-def test_keepalive_is_sent_five_times_to_each_end_and_is_no_probe():
+def test_keepalive_is_sent_once_to_each_end_and_is_no_probe():
     wire = Wire()
     wire.queue.add_keepalives([CONNECTION], 0)
     wire.run(300)
-    assert [item[1:] for item in wire.sent] == [(CONNECTION.source, False), (CONNECTION.reply_source, False)] * 5
+    assert [item[1:] for item in wire.sent] == [(CONNECTION.source, False), (CONNECTION.reply_source, False)]
     assert wire.queue.is_empty
 
 

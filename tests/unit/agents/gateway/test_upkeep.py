@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from rocinante.agents.balancer.reachability import DISPUTED
+from rocinante.agents.gateway import upkeep_thread
+from rocinante.flows import TcpState
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from tests.support.conntrack_entries import entry
 from tests.support.serving_hosts import LISTEN, OTHER, OWN, Gateway, RoutedGateway, RoutedPairMember
 
 STRAY = bytes((203, 0, 113, 1, 0x30, 0x39, 0, 0)) + LISTEN + bytes((0, 80, 0, 0))
@@ -32,6 +37,22 @@ def test_new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it(tmp_pa
             old.run()
             new.run()
         assert old.metrics == new.metrics == [1, 1, metric]
+
+
+def test_forgotten_address_is_announced_only_while_flows_use_it(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.reported, host.retired = (), ("10.255.0.2",)
+    for used, metric in (({OWN}, None), ({OWN, OTHER}, 3), ({OWN}, None)):
+        host.used_return_addresses = frozenset(used)
+        host.run()
+        assert host.metrics == [1, 1, metric]
+
+
+def test_source_that_has_never_been_a_return_address_is_not_announced(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.reported, host.used_return_addresses = (), frozenset({OTHER})
+    host.run()
+    assert host.metrics == [1, 1, None]
 
 
 def test_retired_address_stays_until_a_later_count_has_looked_for_its_flows(tmp_path):
@@ -92,6 +113,31 @@ def test_client_is_reset_only_after_its_entry_could_have_arrived(tmp_path, kind,
     assert not host.resets
     host.run(2)
     assert [(entry.source_port, entry.destination) for entry in host.resets] == [(12345, LISTEN)]
+
+
+@pytest.mark.parametrize(("gap_s", "verifications"), [(5, 0), (15, 1)])
+@pytest.mark.parametrize("cause", ["cluster", "link", "pause"])
+def test_all_connections_are_verified_once_after_a_gap(tmp_path, cause, gap_s, verifications):
+    host, lost = Gateway(tmp_path), LinkView("dc3", "dc3", LinkState.DOWN)
+    host.links = [LIVE, lost]
+    host.run()
+    if cause == "pause":
+        host.now_s += gap_s
+    else:
+        host.replication.has_all_flows = cause != "cluster"
+        host.links = [LinkView("dc2", "dc2", LinkState.DOWN) if cause == "link" else LIVE, lost]
+        host.run(gap_s)
+    assert not host.replication.verifications
+    host.replication.has_all_flows, host.links = True, [LIVE, lost]
+    host.run(60)
+    assert host.replication.verifications == verifications
+
+
+def test_copy_of_a_lone_syn_does_not_count_as_a_strays_entry(monkeypatch):
+    found = {0: entry(tcp_state=TcpState.SYN_SENT), 1: entry()}
+    monkeypatch.setattr(upkeep_thread, "NftablesSocket", object)
+    monkeypatch.setattr(upkeep_thread, "CtnetlinkClient", lambda: SimpleNamespace(look_up=lambda _entries: found))
+    assert upkeep_thread.SystemQueries(object).look_up([entry()] * 3) == {1}
 
 
 def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path):
