@@ -250,4 +250,11 @@ ROUTED_SIMULATION: Final = (
         ("backends/verdict_planner.py", "puts += plan_return_address_records(service, now_ms)", "pass"),
         script="tests/unit/backends/test_return_addresses.py::test_address_is_retired_after_its_report_has_been_deleted",
     ),
+    _mutant(
+        "a client that has missed a reset keeps its closed entry",
+        "conntrack/local_flows",
+        " and self._reset_unaware_client(flow, entry):",
+        " and False:",
+        "client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry",
+    ),
 )

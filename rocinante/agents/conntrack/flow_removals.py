@@ -181,6 +181,19 @@ class FlowRemovals(DirtyFlows):
         is_contestable = is_contestable and get_route(entry) not in self.balancer.ending_routes.all
         self.balancer.reset_connections([entry], is_contestable=is_contestable)
 
+    def _reset_unaware_client(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
+        """Deletes the entry of a flow that has ended at another gateway, if it was reset and still gets packets.
+        Returns whether it did.
+
+        The client has missed the reset. Its retransmissions would keep this entry, and the backend's further resets
+        find none at the other gateway."""
+        if entry.tcp_state != TcpState.CLOSE or flow.quiet_deadline_ms or not self._scope.return_addresses:
+            return False
+        self.remove(flow)
+        self._queue_entry_deletion(flow.key, entry)
+        self.balancer.reset_connections([entry._replace(tcp_state=_ESTABLISHED)])
+        return True
+
     def _cut_flow(self, flow: LocalFlow, value: bytes, *, is_held: bool) -> None:
         """Removes a flow, and cuts it on all gateways unless they have never had it."""
         is_unknown = flow.key in self._dirty and flow.written_ms < 0 and not flow.is_replica

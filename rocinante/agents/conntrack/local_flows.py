@@ -134,6 +134,8 @@ class LocalFlows(FlowRemovals):
             flow.packet_ms, flow.quiet_deadline_ms = self.now_ms, 0
         else:
             self.observe_entry(flow, entry)
+            if flow.written_ms == ENDED_REMOTELY and self._reset_unaware_client(flow, entry):
+                return
         if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:

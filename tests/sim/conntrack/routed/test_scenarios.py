@@ -13,7 +13,7 @@ from rocinante.agents.conntrack.record_conversion import with_update_time
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
-from tests.sim.conntrack.kernel.packet import TCP, UDP
+from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP
 from tests.sim.conntrack.kernel.table import KernelSettings
 from tests.sim.scheduler import Scheduler, activate_scheduler
 
@@ -311,6 +311,20 @@ def test_connection_ends_although_a_write_in_flight_has_undone_its_close() -> No
         assert list_holders(world, flow)
         world.run_for(10)
         assert not list_holders(world, flow)
+
+
+def test_client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        world.move_route(world.datacenters[1])
+        world.traffic.drop_connections(flow.mapping.server)
+        flow.drops_probes = True
+        assert world.gateways[0].kernel.receive(flow.backend.send(0, RST | ACK))  # and then lost
+        world.run_for(12)
+        assert [bool(gateway.kernel.find(flow.ct_tuple)) for gateway in world.gateways] == [False, True]
+        flow.send_request()
+        world.run_for(2 * SCAN_S)
+        assert flow.state is FlowState.RESET
 
 
 def test_connection_ends_although_its_record_was_rewritten_during_a_link_outage() -> None:
