@@ -172,9 +172,12 @@ def test_copy_that_vanishes_without_an_event_ends_nothing(gateways):
 
 
 def test_copy_that_is_deleted_while_the_agent_is_stopped_is_restored(gateways):
+    history = list(gateways.second.site.history)
     gateways.second.agent.stop()
     gateways.delete(gateways.second)
     gateways.start_agent(gateways.second)
+    gateways.wait(SETTLE_S)
+    assert gateways.second.site.history == history
     gateways.assert_unharmed()
 
 
