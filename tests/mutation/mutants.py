@@ -20,6 +20,7 @@ from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
 from tests.mutation.mutants_drain_evidence import DRAIN_EVIDENCE
 from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_failover import FAILOVER
 from tests.mutation.mutants_flow_rounds import FLOW_ROUNDS
 from tests.mutation.mutants_forwarded_flows import FORWARDED_FLOWS
 from tests.mutation.mutants_gateway_balancing import GATEWAY_BALANCING
@@ -87,6 +88,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *ROUTED_GATEWAYS,
         *ROUTED_SIMULATION,
         *AUTHORITY,
+        *FAILOVER,
         *PROXY_REQUESTS,
         *CADDY_RULES,
         *OUTDATED_CHECKS,

@@ -365,10 +365,11 @@ class Gateway:
 
     def find_takeover_problem(self) -> str:
         """Returns why this gateway might not continue the others' connections now, or "" if it would."""
+        is_stalled = self._monotonic() - self._last_iteration_at > BACKLOG_S_MAX
+        if self._is_behind or is_stalled:  # it then also handles the cluster's responses late
+            return OVERLOADED
         if problem := self._find_sync_problem():
             return problem
-        if self._is_behind or self._was_paused:
-            return OVERLOADED
         if self._flow_installer.missing_count:
             return f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}"
         if self.is_taking_over or not self._cluster.is_in_sync:

@@ -20,7 +20,17 @@ from typing import Any, Final
 import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
-from tests.e2e.layer4.sites import DOCS, SERVICE, SERVICE_V6, Gateway, Node, SiteLab, enable_forwarding, read_example
+from tests.e2e.layer4.sites import (
+    DOCS,
+    SERVICE,
+    SERVICE_V6,
+    TIMEOUT_S,
+    Gateway,
+    Node,
+    SiteLab,
+    enable_forwarding,
+    read_example,
+)
 from tests.support.delayed_link import DelayedLink
 
 CLIENT_PREFIX: Final = "10.100.0."
@@ -75,6 +85,7 @@ class RoutedLab(SiteLab):
         self._wan_delay_s = wan_delay_s
         self._wan_mtu = wan_mtu
         self.backends: dict[str, NamespaceHost] = {}
+        self._birds: dict[str, subprocess.Popen[bytes]] = {}
 
     def build(self) -> None:
         bridges = (f"{name}{site}" for site in (1, 2) for name in ("up", "back", "gate", "node"))
@@ -129,10 +140,18 @@ class RoutedLab(SiteLab):
         self.start_bird(host, read_router_config(router_id, local_as) + _BACKBONE_CONFIG + sessions)
 
     def start_bird(self, host: NamespaceHost, config: str) -> subprocess.Popen[bytes]:
+        (self.directory / f"{host.name}-bird.conf").write_text(config)
+        return self.restart_bird(host)
+
+    def stop_bird(self, host: NamespaceHost) -> None:
+        self._birds[host.name].terminate()
+        self._birds[host.name].wait(TIMEOUT_S)
+
+    def restart_bird(self, host: NamespaceHost) -> subprocess.Popen[bytes]:
         base = self.directory / f"{host.name}-bird"
-        base.with_suffix(".conf").write_text(config)
         command = ["nice", "-n", "-10", "bird", "-f", "-c", f"{base}.conf", "-s", f"{base}.ctl"]  # BFD must be on time
-        return host.start(*command, log=base.with_suffix(".log"))
+        self._birds[host.name] = host.start(*command, log=base.with_suffix(".log"))
+        return self._birds[host.name]
 
     def add_backends(self) -> None:
         for site in (1, 2):

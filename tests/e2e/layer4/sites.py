@@ -26,9 +26,9 @@ TIMEOUT_S: Final = 120.0
 _LOG_TAIL_LINES: Final = 25
 
 
-def read_example(title: str) -> str:
-    """Returns the block of docs/tcp-udp.md that begins with this comment."""
-    (text,) = re.findall(rf"^```\w+\n# {re.escape(title)}\n(.*?)^```", (DOCS / "tcp-udp.md").read_text(), re.M | re.S)
+def read_example(title: str, page: str = "tcp-udp.md") -> str:
+    """Returns the block of a page of the manual that begins with this comment."""
+    (text,) = re.findall(rf"^```\w+\n# {re.escape(title)}\n(.*?)^```", (DOCS / page).read_text(), re.M | re.S)
     return str(text)
 
 

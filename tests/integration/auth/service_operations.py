@@ -138,6 +138,11 @@ _SERVICE_OPERATIONS: Final[dict[str, list[Any]]] = {
         ForService(BACKENDS, False, lambda s: [backend_pb2.ListBackendsRequest(service=s.name)]),
         Shared((backend_pb2.ListBackendsRequest(),)),
     ],
+    _BACKEND + "CheckFailover": [
+        ForService(BACKENDS, False, lambda s: [backend_pb2.CheckFailoverRequest(service=s.name)]),
+        ByOtherMeans(BACKENDS, False, lambda s: [backend_pb2.CheckFailoverRequest(without=[s.host])]),
+        Shared((backend_pb2.CheckFailoverRequest(),)),
+    ],
     _BACKEND + "CountSessions": [
         ForService(BACKENDS, False, lambda s: [backend_pb2.CountSessionsRequest(service=s.name)])
     ],
@@ -190,6 +195,7 @@ _SERVICE_OPERATIONS: Final[dict[str, list[Any]]] = {
         Shared((Http({"types": "status"}), Http({"from_index": 1}))),
     ],
     "GET /v1/backends/status": [ForService(BACKENDS, False, lambda s: [Http({"service": s.name})]), Shared()],
+    "GET /v1/failover/status": [ForService(BACKENDS, False, lambda s: [Http({"service": s.name})]), Shared()],
     "GET /v1/backends/safe-to-stop": [
         ForService(BACKENDS, False, lambda s: [Http({"service": s.name, "address": "192.0.2.99:80"})])
     ],

@@ -179,6 +179,8 @@ SCENARIO = [
     ("POST", "/v1/backends/status", "/v1/backends/status", {"json": DRAIN | {"force": True}}, 200),
     ("GET", "/v1/backends/status", "/v1/backends/status?service=web", {}, 200),
     ("GET", "/v1/backends/safe-to-stop", f"/v1/backends/safe-to-stop?service=web&address={DRAIN['address']}", {}, 200),
+    ("GET", "/v1/failover/status", "/v1/failover/status", {}, 200),
+    ("GET", "/v1/failover/status", "/v1/failover/status?without=lb3", {}, 404),
     ("POST", "/v1/backends/forget", "/v1/backends/forget", {"json": {"place": "lb3"}}, 404),
     ("GET", "/v1/services", "/v1/services", {}, 200),
     ("GET", "/v1/history/changes", "/v1/history/changes", {}, 200),

@@ -68,3 +68,13 @@ def test_bgp_state_follows_the_sockets(monkeypatch):
         assert bgp.read_bgp_state() is BgpState.CONNECTING
         with socket.create_connection(listener.getsockname()):
             assert bgp.read_bgp_state() is BgpState.ESTABLISHED
+
+
+def test_gateway_is_withdrawn_as_soon_as_its_daemon_stops(tmp_path):
+    """A static route may still lead to its return address."""
+    gateway = RoutedGateway(tmp_path)
+    states = []
+    for gateway.bgp in BgpState.ESTABLISHED, BgpState.STOPPED:
+        gateway.run(2)
+        states.append(decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "").state)
+    assert states == ["active", "withdrawn"]

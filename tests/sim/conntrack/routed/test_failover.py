@@ -1,0 +1,101 @@
+"""Scripted uses of `failover status` in the two datacenters of the manual."""
+
+from __future__ import annotations
+
+import pytest
+
+from rocinante.agents.conntrack import constants, ctnetlink
+from rocinante.formats.failover import StopConfirmation
+from tests.sim.conntrack.kernel.packet import TCP, UDP
+
+from .failover import STOPPABLE_S
+from .plan import Layout
+from .test_scenarios import BUSY_S, TWO_GATEWAYS, list_broken, open_flows, start
+from .world import Fault
+
+pytestmark = pytest.mark.slow
+
+
+def wait_until_stoppable(world, place, timeout_s=STOPPABLE_S):
+    confirmation = StopConfirmation()
+    deadline = world.scheduler.now + timeout_s
+    while not confirmation.update(world.failover.query(world.datacenters[0], place)):
+        if world.scheduler.now >= deadline:
+            return False
+        world.run_for(1.0)
+    return True
+
+
+def read_balancers(world, field):
+    return [getattr(item, field) for item in world.failover.query(world.datacenters[1]).services[0].balancers]
+
+
+@pytest.mark.parametrize("layout", [Layout.ECMP, Layout.VRRP])
+def test_rolling_power_cycle_breaks_no_flow(layout):
+    """Each check begins while the last report of the host that has just lost its power still says that it is ready."""
+    with start(TCP, UDP, layouts=(layout, Layout.SINGLE)) as world:
+        flows = open_flows(world, 2, BUSY_S)
+        for gateway in world.gateways:
+            assert wait_until_stoppable(world, gateway.name, 2 * STOPPABLE_S)
+            world.begin(Fault.POWER, gateway)
+            world.run_for(3.0)
+            assert not list_broken(world, flows)
+            world.end(Fault.POWER, gateway)
+
+
+def test_traffic_is_shown_where_it_is():
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        open_flows(world, 3, BUSY_S)
+        world.run_for(15)
+        assert read_balancers(world, "connections") == [3, 0]
+        world.begin(Fault.BIRD_STOPPED, world.gateways[0])
+        world.run_for(30)
+        assert read_balancers(world, "state") == ["withdrawn", "active"]
+        assert read_balancers(world, "connections") == [0, 3]
+        world.end(Fault.BIRD_STOPPED, world.gateways[0])
+        world.run_for(55)
+        assert read_balancers(world, "connections") == [3, 0]
+
+
+def test_standby_without_bird_does_not_take_over():
+    with start(TCP, layouts=(Layout.VRRP, Layout.SINGLE)) as world:
+        world.begin(Fault.BIRD_STOPPED, world.gateways[1])
+        world.run_for(10)
+        assert read_balancers(world, "state") == ["active", "withdrawn", "active"]
+
+
+def test_broken_link_between_two_other_datacenters_is_named():
+    with start(TCP, layouts=(Layout.SINGLE,) * 3) as world:
+        first, second, third = world.datacenters
+        world.begin(Fault.LINK, (second, third))
+        world.run_for(10)
+        assert "dc3: its link from dc2 is down" in world.failover.query(first, "gateway2").summary
+
+
+@pytest.mark.parametrize("slow", [0, 1], ids=["kernel events", "remote changes"])
+def test_agent_that_is_behind_says_so_until_it_has_caught_up(monkeypatch, slow):
+    with start(TCP, layouts=TWO_GATEWAYS) as world, monkeypatch.context() as patch:
+        gateway = world.gateways[slow].agent.gateway
+        if slow:
+            read_changes = (watcher := world.gateways[1].agent.client).read_changes
+            patch.setattr(watcher, "read_changes", lambda _: read_changes(1))
+        else:
+            for module in constants, ctnetlink:
+                patch.setattr(module, "READ_EVENTS_MAX", 1)
+        world.begin(Fault.AGENT_LAGGING, world.gateways[slow])
+        world.gateways[slow].agent.wake = lambda: None  # it then reads only when a timer is due
+        patch.setattr(gateway, "get_poll_timeout_s", lambda: 1.0)
+        for _ in range(56):
+            world.traffic.open_flow(TCP, 1000.0)
+            world.run_for(0.25)
+        metrics = gateway.collect_metrics()
+        assert metrics.lag_s > 5
+        assert metrics.coverage < 0.9
+        assert not metrics.healthy
+        assert metrics.replicated == bool(slow)
+        assert read_balancers(world, "state")[slow] == "degraded"
+        patch.undo()
+        del world.gateways[slow].agent.wake
+        world.end(Fault.AGENT_LAGGING, world.gateways[slow])
+        assert wait_until_stoppable(world, "gateway1")
+        assert gateway.collect_metrics().lag_s < 1
