@@ -55,5 +55,5 @@ HELD_SESSIONS_MAX: Final = 400_000
 """Number of sessions in all cohorts of a service."""
 HELD_FIRST_VISITS_MAX: Final = 100
 """Number of issued cookies per scan whose sessions a connection can store before the client returns them."""
-BACKLOG_S_MAX: Final = 5.0
+BACKLOG_S_MAX: Final = 2.0
 """Age of unprocessed input beyond which an agent is not healthy, and does not count as ready for a failover."""

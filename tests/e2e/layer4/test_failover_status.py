@@ -160,6 +160,6 @@ def overload(lab, gateway):
         finally:
             is_over.set()
             flood.kill()
-    assert status["lag_s"] > 5
+    assert status["lag_s"] > 2
     assert status["coverage"] < 0.9
     assert not status["healthy"]

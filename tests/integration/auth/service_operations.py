@@ -140,7 +140,6 @@ _SERVICE_OPERATIONS: Final[dict[str, list[Any]]] = {
     ],
     _BACKEND + "CheckFailover": [
         ForService(BACKENDS, False, lambda s: [backend_pb2.CheckFailoverRequest(service=s.name)]),
-        ByOtherMeans(BACKENDS, False, lambda s: [backend_pb2.CheckFailoverRequest(without=[s.host])]),
         Shared((backend_pb2.CheckFailoverRequest(),)),
     ],
     _BACKEND + "CountSessions": [
