@@ -491,6 +491,8 @@ class AssignmentReconciler:
         stored = table.find_in_mirror(assignment.key)
         if stored is None or looks_revived(assignment.state, stored):
             return  # only the response shows whether this process revived the flow
+        if isinstance(assignment.state, Moving) and stored.backend in assignment.state.failed and table.is_writing:
+            return  # it may be this process's own claim, whose response is on its way
         if (event := self._classify(assignment, stored, self._now_s())).kind is not On.OLDER:
             if assignment.notice is not None and assignment.notice.log_index <= index:
                 assignment.notice = None

@@ -114,6 +114,11 @@ class AssignmentTable:
         return self.mirror_lookup is not None
 
     @property
+    def is_writing(self) -> bool:
+        """Whether a batch is in flight."""
+        return self._in_flight > 0
+
+    @property
     def awaits_space(self) -> bool:
         """Whether writes are waiting for space in the cluster's flow table."""
         return self._queue.awaits_space

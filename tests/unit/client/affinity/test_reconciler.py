@@ -1,4 +1,4 @@
-"""Compares the shortcut for won claims with the general handling of a response."""
+"""Tests how responses are applied, and compares the shortcut for won claims with the general path."""
 
 from __future__ import annotations
 
@@ -65,3 +65,27 @@ def test_shortcut_for_won_claims_equals_the_general_path(has_mirror, stream_inde
     assert shortcut.call_count == (4 if delay_s < 1 else 0)
     with mock.patch.object(AssignmentReconciler, "_is_new_flow", return_value=False):
         assert result == apply_response(has_mirror, stream_index, delay_s)
+
+
+def test_move_survives_its_own_claim_that_the_mirror_shows_before_the_response():
+    """The claim was still on its way when the backend failed, so its record is later than the move."""
+    now_s = 1.0
+    env = RuntimeEnv(lambda: now_s, lambda: round(1000 * now_s), random.Random(1))
+    table = AssignmentTable(TTL_S, 100, env, None)
+    reconciler = AssignmentReconciler(table, env)
+    mirror = {}
+    reconciler.on_loaded(mirror.get, INDEX - 1, now_s, StreamHistory.SAME)
+    key = FLOWS[0].key()
+    claim = table.assign_backend(key, FLOWS[0], A, None)
+    reconciler.finish_call(claim)
+    writes = [(item, item.state) for item in table.dequeue_writes(0)]
+    move = table.assign_backend(key, FLOWS[0], B, A)
+    assert reconciler.finish_call(move) == B
+
+    now_s = 2.0
+    mirror[key] = StoredAssignment(A, 1000 * TTL_S, 1500, "dc1", key, b"")
+    reconciler.on_changed([(key, mirror[key])], ChangeNotice(INDEX, ChangeCause.UNSPECIFIED))
+    reconciler.on_progress(INDEX)
+    reconciler.on_written(writes, BatchResponse([claim], [mirror[key]], b"\1", INDEX, b"", True), KIND, may_create=True)
+    table.finish_writes([claim])
+    assert [(item.state.backend, item.state.known_ms) for item in table.dequeue_writes(0)] == [(B, 1500)]
