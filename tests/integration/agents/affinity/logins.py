@@ -79,9 +79,14 @@ class Users:
         self.requests += 1
         return browser.is_logged_in(self.proxies[kind, browser.service].port)
 
+    def _describe_logout(self, kind: str, user: Browser) -> str:
+        served_by = user.open(self.proxies[kind, user.service].port, "/account").headers["X-Served-By"]
+        return f"{user.service} at {kind}: logged in at {user.backend}, now at {served_by}, with {user.cookies}"
+
     def assert_logged_in(self, kinds: Sequence[str] = ()) -> None:
         visits = itertools.product(kinds or self.kinds, self.browsers)
-        assert [(kind, user.service) for kind, user in visits if not self.is_logged_in(user, kind)] == []
+        logged_out = [(kind, user) for kind, user in visits if not self.is_logged_in(user, kind)]
+        assert not logged_out, [self._describe_logout(*item) for item in logged_out[:3]]
         backends = self.query_realtime()
         assert backends == self.realtime_backends, list(zip(self.realtime_backends, backends, strict=True))
 

@@ -23,6 +23,7 @@ from tests.support.transports import TRANSPORTS, find_ngh2_processes, is_served_
 
 pytestmark = [pytest.mark.slow, needs_proxies, requires("php", "haproxy"), pytest.mark.timeout(900)]
 DATACENTERS = {"nginx": "dc1", "envoy": "dc1", "caddy": "dc2"}
+LOGINS_MAX = 300
 
 
 class Scenario:
@@ -68,8 +69,11 @@ class Scenario:
     def log_in_everywhere(self):
         users = self.users
         browsers = users.log_in(5, "nginx", "envoy") + users.log_in(5, "envoy", "nginx") + users.log_in(5, "caddy")
+        addresses = {server.address for server in self.php}
+        while {user.backend for user in browsers} != addresses:  # the choices are random
+            assert len(browsers) < LOGINS_MAX, "a backend gets no users"
+            browsers += users.log_in(1, "nginx")
         self.wait_until_shared(browsers)
-        assert {user.backend for user in browsers} == {server.address for server in self.php}
 
     def restart_and_kill_agents(self):
         with self.users.browsing():
