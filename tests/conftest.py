@@ -102,12 +102,18 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
 
 
 _configs: list[pytest.Config] = []
+_FAILURE_LOG = os.environ.pop("ROCINANTE_TEST_FAILURE_LOG", "")
+"""The file from which .ci/run repeats the failures at its end. Child processes run tests that are meant to fail."""
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
         terminal = _configs[0].pluginmanager.get_plugin("terminalreporter")
-        terminal.write_line(f"\n{report.nodeid}: failed ({report.when})\n{report.longreprtext[-2000:]}", flush=True)
+        text = f"\n{report.nodeid}: failed ({report.when})\n{report.longreprtext[-2000:]}"
+        terminal.write_line(text, flush=True)
+        if _FAILURE_LOG:
+            with Path(_FAILURE_LOG).open("a") as log:
+                print(text, file=log)
 
 
 def pytest_configure(config: pytest.Config) -> None:
