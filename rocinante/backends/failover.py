@@ -209,7 +209,7 @@ class _Fleet:
         faults = [f"{item} has not shared its {_name_users(item)}" for item in members if not item.is_replicated]
         faults += map(Member.describe_state, _take((site.degraded for site in sites.values()), lost))
         faults += [f"{item} has no usable backend" for item in _take((site.stranded for site in successors), lost)]
-        for address in self._list_used_backends(members):
+        for address in self._list_used_backends(members) if any(site.failing for site in successors) else ():
             failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
             faults += [f"{item} cannot reach the backend {address}" for item in failing]
         if not successors:

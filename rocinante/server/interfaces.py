@@ -398,6 +398,9 @@ class BackendDirectoryInterface(Protocol):
     def failovers_at_risk(self) -> Mapping[str, bool]:
         """Whether the last periodic check has found a failover of each service unsafe or unknown."""
 
+    def get_recent_failover(self, services: Container[str] | None) -> FailoverStatus:
+        """Returns a recent result of `check_failover`, which is older the more balancers there are."""
+
     def check_failover(
         self, services: Container[str] | None, without: Collection[str] = (), *, counts_sessions: bool = False
     ) -> FailoverStatus:

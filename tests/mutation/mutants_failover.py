@@ -48,8 +48,8 @@ FAILOVER: Final = (
     _mutant(
         "a successor need not reach the backends",
         "backends/failover",
-        "in self._list_used_backends(members):",
-        "in ():",
+        "if any(site.failing for site in successors) else ():",
+        "if False else ():",
         f"{_NODE}successor_must_reach_the_backends_in_use",
     ),
     _mutant(

@@ -83,11 +83,12 @@ class GatewayUpkeep:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
 
     def run_round(self, now_s: float) -> None:
+        if self._addresses.own or not self._host.is_vrrp_member:  # otherwise BGP does not decide who gets the traffic
+            self._return_check.bgp = self._queries.read_bgp_state()
         try:
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan, now_s)
                 self._update_return_paths()
-                self._return_check.bgp = self._queries.read_bgp_state()
                 self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
                 self._return_check.run_round({} if self._gateway.is_standby else plan)

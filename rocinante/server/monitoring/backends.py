@@ -35,6 +35,7 @@ from rocinante.server.monitoring.backend_events import EntryTime, StateChangeTra
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.monitoring.backend_flow_counts import BackendFlowCounter
 from rocinante.server.monitoring.backend_sessions import ExpiryTracker, SessionCounter, SessionSources
+from rocinante.server.monitoring.failover_cache import FailoverCache
 from rocinante.server.monitoring.session_count_cache import SessionCountCache
 from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
@@ -80,6 +81,7 @@ class BackendDirectory:
         self._flow_counter = BackendFlowCounter(node.state, monotonic)
         self.feed = StatusFeed(node.state, node.now_ms)
         self.session_counts = SessionCountCache(node.state, self._count_balancers, node.now_ms, monotonic)
+        self._recent_failover = FailoverCache(lambda: self.check_failover(None), monotonic)
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
         self.failovers_at_risk: Mapping[str, bool] = {}
@@ -144,7 +146,7 @@ class BackendDirectory:
             for service in services
         ]
         self.alerts = [alert for service in services for alert in _list_alerts(service)]
-        failover = self.check_failover(None)
+        failover = self.get_recent_failover(None)
         self.failovers_at_risk = {service.name: service.outcome.is_at_risk for service in failover.services}
         oldest_s = now_s - constants.FORMER_BACKEND_S
         recent = {key: time_s for key, time_s in self._listed_s.items() if time_s > oldest_s}
@@ -175,18 +177,20 @@ class BackendDirectory:
         )
         return replace(status, backends=(judge_unknown_port(backend, others),))
 
+    def get_recent_failover(self, services: Container[str] | None) -> FailoverStatus:
+        return self._recent_failover.get(services)
+
     def check_failover(
         self, services: Container[str] | None, without: Collection[str] = (), *, counts_sessions: bool = False
     ) -> FailoverStatus:
         agents = self._group_agents()
         node = self._gather_knowledge()
-        with self.feed.open_index() as index:
-            node = node._replace(now_ms=self._node.now_ms())
-            facts = [
-                read_service_facts(service, agents.get(name, ()), node)
-                for name, service in index.services.items()
-                if services is None or name in services
-            ]
+        facts = []
+        for name in self._count_balancers():
+            if services is None or name in services:
+                with self.feed.open_index() as index:  # the verdicts wait for only one service
+                    if (service := index.services.get(name)) is not None:
+                        facts.append(read_service_facts(service, agents.get(name, ()), node))
         facts = [self._with_sessions(item, counts_sessions=counts_sessions) for item in facts]
         return check_failover(facts, without, node.now_ms)
 

@@ -74,6 +74,8 @@ BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+FAILOVER_REUSE_S_PER_REPORT: Final = 0.005
+"""Time for which a failover check is reused. It is about 50 times what the check takes."""
 DRAIN_SCAN_TIME_SHARE: Final = 0.05
 """Fraction of its time that a node spends on counting the flows of a backend that still has connections."""
 SESSION_COUNT_TIME_SHARE: Final = 0.005

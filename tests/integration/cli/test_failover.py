@@ -148,6 +148,7 @@ def test_all_interfaces_have_the_same_result(cluster, gateways, cli):
     assert json.loads(gateways.run("-o", "json").out)["services"] == document["services"]
     sample = f'rocinante_failover_at_risk{{service="{gateways.name}"}} 1'
     wait_until(lambda: sample in httpx.get(f"{cluster.url(1)}/metrics").text, poll_s=0.2)
+    wait_until(lambda: " is unsafe if " in cli("status").text, poll_s=0.2)
     status = cli("status")
     assert status.status == 0
     assert sum(line.startswith("Failover: ") and " is unsafe if " in line for line in status.text.splitlines()) == 1

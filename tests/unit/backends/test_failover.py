@@ -269,3 +269,14 @@ def test_work_grows_linearly_with_the_balancers(monkeypatch, readiness):
         return len(steps)
 
     assert count_steps(200) <= 4.2 * count_steps(50)
+
+
+def test_polling_callers_share_a_result_but_see_only_their_services(sites):
+    directory = sites.directory
+    assert directory.get_recent_failover(None).outcome is SAFE
+    sites.report_gateway(3, state=BalancerState.FAILED)
+    assert directory.get_recent_failover({"web"}).outcome is SAFE
+    sites.now_s = 0.1
+    assert directory.get_recent_failover({"web"}).outcome is UNSAFE
+    hidden = directory.get_recent_failover({"api"})
+    assert (hidden.outcome, hidden.services, "web" in hidden.summary) == (SAFE, (), False)
