@@ -1,16 +1,15 @@
 // Decides which backends need attention, and arranges the status table so that they come first.
-import { formatCount } from "./format.js";
+import { formatCount, formatNames } from "./format.js";
 
 /** The kinds of problems, the most urgent first. */
-const PROBLEMS = ["down", "suspect", "flapping", "draining", "disabled"];
-const NAMED_SERVICES_MAX = 4;
+export const PROBLEMS = ["down", "suspect", "flapping", "draining", "disabled"];
 
 export const countOf = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 export const isInService = (backend) => backend.state === "enabled" && !backend.draining_in_file && !backend.drains_itself;
 
 /** Returns one of PROBLEMS, or "". A backend with a stored state is expected to fail, so that state counts instead. */
-function findProblem(backend) {
+export function findProblem(backend) {
   if (backend.state !== "enabled") return backend.state;
   if (backend.health === "down" || backend.health === "suspect") return backend.health;
   if (backend.is_flapping) return "flapping";
@@ -55,8 +54,5 @@ function listNotes(services) {
     for (const cause of unconfirmed) add(`cannot vouch for ${cause}${absent.includes(cause) ? "; drains wait until it returns or is forgotten" : ""}`, name);
   }
   for (const { name, warnings = [] } of services) for (const warning of warnings) add(`warning: ${warning}`, name);
-  return [...namesByText].map(([text, names]) => {
-    const more = names.length - NAMED_SERVICES_MAX;
-    return `${names.slice(0, NAMED_SERVICES_MAX).join(", ")}${more > 0 ? ` and ${more} more` : ""}: ${text}`;
-  });
+  return [...namesByText].map(([text, names]) => `${formatNames(names)}: ${text}`);
 }

@@ -31,6 +31,14 @@ const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximum
 
 export const formatCount = (number) => integerFormat.format(number);
 
+const NAMES_MAX = 4;
+
+/** Lists the first names, and counts the others. */
+export const formatNames = (names) => `${names.slice(0, NAMES_MAX).join(", ")}${names.length > NAMES_MAX ? ` and ${formatCount(names.length - NAMES_MAX)} more` : ""}`;
+
+/** Counts equal words, as in "1 down, 3 up". */
+export const formatTally = (words) => [...new Set(words)].map((word) => `${formatCount(words.filter((other) => other === word).length)} ${word}`).join(", ");
+
 export function formatRate(number) {
   if (number === null || !Number.isFinite(number)) return "–";
   if (number >= 100_000) return compactFormat.format(number);

@@ -1,14 +1,20 @@
 // Health summary at the top of every view. It comes from the node, except when the node is unreachable, which only the
-// browser can detect.
+// browser can detect. The overview also includes the outcome of a failover.
 import { formatDuration } from "./format.js";
 
 export const LEVEL_LABELS = { bad: "Critical", warn: "Warning", unknown: "Health unknown" };
+/** What replaces "Healthy" for an outcome of the failover status. Until that has loaded, the summary is not green. */
+const FAILOVER_HEADLINES = {
+  loading: () => ({ level: "idle" }),
+  unknown: ({ state }) => ({ level: "unknown", text: `It is unknown whether a failover would succeed. ${state}` }),
+  unsafe: ({ state }) => ({ level: "warn", text: `Warning: a failover is at risk. ${state}` }),
+};
 
 /**
  * Returns {level: good|unknown|warn|bad|idle, text, alerts, suggestPeers}. `suggestPeers` is set if the web UI of
  * another node would be more useful. With alerts, `oneLine` is the text for views that do not list them.
  */
-export function healthSummary(store) {
+export function healthSummary(store, failoverOutcome) {
   const { status, connection } = store;
   if (connection === "unauthorized") return { level: "bad", text: "Unauthorized: your session has expired, or the access tokens have changed.", alerts: [] };
   if (!status) return connection === "unreachable" ? { level: "bad", text: "Unreachable: this node is not responding.", alerts: [] } : { level: "idle", text: "Loading…", alerts: [] };
@@ -19,7 +25,7 @@ export function healthSummary(store) {
   const suggestPeers = !status.ready || !status.leader;
   const { concerns: alerts, ...headline } = status.headline ?? legacyHeadline(status);
   const [mostSevere] = alerts;
-  if (!mostSevere) return { ...headline, alerts, suggestPeers };
+  if (!mostSevere) return { ...headline, ...FAILOVER_HEADLINES[failoverOutcome]?.(headline), alerts, suggestPeers };
   const label = LEVEL_LABELS[headline.level] ?? headline.level;
   return { ...headline, alerts, oneLine: headline.text, text: [`${label}.`, mostSevere.effect, headline.state].filter(Boolean).join(" "), suggestPeers };
 }

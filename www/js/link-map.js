@@ -52,7 +52,7 @@ export class LinkMap {
   }
 }
 
-function describeLink(local, link) {
+export function describeLink(local, link) {
   const inbound = { starting: "starting", down: `down, ${formatLag(link.lagMs)} behind`, refused: "refused" }[link.state] ?? `${formatLag(link.lagMs)} behind`;
   const outbound = { starting: "unknown", down: "down", refused: "down", paused: `paused in ${link.datacenter}` }[link.outState] ?? `${formatLag(link.outLagMs)} behind`;
   return `Replication from ${link.datacenter}: ${inbound}; from ${local}: ${outbound}.`;

@@ -70,10 +70,10 @@ function createLink() {
 }
 
 function update() {
-  const health = healthSummary(store);
+  const isOverview = current === "overview"; // other views show only the most severe alert, with a link to the overview
+  const health = healthSummary(store, isOverview ? views.overview.failover.outcome : "");
   const { level, text, suggestPeers } = health;
   const { status } = store;
-  const isOverview = current === "overview"; // other views show only the most severe alert, with a link to the overview
   alertList.show(isOverview ? health.alerts : [], clusterNow(), store);
   byId("health-more").hidden = isOverview || !health.alerts.length;
   setText(byId("health-text"), isOverview ? text : health.oneLine ?? text);

@@ -1,10 +1,11 @@
-// Overview: write rates, node cards and admin actions.
+// Overview: the picture of the datacenters, write rates, node cards and admin actions.
 import { AgentTable } from "./agents.js";
 import { BalancerTables } from "./balancers.js";
 import { Anomalies } from "./anomalies.js";
 import { post, requestJson } from "./api.js";
 import { confirmDialog } from "./dialog.js";
 import { byId, h, setClass, setText, toast } from "./dom.js";
+import { FailoverPanel } from "./failover.js";
 import { formatAgo, formatBytes, formatCompact, formatCount, formatDuration, formatPercent, formatRate, roleName } from "./format.js";
 import { GettingStarted } from "./getting-started.js";
 import { IncidentList, omitClusterStart } from "./incidents.js";
@@ -31,6 +32,7 @@ export class Overview {
     this.cards = new Map();
     this.tiles = TILES.map((tile) => this.createTile(tile));
     this.createActions();
+    this.failover = new FailoverPanel(store);
     this.links = new LinkPanel(store);
     this.agents = new AgentTable();
     this.balancers = new BalancerTables();
@@ -52,13 +54,18 @@ export class Overview {
     return "#/";
   }
 
-  open() {}
+  open() {
+    this.failover.open();
+  }
 
-  close() {}
+  close() {
+    this.failover.close();
+  }
 
   update(store) {
     const { status, rates, isDisconnected } = store;
     if (!status) return;
+    this.failover.update(store);
     for (const tile of this.tiles) {
       setText(tile.valueLabel, isDisconnected ? "–" : formatRate(rates.current(tile.name)));
       setText(tile.totalLabel, tile.total(status));

@@ -171,13 +171,11 @@ class Datacenter:
             node.kill()
 
 
-def start_datacenters(
-    stack: ExitStack, directory: Path, nodes: int = 3, layout_class: type[NodeLayout] = NodeLayout
-) -> tuple[Datacenter, Datacenter]:
+def start_datacenters(stack: ExitStack, directory: Path, nodes: int = 3) -> tuple[Datacenter, Datacenter]:
     """Starts two linked clusters, dc1 and dc2, without waiting for them to become ready."""
     layouts = {
         name: [
-            layout_class(first + index, free_port(), free_port(), directory / name, datacenter=name)
+            NodeLayout(first + index, free_port(), free_port(), directory / name, datacenter=name)
             for index in range(nodes)
         ]
         for name, first in (("dc1", 1), ("dc2", 1 + nodes))

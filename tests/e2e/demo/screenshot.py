@@ -1,7 +1,6 @@
-"""Generates the README's picture: `make screenshot`. Requires Chromium and takes about four minutes.
+"""Generates the README's picture: `make screenshot`. Requires Chromium and takes about two minutes.
 
-Two real datacenters and two affinity agents serve simulated users, while one backend is drained and another dies. It is
-a time lapse: the nodes sample the sessions every few seconds instead of every minute."""
+Two real datacenters and four affinity agents serve simulated users, while one backend is drained."""
 
 from __future__ import annotations
 
@@ -18,8 +17,6 @@ from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 
 from rocinante.formats.backends import BackendState
-from rocinante.tools.dev.layout import NodeLayout, config_path
-from rocinante.tools.dev.process import ChildProcess
 from tests.e2e.demo.loopback import ROOT, Datacenter, EchoBackend, start_datacenters
 from tests.integration.agents.affinity.harness import Agent, Site
 from tests.support.browser import CHROMEDRIVER, CHROMIUM, CHROMIUM_OPTIONS, Browser
@@ -32,13 +29,6 @@ STEP_S: Final = 3
 LOGINS_PER_STEP: Final = 70
 REQUESTS_PER_STEP: Final = 150
 RUN_CLI: Final = "from rocinante.cli.main import main; main()"
-
-
-class TimeLapseLayout(NodeLayout):
-    def create_process(self) -> ChildProcess:
-        setup = "from rocinante.server.monitoring import constants; constants.SESSION_HISTORY_INTERVAL_S = 0.9"
-        options = [f"--config={config_path(self.directory)}", f"--name={self.name}", f"--data-dir={self.data_dir}"]
-        return ChildProcess(self.name, ["-c", f"{setup}; {RUN_CLI}", "node", *options], self.log_path)
 
 
 class Users:
@@ -89,31 +79,31 @@ def start_browser(stack: ExitStack, directory: Path, url: str) -> Browser:
     return page
 
 
-def capture_backends(page: Browser) -> bytes:
-    """Returns a PNG of the Backends page, down to the end of the service's table."""
-    page.driver.get(f"{page.url.rstrip('/')}/#/backends")
-    for text in ("draining", "down (2 of 2 observers)"):
-        page.wait_text("backend-status", text)
-    bottom = page.run_script("return document.getElementById('backend-status').getBoundingClientRect().bottom")
+def capture_overview(page: Browser) -> bytes:
+    """Returns a PNG of the overview, down to the end of the write rates."""
+    page.driver.get(page.url)
+    for element_id, text in (("datacenters", "1 draining"), ("tiles", "in the table"), ("latency-value", "ms")):
+        page.wait_text(element_id, text)
+    page.find("#failover-outcome.good")
+    page.find("#health.good")
+    bottom = page.run_script("return document.getElementById('tiles').getBoundingClientRect().bottom")
     page.run_cdp_command("Emulation.setDeviceMetricsOverride", **(VIEWPORT | {"height": round(bottom) + 12}))
     return page.driver.get_screenshot_as_png()
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="rocinante-screenshot-") as name, Site(Path(name)) as site:
-        dc1, dc2 = start_datacenters(site, Path(name), layout_class=TimeLapseLayout)
+        dc1, dc2 = start_datacenters(site, Path(name))
         dc1.wait_for_live_link()
         dc2.wait_for_live_link()
         page = start_browser(site, Path(name), dc1.layouts[0].url)
         backends = [site.enter_context(closing(EchoBackend(letter))) for letter in "abcd"]
-        backends.sort(key=lambda backend: backend.port)
-        users = Users([start_agent(site, "proxy1", dc1, backends), start_agent(site, "proxy2", dc2, backends)])
-        users.browse(25)
+        places = enumerate((dc1, dc1, dc2, dc2), 1)
+        agents = [start_agent(site, f"proxy{number}", datacenter, backends) for number, datacenter in places]
+        users = Users(agents + 2 * agents[:2])  # dc1 gets three quarters of them
         dc1.client.backends.set_state(backends[0].endpoint, BackendState.DRAINING, reason="release 42")
         users.browse(25)
-        backends[-1].close()
-        users.browse(12)
-        SCREENSHOT_PATH.write_bytes(capture_backends(page))
+        SCREENSHOT_PATH.write_bytes(capture_overview(page))
     print(f"{SCREENSHOT_PATH.relative_to(ROOT)}: {SCREENSHOT_PATH.stat().st_size // 1024} KiB")
 
 

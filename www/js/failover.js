@@ -1,0 +1,115 @@
+// The top of the overview: whether a failover would succeed, a picture of the datacenters, and the scenarios that are
+// not safe. It is hidden if there is no balancer, or if the user may not read the backends.
+import { get } from "./api.js";
+import { STATUS_PATH } from "./backend-dialog.js";
+import { showLines } from "./backend-row.js";
+import { createDatacenterCard } from "./datacenter-card.js";
+import { byId, h, setClass, setText } from "./dom.js";
+import { arrangeDatacenters, listLinkProblems, listRisks, OUTCOME_LEVELS } from "./failover-model.js";
+import { RiskTable } from "./failover-risks.js";
+import { formatEventTime } from "./format.js";
+import { KeyedList } from "./keyed-list.js";
+import { PollingView } from "./polling-view.js";
+
+const QUERY = "?skip_sessions=true&consistency=stale";
+const REFRESH_MS = 4000;
+/** An older response is outdated even if no request has failed, as after the tab was hidden. */
+const AGE_MAX_MS = 20_000;
+
+export class FailoverPanel extends PollingView {
+  constructor(store) {
+    super();
+    this.store = store;
+    /** The last responses as {failover, backendServices, at}, or null. */
+    this.data = null;
+    /** The error of the last request, or null. */
+    this.error = null;
+    /** Identifies the latest call of `load`, so that the response to an earlier one is ignored. */
+    this.loadCount = 0;
+    this.cards = new KeyedList(byId("datacenters"), { key: ({ name }) => name, create: createDatacenterCard });
+    this.risks = new RiskTable();
+    this.select = byId("failover-service");
+    this.options = new KeyedList(this.select, { key: ({ name }) => name, create: createOption });
+    this.select.addEventListener("change", () => this.update(store));
+  }
+
+  open() {
+    this.isOpen = true;
+    this.load();
+  }
+
+  async load() {
+    clearTimeout(this.timer);
+    const loadCount = ++this.loadCount;
+    const result = await fetchData().then((data) => ({ data, error: null }), (error) => (isUnavailable(error) ? { data: null, error } : { error }));
+    if (!this.isOpen || loadCount !== this.loadCount) return;
+    Object.assign(this, result);
+    if (!isUnavailable(this.error)) this.scheduleRefresh(REFRESH_MS);
+    this.store.notify();
+  }
+
+  /** Whether the cluster has balancers to show. If no request has succeeded, its agents are the evidence. */
+  get isShown() {
+    if (this.data) return this.data.failover.services.length > 0;
+    const { agents, groups } = this.store.fleet;
+    return Boolean(this.error) && !isUnavailable(this.error) && agents.length + groups.length > 0;
+  }
+
+  /** Why the picture may no longer be true, or "". */
+  get outdatedReason() {
+    const { status, isDisconnected } = this.store;
+    if (this.error) return this.error.message;
+    if (isDisconnected) return "This node is not responding";
+    if (!status?.leader) return "This node has no leader, so it receives no reports";
+    return performance.now() - this.data.at > AGE_MAX_MS ? "Waiting for this node's response" : "";
+  }
+
+  /** The outcome for the health summary: that of all services, "loading", or "" if the panel is hidden. */
+  get outcome() {
+    if (!this.data && !this.error) return "loading";
+    if (!this.isShown) return "";
+    return this.outdatedReason ? "unknown" : this.data.failover.outcome;
+  }
+
+  update({ status, links }) {
+    byId("failover").hidden = !this.isShown;
+    if (!this.isShown) return;
+    const { data, outcome, outdatedReason } = this;
+    const lastUpdate = data ? `The picture shows the state at ${formatEventTime(data.failover.now_ms, status.now_ms)}.` : "";
+    setText(byId("failover-outcome"), outdatedReason ? "outdated" : outcome);
+    setClass(byId("failover-outcome"), `role ${OUTCOME_LEVELS[outcome]}`);
+    setText(byId("failover-summary"), outdatedReason ? `${outdatedReason.replace(/\.$/, "")}. ${lastUpdate}` : data.failover.summary);
+    byId("failover-picture").hidden = !data;
+    byId("failover-picture").classList.toggle("outdated", Boolean(outdatedReason));
+    const inputs = [data, links, status.datacenter, this.select.value];
+    if (data && inputs.some((input, index) => input !== this.drawnInputs?.[index])) this.draw(data, status.datacenter, links);
+    this.drawnInputs = inputs;
+  }
+
+  draw({ failover, backendServices }, local, links) {
+    this.select.parentElement.hidden = failover.services.length < 2;
+    this.options.show([{ name: "" }, ...failover.services]);
+    const services = failover.services.filter(({ name }) => [name, ""].includes(this.select.value));
+    const datacenters = arrangeDatacenters(services, backendServices, local, links);
+    const loadMax = Math.max(1, ...datacenters.flatMap(({ hosts }) => hosts.map(({ load }) => load.total)));
+    setClass(byId("datacenters"), `datacenters${datacenters.length > 1 ? " linked" : ""}`);
+    byId("datacenters").style.setProperty("--remotes", datacenters.length - 1);
+    this.cards.show(datacenters.map((datacenter) => ({ ...datacenter, local, loadMax })), { isRefresh: true });
+    showLines(byId("failover-links"), listLinkProblems(services));
+    this.risks.show(listRisks(services));
+  }
+}
+
+/** Whether the user may not read the backends, or the node's version has no failover status. */
+const isUnavailable = (error) => [403, 404].includes(error?.status);
+
+async function fetchData() {
+  const failover = await get(`/v1/failover/status${QUERY}`);
+  const backendServices = failover.services.length ? (await get(STATUS_PATH + QUERY)).services : [];
+  return { failover, backendServices, at: performance.now() };
+}
+
+function createOption({ name }) {
+  const root = h("option", { value: name });
+  return { root, update: ({ outcome }) => setText(root, name ? `${name}: ${outcome}` : "All services") };
+}
