@@ -31,7 +31,7 @@ export const SAMPLE_GAP_MAX_MS = 7000;
  * A node stores a step of its history with its first sample after that step, which can be up to two steps later. Until
  * then, the step continues the previous rate.
  */
-const UNSTORED_STEPS = 3;
+export const UNSTORED_STEPS = 3;
 
 /** Samples of per-second rates as {at, entries, flows, keys}, oldest first. Unknown rates are null. */
 class RateSamples {

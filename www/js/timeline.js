@@ -4,6 +4,7 @@
 import { get } from "./api.js";
 import { createAreaChart } from "./area-chart.js";
 import { timeTicks } from "./chart.js";
+import { UNSTORED_STEPS } from "./cluster-store.js";
 import { byId, h, setClass, setText } from "./dom.js";
 import { formatDuration, formatLag, formatMinute, formatPercent } from "./format.js";
 import { findClusterStart, formatTimeRange, historyUrl } from "./incidents.js";
@@ -15,8 +16,6 @@ const SPAN_MIN_MS = 10_000;
 /** The shortest time range that the history API accepts. */
 const HISTORY_MIN_S = 60;
 const REFRESH_MIN_MS = 2000;
-/** Number of most recent points that the nodes may not have reported yet. */
-const PENDING_POINTS = 2;
 const LEVELS = ["info", "good", "unknown", "warn", "bad"];
 const maxLevel = (a, b) => (LEVELS.indexOf(a) > LEVELS.indexOf(b) ? a : b);
 
@@ -122,7 +121,10 @@ export class Timeline {
     const ratio = latest / median;
     byId("latency-row").hidden = !samples.length;
     if (!samples.length) return;
-    this.latencyChart.draw(values.map((value, index) => ({ x: 1 - (now - startMs - (index + 0.5) * step) / this.spanMs, value })), Math.max(10, ...samples));
+    const points = values.map((value, index) => ({ x: Math.min(1, 1 - (now - startMs - (index + 0.5) * step) / this.spanMs), value }));
+    const unstored = count - 1 - values.findLastIndex((value) => value !== null);
+    if (unstored <= UNSTORED_STEPS) points.splice(count - unstored, unstored, { x: 1, value: latest });
+    this.latencyChart.draw(points, Math.max(10, ...samples));
     setText(byId("latency-value"), `${latest < 10 ? `${latest.toFixed(1)} ms` : formatDuration(latest)}${ratio >= 3 ? `, ×${Math.round(ratio)}` : ""}`);
     setClass(byId("latency-value"), `band-value${ratio >= 3 && latest > 50 ? " degraded" : ""}`);
     const ticks = timeTicks(now - this.spanMs, now).filter((timeMs) => now - timeMs < 0.94 * this.spanMs && now - timeMs > 0.06 * this.spanMs);
@@ -140,7 +142,7 @@ export class Timeline {
 function findGaps({ nodes, count, first_ms: startMs, step_ms: step }) {
   const gapsWhere = (isUnknown) => {
     const gaps = [];
-    for (let index = 0; index < count - PENDING_POINTS; index += 1) {
+    for (let index = 0; index < count - UNSTORED_STEPS; index += 1) {
       if (!isUnknown(index)) continue;
       if (gaps.at(-1)?.[1] === startMs + index * step) gaps.at(-1)[1] += step;
       else gaps.push([index ? startMs + index * step : null, startMs + (index + 1) * step]);

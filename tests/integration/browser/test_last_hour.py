@@ -109,3 +109,17 @@ def test_node_timeline_is_colored_only_while_incident_is_active(
     minutes = """return [...document.querySelectorAll('#timeline-bands i:not(.unknown)')].map((i) =>
         [i.offsetLeft, i.offsetWidth].map((pixels) => Math.round(60 * pixels / i.parentNode.offsetWidth)))"""
     assert page.run_script(minutes) == [[6, 3], [18, 3], [60, 0]]
+
+
+def test_latency_curve_reaches_the_present_unless_writes_have_stopped(page: DemoPage) -> None:
+    page.open()
+    script = """
+        const url = new URL("timeline.js", document.querySelector("script[type=module]").src);
+        return import(url).then(({ Timeline }) => [0, 3, 4].map((missing) => {
+            const timeline = Object.assign(new Timeline(), { spanMs: 60000 });
+            const figures = { commit_ms: [...Array(12 - missing).fill(5), ...Array(missing).fill(null)] };
+            timeline.draw({ nodes: [{ figures }], first_ms: 0, step_ms: 5000, count: 12, now_ms: 59000 });
+            return /^M[^M]*L1000.0 [^L]*$/.test(timeline.latencyChart.svg.querySelector(".line").getAttribute("d"));
+        }));
+    """
+    assert page.run_script(script) == [True, True, False]
