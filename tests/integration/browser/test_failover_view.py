@@ -14,12 +14,12 @@ from selenium.webdriver.support.select import Select
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.server.interfaces import LinkState
+from tests.integration.browser.accessibility import FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS
 from tests.integration.browser.demo_node import XSS_PAYLOAD, DemoNode, report_agents
 from tests.integration.browser.pages import DemoPage, serve_page
 from tests.integration.browser.sample_backends import list_healthy, put_service
 from tests.integration.browser.sample_failover import make_error, make_gateway, make_service, make_status, supply_status
 from tests.integration.browser.sample_links import DC2_LINK
-from tests.integration.browser.test_page import FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS
 from tests.integration.dev.dev_run import TIMEOUT_S, DevRun
 from tests.support.browser import Browser
 from tests.support.polling import wait_until
