@@ -79,7 +79,7 @@ def test_healthy_deployment_shows_traffic_until_a_request_fails(page: DemoPage) 
         assert page.count("#failover-risks[hidden]") == 1
         page.wait_until(lambda: page.run_script(COUNT_GREEN, "#failover *"), "green marks")
 
-        page.run_script("window.failover = arguments[0]", make_error(500, "Internal error"))
+        reload_status(page, make_error(500, "Internal error"))
         page.wait_text("failover-summary", "Internal error. The picture shows the state at")
         wait_texts(page, "#failover-outcome", "outdated")
         page.wait_text("health-text", "It is unknown whether a failover would succeed")
@@ -140,16 +140,15 @@ def test_large_partitioned_deployment_is_compact_and_accessible(page: DemoPage) 
         page.wait_until(lambda: page.count(".local .hosts li") == 68, "all balancers of dc1")
 
 
-def test_picture_is_hidden_without_balancers_permission_or_route(page: DemoPage) -> None:
+def test_picture_is_hidden_without_permission_but_not_after_an_error(page: DemoPage) -> None:
     report_agents(page.node)
     with supply_status(page, make_error(500, "Internal error")):
         page.open()
         page.wait_text("failover", "Internal error")
-        for body in (make_error(403, "Permission denied"), make_error(404, "No such route")):
-            reload_status(page, HEALTHY)
-            page.find("#view-overview:not([hidden]) #failover:not([hidden]) .hosts")
-            reload_status(page, body)
-            page.find("#view-overview:not([hidden]) #failover[hidden]")
+        reload_status(page, HEALTHY)
+        page.find("#view-overview:not([hidden]) #failover:not([hidden]) .hosts")
+        reload_status(page, make_error(403, "Permission denied"))
+        page.find("#view-overview:not([hidden]) #failover[hidden]")
 
 
 def test_cluster_without_balancers_is_healthy_and_polled_only_on_overview(page: DemoPage) -> None:
@@ -157,15 +156,23 @@ def test_cluster_without_balancers_is_healthy_and_polled_only_on_overview(page: 
     page.find("#health.good")
     assert page.count("#failover[hidden]") == 1
     assert page.console_errors() == []
-    page.open("limits")
-    page.find("#view-overview[hidden]")
     page.run_script("""
-        const send = fetch;
+        const send = fetch, schedule = setTimeout;
         window.paths = [];
         window.fetch = (path, options) => paths.push(path) && send(path, options);
+        window.setTimeout = (callback) => schedule(callback, 50);
     """)
-    page.wait_until(lambda: page.run_script("return paths").count("/v1/status") >= 4, "more than one refresh interval")
-    assert [path for path in page.run_script("return paths") if "failover" in path] == []
+
+    def count_requests(name: str) -> int:
+        return sum(name in path for path in page.run_script("return paths"))
+
+    reload_status(page, {})
+    page.wait_until(lambda: count_requests("failover") >= 3, "repeated requests for the failover status")
+    page.open("limits")
+    page.find("#view-overview[hidden]")
+    page.run_script("paths.length = 0")
+    page.wait_until(lambda: count_requests("limits") >= 3, "repeated requests of the other view")
+    assert count_requests("failover") == 0
 
 
 def wait_outcome(endpoint: str, outcome: str, balancers_min: int) -> None:

@@ -64,6 +64,7 @@ def test_views_degrade_gracefully_on_older_releases(
             page.driver.get(f"{page.url}/#/{view}")
             page.wait_text(element_id, text)
             page.wait_text("health", health_summary)
+            assert page.count("#failover[hidden]") == 1
         assert page.console_errors("404") == []
         chromium.get("about:blank")
 
