@@ -312,6 +312,7 @@ class Invariants:
         ]
         if not able:
             return
+        has_better = any(self._gateways[item].synced_at >= item.booted_at for item in able)
         self._scheduler.count("routes checked")
         for packets, gateway in (
             ("requests", flow.find_request_gateway()),
@@ -323,7 +324,7 @@ class Invariants:
                 continue
             elif self._gateways[gateway].absent.since <= now - ABSENCE_S:
                 problem = f"go to {gateway}, which has no agent"
-            elif self._gateways[gateway].synced_at < gateway.booted_at:
+            elif has_better and self._gateways[gateway].synced_at < gateway.booted_at:
                 problem = f"go to {gateway}, which has not reached its cluster since it booted"
             else:
                 continue
