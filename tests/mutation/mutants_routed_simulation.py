@@ -257,4 +257,11 @@ ROUTED_SIMULATION: Final = (
         " and False:",
         "client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry",
     ),
+    _mutant(
+        "the kernel ignores the resets for keepalives after retransmissions",
+        "conntrack/verification",
+        "self._forget_acks(entries)",
+        "pass",
+        "verification_closes_an_entry_that_has_had_retransmissions",
+    ),
 )

@@ -124,7 +124,7 @@ class Gateway:
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
         self._withheld_flows = WithheldFlows(local_flows, remote_flows)
-        self._verifier = ConnectionVerifier(local_flows, remote_flows)
+        self._verifier = ConnectionVerifier(local_flows, remote_flows, self._ctnetlink.forget_acks)
         self._auditor = FlowAuditor(self._local_flows)
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())

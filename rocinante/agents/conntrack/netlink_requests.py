@@ -37,6 +37,8 @@ _LIBERAL: Final = 0x0A
 _CLOSE_INIT: Final = 0x04
 """IP_CT_TCP_FLAG_CLOSE_INIT. With this flag, a SYN that reuses the tuple of a closed connection starts a new
 connection. Without it, the kernel would keep using the old entry and its sequence number adjustments."""
+_MAXACK_SET: Final = 0x20
+"""IP_CT_TCP_FLAG_MAXACK_SET. With this flag, a reset closes an entry only if it matches the last acknowledgment."""
 _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
 """Maps an address length in bytes to AF_INET or AF_INET6."""
@@ -167,6 +169,7 @@ class _EntryRequestEncoder:
 SET_TIMEOUT: Final = _EntryRequestEncoder(CT_NEW, _TIMEOUT)
 SET_LIBERAL: Final = _EntryRequestEncoder(CT_NEW, (4, [(1, _build_tcp_flags_spec(_LIBERAL))]))
 """Request that disables window checks for a TCP entry and changes nothing else."""
+FORGET_ACKS: Final = _EntryRequestEncoder(CT_NEW, (4, [(1, [(kind, bytes((0, _MAXACK_SET))) for kind in (4, 5)])]))
 DELETE, DELETE_BY_REPLY = _EntryRequestEncoder(CT_DELETE), _EntryRequestEncoder(CT_DELETE, reply=True)
 FIND, FIND_BY_REPLY = _EntryRequestEncoder(CT_GET), _EntryRequestEncoder(CT_GET, reply=True)
 _SET_STATUS: Final = _EntryRequestEncoder(CT_NEW, _STATUS)

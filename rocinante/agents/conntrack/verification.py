@@ -1,4 +1,4 @@
-"""Decides which TCP connections get keepalives. Performs no I/O, and takes the time as an argument.
+"""Decides which TCP connections get keepalives. Performs no I/O of its own, and takes the time as an argument.
 
 The close of a connection can be lost in many ways, and its entries would then stay for days. Only its ends know the
 truth, so a gateway does not infer the cause. A connection is *in doubt* in two cases:
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Final
 
@@ -27,10 +28,19 @@ from rocinante.flows import TcpState
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
 _ESTABLISHED: Final = int(TcpState.ESTABLISHED)
+_STRICT_ATTEMPTS: Final = 2
+"""The reset for a keepalive has the wrong sequence number, so the kernel only shortens the entry's timeout. That can
+leave five minutes, which a routed gateway extends. The later attempts therefore let such a reset close the entry."""
 
 
 class ConnectionVerifier:
-    def __init__(self, local_flows: LocalFlows, remote_flows: RemoteFlows) -> None:
+    def __init__(
+        self,
+        local_flows: LocalFlows,
+        remote_flows: RemoteFlows,
+        forget_acks: Callable[[Sequence[ConntrackEntry]], None],
+    ) -> None:
+        self._forget_acks = forget_acks
         self._local_flows = local_flows
         self._remote_flows = remote_flows
         self._queues: list[deque[tuple[float, list[bytes]]]] = [deque() for _ in constants.KEEPALIVE_PAUSES_S]
@@ -64,6 +74,8 @@ class ConnectionVerifier:
             self._schedule(remaining, attempt + 1, now_s)
             if entries:
                 keepalives_left -= len(entries)
+                if attempt >= _STRICT_ATTEMPTS:
+                    self._forget_acks(entries)
                 self._local_flows.balancer.verify_connections(entries, attempt)
 
     def _take_doubts(self, now_s: float) -> None:

@@ -327,6 +327,19 @@ def test_client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry() -> Non
         assert flow.state is FlowState.RESET
 
 
+def test_verification_closes_an_entry_that_has_had_retransmissions() -> None:
+    with start(TCP, layouts=(Layout.SINGLE,)) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.POWER, flow.mapping.server):
+            flow.send_request()
+            world.run_for(16)
+            flow.client.reset = flow.drops_probes = True  # the client gives up without a packet
+        with fault(world, Fault.AGENT_KILLED, *world.gateways):
+            assert list_holders(world, flow)
+        world.run_for(sum(KEEPALIVE_PAUSES_S[:3]) + 5)
+        assert not list_holders(world, flow)
+
+
 def test_connection_ends_although_its_record_was_rewritten_during_a_link_outage() -> None:
     with start(TCP, layouts=TWO_GATEWAYS, kernel_settings=KernelSettings(liberal=True, events=1, acct=True)) as world:
         (flow,) = open_flows(world, 1)

@@ -22,7 +22,7 @@ class Host(NoBalancer):
         self.gateway, self.other = FakeGateway(), FakeGateway()
         self.flows = self.gateway.local_flows
         self.flows.balancer = self
-        self.verifier = ConnectionVerifier(self.flows, self.gateway.remote_flows)
+        self.verifier = ConnectionVerifier(self.flows, self.gateway.remote_flows, lambda _entries: None)
         self.other.replicate_to(self.gateway, entry())
         self.key = self.gateway.install_remote_flow()
         self.now_s = 0
