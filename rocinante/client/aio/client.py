@@ -454,6 +454,7 @@ class BackendTracker(AsyncContextWrapper):
     get_plan = wrap_nonblocking(tracker.BackendTracker.get_plan)
     gets_new_sessions = wrap_nonblocking(tracker.BackendTracker.gets_new_sessions)
     keeps_sessions = wrap_nonblocking(tracker.BackendTracker.keeps_sessions)
+    set_session_count = wrap_nonblocking(tracker.BackendTracker.set_session_count)
     connection = wrap_nonblocking(tracker.BackendTracker.connection)
     set_backends = wrap_nonblocking(tracker.BackendTracker.set_backends)
     wait = wrap_blocking(tracker.BackendTracker.wait)

@@ -60,6 +60,7 @@ class BackendTracker(ClosingContext):
         self._pid = os.getpid()
         self._lock = threading.RLock()
         self._counts = ConnectionCounts()
+        self._sessions: int | None = None
         self._report = PlanReport()
         self._loaded: Future[None] = Future()
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
@@ -89,7 +90,7 @@ class BackendTracker(ClosingContext):
                     view.intents_digest,
                     disruptions=view.disruptions,
                     counts_connections=self._counts_connections,
-                    readiness=describe_proxy(),
+                    readiness=describe_proxy()._replace(sessions=self._sessions),
                 )
                 if not self._loaded.done():
                     self._loaded.set_result(None)
@@ -125,6 +126,15 @@ class BackendTracker(ClosingContext):
         with self._lock:
             self._backends = dict.fromkeys(map(_format_backend, backends))
             self._plan = plan_from_view(self._view, self._backends)
+            self._apply_view()
+
+    def set_session_count(self, count: int) -> None:
+        """Sets the number of sessions that this balancer serves, which `rocinante failover status` and the web UI show
+        after its next report. Raises InvalidArgument."""
+        if not isinstance(count, int) or not 0 <= count < 1 << 64:
+            raise InvalidArgument("count", "must be a number of sessions")
+        with self._lock:
+            self._sessions = count
             self._apply_view()
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -66,6 +66,7 @@ class SampleBalancer:
             for visitor in self._visitors
             if (backend := self._find_backend(visitor.session, available)) is not None
         ]
+        self._tracker.set_session_count(len(records))
         if records:
             self._client.flows.put(records)
 

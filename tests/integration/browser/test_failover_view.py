@@ -199,6 +199,7 @@ def test_development_cluster_shows_its_balancers_and_a_partition(chromium, tmp_p
         wait_texts(page, ".local .hosts strong", "sample1", "sample2")
         wait_texts(page, ".site:not(.local) .hosts strong", "sample3", "sample4")
         wait_texts(page, ".site-backends h4", "3 backends", "3 backends")
+        page.wait_text("datacenters", "sessions (")
 
         dev.send_command("x dc2")
         wait_outcome(endpoint, "unknown", 2)
