@@ -138,7 +138,7 @@ _DATA_PLANE: Final = _define(
     (
         "the table does not learn of ending servers",
         _PLANE,
-        "self._link.ending = ending",
+        "self.link.ending = ending",
         "pass",
         "ending_servers_reach_the_table_and_their_connections_count_as_cut",
     ),
@@ -180,7 +180,7 @@ _DATA_PLANE: Final = _define(
     (
         "unshared templates count as none",
         _PLANE,
-        "if not self._link.has_shared_templates:",
+        "if not self.link.has_shared_templates:",
         "if False:",
         "count_is_unknown_while_cluster_lacks_templates",
     ),
