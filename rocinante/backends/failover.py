@@ -80,6 +80,9 @@ def summarize(services: Sequence[ServiceFailover], without: Collection[str] = ()
         subject = ",".join(without) or "every balancer"
         return f"{subject} can be taken over" if scenarios else "no balancer reports on a service"
     name, worst = next(pair for pair in scenarios if pair[1].outcome is outcome)
+    if outcome is FailoverOutcome.UNKNOWN:  # the causes apply to every loss
+        others = sum(service.outcome is not FailoverOutcome.SAFE for service in services) - 1
+        return f"unknown for {name}{f' and {others} more' * (others > 0)}: {worst.result}"
     others = sum(item.outcome is not FailoverOutcome.SAFE for _, item in scenarios) - 1
     return f"{name} is {outcome} if {worst.place} fails: {worst.result}" + (f" (and {others} more)" if others else "")
 

@@ -20,6 +20,7 @@ from typing import Any, Final
 import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
+from tests.e2e.layer4.echo import EchoServer, describe_services
 from tests.e2e.layer4.sites import (
     DOCS,
     SERVICE,
@@ -34,6 +35,7 @@ from tests.e2e.layer4.sites import (
 from tests.support.delayed_link import DelayedLink
 
 CLIENT_PREFIX: Final = "10.100.0."
+SOURCES: Final = [f"{CLIENT_PREFIX}{number}" for number in range(20, 44)]
 GATEWAYS: Final = ((1, 1), (1, 2), (2, 1))
 """The site of each gateway, and its number there."""
 GATEWAY_NUMBERS: Final = range(1, 6)
@@ -75,6 +77,16 @@ def read_site_settings() -> dict[str, Any]:
     """Returns the settings that the manual adds to a service if there are two datacenters."""
     (service,) = yaml.safe_load(read_example("/etc/rocinante/services.yaml in dc2"))["services"].values()
     return {name: value for name, value in service.items() if name not in ("protocol", "listen", "backends")}
+
+
+def describe_echo(site: int) -> dict[str, Any]:
+    return describe_services([f"10.{site}.0.21", f"10.{site}.0.22"], **read_site_settings())
+
+
+def start_echo_servers(lab: RoutedLab) -> dict[str, EchoServer]:
+    lab.add_backends()
+    hosts = {address: host for name, host in lab.backends.items() for address in (name, to_ipv6(name))}
+    return {address: lab.enter_context(closing(EchoServer(host, address))) for address, host in hosts.items()}
 
 
 class RoutedLab(SiteLab):

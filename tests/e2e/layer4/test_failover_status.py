@@ -12,9 +12,8 @@ from contextlib import closing
 import pytest
 
 from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, assert_all_work, open_flows
-from tests.e2e.layer4.routed_lab import RoutedLab
+from tests.e2e.layer4.routed_lab import SOURCES, RoutedLab, describe_echo, start_echo_servers
 from tests.e2e.layer4.sites import SERVICE, TIMEOUT_S, read_example
-from tests.e2e.layer4.test_routed_sites import SOURCES, describe_echo, start_echo_servers
 from tests.support.polling import wait_until
 from tests.support.tools import requires
 

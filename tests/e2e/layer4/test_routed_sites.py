@@ -11,13 +11,20 @@ import yaml
 
 from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, EchoServer, assert_all_work, describe_services, open_flows
 from tests.e2e.layer4.lab import KINDS, SERVICES_PATH, Backend, Clients
-from tests.e2e.layer4.routed_lab import CLIENT_PREFIX, RoutedLab, read_site_settings, to_ipv6
+from tests.e2e.layer4.routed_lab import (
+    CLIENT_PREFIX,
+    SOURCES,
+    RoutedLab,
+    describe_echo,
+    read_site_settings,
+    start_echo_servers,
+    to_ipv6,
+)
 from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, drop_packets, pass_packets, read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", "bird", "curl", "conntrack")]
 
-SOURCES = [f"{CLIENT_PREFIX}{number}" for number in range(20, 44)]
 RESET_DELAY_S_MAX = 5
 SIP_PORT = 5060
 
@@ -27,16 +34,6 @@ def describe_example(site):
     services = yaml.safe_load(read_example(SERVICES_PATH).replace("198.51.100.", f"10.{site}.0."))["services"]
     services |= describe_services([f"10.{site}.0.22"])
     return {name: service | read_site_settings() for name, service in services.items()}
-
-
-def describe_echo(site):
-    return describe_services([f"10.{site}.0.21", f"10.{site}.0.22"], **read_site_settings())
-
-
-def start_echo_servers(lab):
-    lab.add_backends()
-    hosts = {address: host for name, host in lab.backends.items() for address in (name, to_ipv6(name))}
-    return {address: lab.enter_context(closing(EchoServer(host, address))) for address, host in hosts.items()}
 
 
 @requires("mosquitto", "turnserver")

@@ -143,6 +143,7 @@ def test_silent_balancer_stays_listed_until_it_is_forgotten(sites):
     sites.report_gateway(3)
     assert sites.list_states() == ["active", "silent", "active"]
     assert sites.find("lb1").result == "lb2 in dc1: its agent has been silent for 30 s"
+    assert sites.check().summary == "unknown for web: lb2 in dc1: its agent has been silent for 30 s"
     sites.forget("lb2")
     assert sites.find("lb1").taken_over_by == ("lb3",)
     assert sites.check().outcome is SAFE

@@ -124,6 +124,13 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
     affinity.get_or_assign(session_flow("web", "bob"), lambda: addresses[0])
     wait_until(lambda: [item.balancers for item in operator.backends.list("web")] == [3])
 
+    def list_balancers():
+        (service,) = operator.backends.check_failover("web").services
+        return {(item.kind, item.state) for item in service.balancers}
+
+    expected = {(kind, "active") for kind in ("HAProxy", "proxy", "Python balancer")}
+    wait_until(lambda: list_balancers() == expected, lambda: str(list_balancers()), poll_s=0.2)
+
     pipeline = connect("pipeline")
     script = re.sub(r"in 10\.0\.0\.5:8000 .*;", f"in {addresses[0]};", load_recipe("deploy.sh"))
     script = 'restart_app() { echo "restarted $1"; }\n' + re.sub(r"--wait \w+", "--wait 2m", script)

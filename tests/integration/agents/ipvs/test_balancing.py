@@ -118,8 +118,14 @@ def test_director_confirms_counts_and_ends_connections(cli: RunCli, tmp_path: Pa
             found = [backend for service in client.backends.list("", drained) for backend in service.backends]
             return any(all(getattr(item, name) == value for name, value in expected.items()) for item in found)
 
+        def list_balancers() -> list[tuple[object, ...]]:
+            balancers = (item for service in client.backends.check_failover().services for item in service.balancers)
+            return [(item.kind, item.state, item.connections) for item in balancers]
+
         wait_until(lambda: "tcp 127.0.0.1:80 of app is missing" in str(read_status(kernel.ipvs)), describe)
+        wait_until(lambda: list_balancers() == [("director", "degraded", None)], describe)
         run_keepalived_until(lambda: has_status(gets_new_sessions=True))
+        run_keepalived_until(lambda: list_balancers() == [("director", "active", 2)])
         endpoints = {"virtual": "127.0.0.1", "server": "127.0.0.1", "server_port": ports[0]}
         kernel.open_connections(opened := connection(**endpoints), template(**endpoints))
 

@@ -10,7 +10,7 @@ from tests.sim.conntrack.kernel.packet import TCP, UDP
 
 from .failover import STOPPABLE_S
 from .plan import Layout
-from .test_scenarios import BUSY_S, TWO_GATEWAYS, list_broken, open_flows, start
+from .scripted import BUSY_S, TWO_GATEWAYS, list_broken, open_flows, start
 from .world import Fault
 
 pytestmark = pytest.mark.slow

@@ -15,43 +15,14 @@ from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP
 from tests.sim.conntrack.kernel.table import KernelSettings
-from tests.sim.scheduler import Scheduler, activate_scheduler
 
 from .invariants import ABSENCE_S, COPY_S, CUT_S, RESTORE_S, SCAN_S, SERVICE_S
-from .plan import Layout, Plan
-from .scenario import WARMUP_S
+from .plan import Layout
+from .scripted import BUSY_S, IDLE_S, TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import Flow, FlowState
-from .world import Fault, World, open_world
+from .world import Fault, World
 
 pytestmark = pytest.mark.slow
-
-BUSY_S, IDLE_S = 3.0, 1000.0
-TWO_GATEWAYS = Layout.SINGLE, Layout.SINGLE
-
-
-@contextmanager
-def start(*protocols: int, **settings) -> Iterator[World]:
-    scheduler = Scheduler(1)
-    with activate_scheduler(scheduler), open_world(scheduler, Plan(protocols=protocols, **settings)) as world:
-        world.run_for(WARMUP_S)
-        yield world
-
-
-def open_flows(world: World, count: int, interval_s: float = IDLE_S) -> list[Flow]:
-    flows = [world.traffic.open_flow(protocol, interval_s) for protocol in world.plan.protocols for _ in range(count)]
-    world.run_for(COPY_S + 1)
-    return flows
-
-
-def list_broken(world: World, flows: list[Flow]) -> list[Flow]:
-    """Returns the flows whose next request gets no response from the same backend."""
-    started_at, mappings = world.scheduler.now, [flow.mapping for flow in flows]
-    for flow in flows:
-        flow.send_request()
-    world.run_for(0.5)
-    return [
-        flow for flow, old in zip(flows, mappings, strict=True) if flow.answered_at < started_at or flow.mapping != old
-    ]
 
 
 def list_holders(world: World, flow: Flow) -> list[object]:
