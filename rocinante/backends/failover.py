@@ -57,7 +57,7 @@ def assess_service(facts: ServiceFacts, without: Collection[str] = ()) -> Servic
     scenarios = []
     for loss in losses:
         if loss.datacenters not in fleets:
-            fleets[loss.datacenters] = _Fleet(facts, loss.datacenters)
+            fleets[loss.datacenters] = _Fleet(facts, loss.datacenters, is_planned=bool(without))
         scenarios.append(fleets[loss.datacenters].assess(loss))
     return ServiceFailover(
         facts.name,
@@ -132,15 +132,18 @@ class _Findings:
 
 
 class _Fleet:
-    """The balancers of a service, indexed for the losses that include the backends of `lost_datacenters`."""
+    """The balancers of a service, indexed for the losses that include the backends of `lost_datacenters`. If the loss
+    `is_planned`, their connections continue until those backends are drained."""
 
-    def __init__(self, facts: ServiceFacts, lost_datacenters: Set[str]) -> None:
+    def __init__(self, facts: ServiceFacts, lost_datacenters: Set[str], *, is_planned: bool) -> None:
+        self._is_planned = is_planned
         self._facts = facts
         self._lost_backends = {
             item.address: item
             for item in facts.backends
             if item.datacenters and set(item.datacenters) <= lost_datacenters
         }
+        self._ending = set() if is_planned else self._lost_backends.keys()
         self._usable = {item.address for item in facts.backends if item.is_usable} - self._lost_backends.keys()
         self._unknown = [member for member in facts.members if not member.status.state.is_known]
         self._flows = Counter[str]()
@@ -191,7 +194,7 @@ class _Fleet:
             for item in members
         )
         counts = self._count(loss.members, outcome)
-        result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or _describe_success(loss.members, counts)
+        result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or self._describe_success(loss.members, counts)
         successors = sum(len(site.ready) for site in sites) - lost_ready
         return FailoverScenario(
             loss.place, loss.datacenter, bool(loss.datacenters), outcome, result, names, successors, *counts
@@ -226,7 +229,7 @@ class _Fleet:
             address
             for member in members
             for address, entry in member.entries.items()
-            if entry.vote < Vote.FAILING and address not in self._lost_backends
+            if entry.vote < Vote.FAILING and address not in self._ending
             if (entry.flows if member.keeps_connections else not entry.is_guest)
         )
 
@@ -246,16 +249,36 @@ class _Fleet:
                 if member.status.connections != 0:
                     carried.update({address: entry.carried_flows for address, entry in member.entries.items()})
             # Two gateways carry a connection if each sees one direction.
-            counts = [
-                min(count, self._flows[name]) for name, count in carried.items() if name not in self._lost_backends
-            ]
+            counts = [min(count, self._flows[name]) for name, count in carried.items() if name not in self._ending]
             affected = None if any(item.status.connections is None for item in members) else sum(counts)
             doomed: int | None = sum(self._flows[address] for address in self._lost_backends)
         else:
             doomed = _add_known(item.sessions for item in self._lost_backends.values())
             total = _add_known(item.status.sessions for item in members)
-            affected = None if total is None or doomed is None else max(total - doomed, 0)
+            ending = 0 if self._is_planned else doomed
+            affected = None if total is None or ending is None else max(total - ending, 0)
         return (affected, 0, doomed) if outcome is FailoverOutcome.SAFE else (0, affected, doomed)
+
+    def _describe_success(self, members: Sequence[Member], counts: tuple[int | None, int | None, int | None]) -> str:
+        kept, _, doomed = counts
+        if all(item.keeps_connections for item in members):
+            noun, verbs = "connection", ("continues", "continue")
+        else:
+            noun, verbs = "session", ("keeps its backend", "keep their backends")
+        if kept is None:
+            text = f"its {noun}s {verbs[1]}"
+        elif kept > 1:
+            text = f"{'' if doomed and not self._is_planned else 'all '}{kept:,} {noun}s {verbs[1]}"
+        else:
+            text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
+        if not doomed:
+            return text
+        number = f"{doomed:,} {noun}{'s' * (doomed > 1)}"
+        return (
+            f"{text}; its backends still have {number}"
+            if self._is_planned
+            else f"{text}; {number} would end with its backends"
+        )
 
 
 def _take(lists: Iterable[Iterable[Member]], lost: Set[Member], limit: int = _CAUSES_MAX) -> list[Member]:
@@ -269,18 +292,3 @@ def _add_known(counts: Iterable[int | None]) -> int | None:
 
 def _name_users(member: Member) -> str:
     return "connections" if member.keeps_connections else "sessions"
-
-
-def _describe_success(members: Sequence[Member], counts: tuple[int | None, int | None, int | None]) -> str:
-    kept, _, doomed = counts
-    if all(item.keeps_connections for item in members):
-        noun, verbs = "connection", ("continues", "continue")
-    else:
-        noun, verbs = "session", ("keeps its backend", "keep their backends")
-    if kept is None:
-        text = f"its {noun}s {verbs[1]}"
-    elif kept > 1:
-        text = f"{'' if doomed else 'all '}{kept:,} {noun}s {verbs[1]}"
-    else:
-        text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
-    return text + (f"; {doomed:,} {noun}{'s' * (doomed > 1)} would end with its backends" if doomed else "")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any, Final
 
 from rocinante.backends import records
 from rocinante.backends.evidence import format_age
@@ -16,6 +18,11 @@ from rocinante.formats.failover import BalancerState, BalancerStatus
 
 _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
 _KINDS: Final = _KERNEL_KINDS | {records.AFFINITY_AGENT: "proxy", records.HAPROXY_AGENT: "HAProxy"}
+_LACKS_SERVICE: Final[Mapping[str, Any]] = {
+    "state": BalancerState.DEGRADED,
+    "reason": "it attracts the service's address, but its file lacks the service",
+    "connections": 0,
+}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -29,6 +36,7 @@ class Member:
     is_replicated: bool = False
     has_failover: bool = False
     keeps_connections: bool = False
+    listen_hosts: int = 0
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
@@ -56,6 +64,27 @@ def describe_stranger(agent: AgentView, datacenter: str) -> Member:
     """Describes a balancer that the nodes know only through the registry of agents."""
     reason = agent.problem or f"its agent (version {agent.version}) writes no report"
     return Member(BalancerStatus(agent.host, datacenter, "proxy", BalancerState.UNKNOWN, reason), (), {})
+
+
+def add_hosts_without_service(services: Sequence[Sequence[Member]], others: Iterable[Member]) -> list[list[Member]]:
+    """Adds to the members of each service the hosts that attract its address for another one, and would drop its
+    clients."""
+    attracting: dict[tuple[str, int], dict[tuple[str, str], BalancerStatus]] = defaultdict(dict)
+    for item in chain(*services, others):
+        if item.listen_hosts and (item.status.state.is_ready or item.status.state is BalancerState.DEGRADED):
+            attracting[item.status.kind, item.listen_hosts][item.status.host, item.status.datacenter] = item.status
+    results = []
+    for members in services:
+        present = {(item.status.host, item.status.datacenter) for item in members}
+        examples = {(item.status.kind, item.listen_hosts): item for item in members}
+        lacking = (
+            replace(example, status=replace(status, **_LACKS_SERVICE), entries={}, is_replicated=True)
+            for address, example in examples.items()
+            for host, status in attracting.get(address, {}).items()
+            if host not in present
+        )
+        results.append([*members, *lacking])
+    return results
 
 
 def _find_state(balancer: Balancer, static_addresses: set[str], now_ms: int) -> tuple[BalancerState, str]:
@@ -95,4 +124,5 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
         readiness.is_replicated,
         report.has_failover,
         is_kernel,
+        readiness.listen_hosts,
     )

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
 from rocinante.backends.evidence import NodeKnowledge, ServiceEvidence
 from rocinante.backends.failover import ServiceFacts, assess_service, find_worst, summarize
-from rocinante.backends.failover_members import describe_stranger, list_members
+from rocinante.backends.failover_members import add_hosts_without_service, describe_stranger, list_members
 from rocinante.backends.index import Balancer, ServiceIndex
 from rocinante.backends.status import describe_backends
 from rocinante.errors import NotFound
@@ -47,13 +47,19 @@ def _find_lagging_links(service: ServiceIndex, balancers: Iterable[Balancer], no
     for link in node.links:
         is_behind = link.out_state is not LinkState.LIVE or link.out_lag_ms > BACKEND_LINK_LAG_MS_MAX
         if is_behind and link.via == link.datacenter and service.has_run_in(link.datacenter):
-            problems[link.datacenter] = f"datacenter {link.datacenter}: its link from {node.datacenter} is down or lags"
+            cause = "lags" if link.out_state is LinkState.LIVE else f"is {link.out_state}"
+            problems[link.datacenter] = f"datacenter {link.datacenter}: its link from {node.datacenter} {cause}"
     return problems
 
 
-def check_failover(services: Sequence[ServiceFacts], without: Collection[str], now_ms: int) -> FailoverStatus:
-    """Omits the services that `without` does not affect. Raises NotFound if a name in it affects none."""
+def check_failover(
+    services: Sequence[ServiceFacts], without: Collection[str], now_ms: int, neighbors: Iterable[Balancer] = ()
+) -> FailoverStatus:
+    """Omits the services that `without` does not affect. Raises NotFound if a name in it affects none.
+    `neighbors` are the gateways and directors of any other services, which may attract the same addresses."""
     _check_places(services, without)
+    completed = add_hosts_without_service([facts.members for facts in services], list_members(neighbors, now_ms))
+    services = [facts._replace(members=members) for facts, members in zip(services, completed, strict=True)]
     pairs = [(facts, assess_service(facts, without)) for facts in sorted(services, key=lambda facts: facts.name)]
     results = tuple(result for _, result in pairs if result.scenarios)
     outcome = find_worst(result.outcome for result in results)

@@ -10,7 +10,7 @@ from rocinante.pb.v1 import backend_pb2 as pb
 OWN_DATACENTER: Final = 0
 """The takeover group of a balancer that only those in its datacenter can replace."""
 ANY_DATACENTER: Final = 1
-_REASON_BYTES_MAX: Final = 160
+_REASON_BYTES_MAX: Final = 200
 _LAGGING_LINKS_MAX: Final = 3
 """These limits leave room for an entry in each part of a report."""
 
@@ -29,6 +29,8 @@ class Readiness(NamedTuple):
     """The datacenters whose flows do not reach a gateway's cluster in time."""
     sessions: int | None = None
     """The sessions that a proxy serves."""
+    listen_hosts: int = 0
+    """A hash of a gateway's or director's listen addresses without their ports, because those are what is routed."""
 
 
 NOT_REPORTED: Final = Readiness()
@@ -42,8 +44,9 @@ def describe_proxy(problem: str = "") -> Readiness:
 def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None:
     if readiness == NOT_REPORTED:
         return None
+    reason = readiness.reason.encode(errors="replace")
     bounded = readiness._replace(
-        reason=readiness.reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore"),
+        reason=reason[:_REASON_BYTES_MAX].decode(errors="ignore") + "..." * (len(reason) > _REASON_BYTES_MAX),
         lagging_links=readiness.lagging_links[:_LAGGING_LINKS_MAX],
     )
     return pb.BalancerReport.Readiness(**bounded._asdict())
@@ -60,4 +63,5 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.has_bgp_session,
         tuple(message.lagging_links),
         message.sessions if message.HasField("sessions") else None,
+        message.listen_hosts,
     )

@@ -140,7 +140,11 @@ def _format_result(item: FailoverScenario) -> str:
     if item.outcome is FailoverOutcome.SAFE:
         return item.result
     counts = [f"{item.lost:,} at risk"] if item.lost else []
-    counts += [f"{item.lost_with_backends:,} would end with its backends"] if item.lost_with_backends else []
+    counts += (
+        [f"{item.lost_with_backends:,} would end with its backends"]
+        if item.lost_with_backends and item.datacenter
+        else []
+    )
     return f"{item.outcome}: {item.result}" + (f" ({', '.join(counts)})" if counts else "")
 
 

@@ -53,6 +53,20 @@ FAILOVER: Final = (
         f"{_NODE}successor_must_reach_the_backends_in_use",
     ),
     _mutant(
+        "an evacuation ignores the backends that stay",
+        "backends/failover",
+        "set() if is_planned else self._lost",
+        "self._lost",
+        f"{_NODE}successor_must_reach_the_backends_in_use",
+    ),
+    _mutant(
+        "a gateway without the service is ignored",
+        "backends/failover_members",
+        "if host not in present",
+        "if False",
+        f"{_NODE}gateway_that_attracts_the_address_needs_the_service",
+    ),
+    _mutant(
         "a standby needs no BGP session",
         "backends/failover_members",
         "STANDBY and lacks_routes:",

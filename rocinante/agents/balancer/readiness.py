@@ -15,7 +15,7 @@ from rocinante.backends.readiness import ANY_DATACENTER, OWN_DATACENTER, Readine
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
-NO_BGP_DAEMON: Final = "no BGP daemon is running"
+BGP_STOPPED: Final = "BGP is stopped or disabled"
 _NO_BGP_SESSION: Final = "no BGP session is established"
 
 
@@ -58,13 +58,14 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         OWN_DATACENTER if facts.shared_addresses is None else _hash_addresses(config, facts.shared_addresses),
         facts.bgp is BgpState.ESTABLISHED,
         facts.lagging_links,
+        listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
     )
 
 
 def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) -> tuple[BalancerState, str]:
     lacks_routes = serving.state is ServingState.NO_RETURN_PATH
     if facts.bgp is BgpState.STOPPED and (lacks_routes or facts.had_bgp_session):
-        return BalancerState.WITHDRAWN, NO_BGP_DAEMON
+        return BalancerState.WITHDRAWN, BGP_STOPPED
     if serving.state.is_fault and not lacks_routes:
         return BalancerState.FAILED, serving.reason
     if facts.bgp is BgpState.CONNECTING and (lacks_routes or facts.had_bgp_session):

@@ -287,7 +287,8 @@ class BalancerRunner:
             self._flow_counts_due_s = time.monotonic() + CONNECTION_REPORT_INTERVAL_S
             self._update_flow_counts()
         for name, rules in self._rules.items():
-            readiness = decide_readiness(self._serving, facts, self._services[name].config, rules_problem)
+            problem = rules_problem if name in self.configs else "the service has been removed from its file"
+            readiness = decide_readiness(self._serving, facts, self._services[name].config, problem)
             if has_new_counts or (rules.used_return_addresses, rules.readiness) != (addresses, readiness):
                 rules.used_return_addresses, rules.readiness = addresses, readiness
                 self._services[name].monitor.status.publish()

@@ -4,7 +4,7 @@ Performs no I/O of its own, and takes the time as an argument."""
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Protocol
+from typing import Final, Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts
 from rocinante.agents.balancer.forwarding import check_forwarding
@@ -23,6 +23,8 @@ from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.backends.flow_planner import Plan
+
+_FAILED_TEST: Final = "the backends' responses to its return address do not arrive: check its routes"
 
 
 class ReplicationView(Protocol):
@@ -135,7 +137,7 @@ class GatewayHost:
         return TakeoverFacts(
             Replication(self._gateway.find_takeover_problem(), self._gateway.is_replicated),
             self._gateway.is_standby,
-            self.path_problem or ("the last test of its return address has failed" if check.has_just_failed else ""),
+            self.path_problem or (_FAILED_TEST if check.has_just_failed else ""),
             check.bgp,
             self._had_bgp_session,
             self.lagging_links,

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
-from rocinante.agents.balancer.readiness import NO_BGP_DAEMON, BgpState
+from rocinante.agents.balancer.readiness import BGP_STOPPED, BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.return_rules import TEST_PRIORITY
@@ -119,8 +119,8 @@ class ReturnPathCheck:
     def _describe_failure(self, backend: Backend, *, is_complete: bool) -> str:
         address = format_address(self._own[len(backend.address)])
         if is_complete and self.bgp is BgpState.STOPPED:
-            return f"withdrawn: {NO_BGP_DAEMON}, and no other route leads to the return address {address}"
+            return f"withdrawn: {BGP_STOPPED}, and no other route leads to the return address {address}"
         return (
             f"{backend.host} responds to this host, but not to its return address {address}: "
-            f"add a route for {address} to this gateway or start BGP, and allow that source in the firewalls"
+            f"add a route for {address} or start BGP and rocinante-announce, and allow it in the firewalls"
         )

@@ -69,7 +69,7 @@ class CommonBackends:
         those in `without` together. Before you stop them, poll until a `StopConfirmation` accepts the result.
         `sessions=False` uses session counts that are up to a minute old, which saves a scan.
 
-        Raises NotFound for an unknown name in `without`. Needs nodes later than 0.9.0."""
+        Raises NotFound for an unknown service or name in `without`. Needs nodes later than 0.9.0."""
         request = pb.CheckFailoverRequest(
             service=service,
             without=[without] if isinstance(without, str) else without,

@@ -12,7 +12,7 @@ from rocinante.backends.drains import abridge, add_deadline_result, find_remaini
 from rocinante.backends.evidence import BackendUse, NodeKnowledge, ServiceEvidence, list_absent
 from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_status import check_failover, read_service_facts
-from rocinante.backends.index import ServiceIndex
+from rocinante.backends.index import Balancer, ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
 from rocinante.backends.return_addresses import (
     list_retired_return_addresses,
@@ -186,13 +186,17 @@ class BackendDirectory:
         agents = self._group_agents()
         node = self._gather_knowledge()
         facts = []
+        neighbors: list[Balancer] = []
         for name in self._count_balancers():
-            if services is None or name in services:
-                with self.feed.open_index() as index:  # the verdicts wait for only one service
-                    if (service := index.services.get(name)) is not None:
-                        facts.append(read_service_facts(service, agents.get(name, ()), node))
+            with self.feed.open_index() as index:  # the verdicts wait for only one service
+                if (service := index.services.get(name)) is None:
+                    continue
+                if services is None or name in services:
+                    facts.append(read_service_facts(service, agents.get(name, ()), node))
+                else:
+                    neighbors += (item for item in service.balancers.values() if item.report.readiness.listen_hosts)
         facts = [self._with_sessions(item, counts_sessions=counts_sessions) for item in facts]
-        return check_failover(facts, without, node.now_ms)
+        return check_failover(facts, without, node.now_ms, neighbors)
 
     def _with_sessions(self, facts: ServiceFacts, *, counts_sessions: bool) -> ServiceFacts:
         """Only the loss of a datacenter with proxies needs the number of each backend's sessions."""

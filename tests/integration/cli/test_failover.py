@@ -126,6 +126,7 @@ def test_wait_ends_with_the_fault_or_its_time(gateways):
         (["--without", "gateway1", "--without", "gateway2"], EXIT_CONDITION),
         (["--without", "DC1"], EXIT_CONDITION),
         (["--without", "gateway1,gatway2"], EXIT_FAILED),
+        (["--service", "mqt"], EXIT_FAILED),
         (["--without", ""], EXIT_USAGE),
         (["--wait", "1s"], EXIT_USAGE),
     ],

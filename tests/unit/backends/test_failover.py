@@ -45,10 +45,11 @@ class Sites(Fleet):
         return self.directory.check_failover(None, without, counts_sessions=True)
 
     def find(self, place):
-        """Returns the scenario of a place, which must equal the result of naming it."""
+        """Returns the scenario of a place. That of a host must equal the result of naming it."""
         (scenario,) = (item for item in self.check().services[0].scenarios if item.place == place)
         (named,) = self.check(place).services[0].scenarios
-        assert (named.outcome, named.result, named.kept) == (scenario.outcome, scenario.result, scenario.kept)
+        if not scenario.is_datacenter:
+            assert (named.outcome, named.result, named.kept) == (scenario.outcome, scenario.result, scenario.kept)
         return scenario
 
     def list_states(self):
@@ -72,6 +73,8 @@ def test_connections_that_end_with_their_backends_are_counted_apart(sites):
     scenario = sites.find("dc1")
     assert (scenario.outcome, scenario.taken_over_by) == (SAFE, ("lb3",))
     assert (scenario.kept, scenario.lost, scenario.lost_with_backends) == (0, 0, 50)
+    (planned,) = sites.check("dc1").services[0].scenarios
+    assert planned.result == "all 50 connections continue; its backends still have 50 connections"
     (hosts,) = sites.check("lb1", "LB2").services[0].scenarios
     assert (hosts.outcome, hosts.taken_over_by, hosts.kept, hosts.lost_with_backends) == (SAFE, ("lb3",), 50, 0)
 
@@ -110,6 +113,7 @@ def test_successor_must_reach_the_backends_in_use(sites):
     assert sites.check("lb1", "lb2").services[0].scenarios[0].result == f"lb3 in dc2 cannot reach the backend {A}"
     assert sites.find("lb1").outcome is SAFE
     assert sites.find("dc1").outcome is SAFE, "that backend would be lost anyway"
+    assert sites.check("dc1").outcome is UNSAFE, "an evacuation leaves the backends running"
 
 
 @pytest.mark.parametrize("has_failover", [False, True])
@@ -198,6 +202,17 @@ def test_gateway_that_keeps_the_clients_address_needs_one_in_its_datacenter(site
     for number in 1, 2, 3:
         sites.report_gateway(number, takeover_group=OWN_DATACENTER)
     assert [sites.check(*places).outcome for places in (["lb1"], ["lb1", "lb2"])] == [SAFE, UNPROTECTED]
+
+
+@pytest.mark.parametrize(("listen_hosts", "outcome"), [(5, UNSAFE), (6, SAFE)])
+def test_gateway_that_attracts_the_address_needs_the_service(sites, listen_hosts, outcome):
+    for number in 1, 2, 3:
+        sites.report_gateway(number, listen_hosts=5)
+    sites.report(4, {A: UP}, service="api", kind=CONNTRACK_AGENT, readiness=READY._replace(listen_hosts=listen_hosts))
+    scenario = next(item for item in sites.check("lb1").services if item.name == "web").scenarios[0]
+    assert sites.directory.check_failover({"web"}, ["lb1"]).services[0].scenarios == (scenario,)
+    assert scenario.outcome is outcome
+    assert ("lb4 in dc1 is degraded: it attracts" in scenario.result) == (outcome is UNSAFE)
 
 
 def test_metric_follows_the_result(sites):

@@ -143,6 +143,22 @@ def test_return_address_is_shared_only_while_both_gateways_run(site):
     first.wait(lambda: not list_shared())
 
 
+def test_gateway_cannot_take_over_a_service_that_has_left_its_file(site):
+    def list_balancers():
+        services = site.client.backends.check_failover().services
+        return [(item.state, item.connections) for web in services if web.name == "web" for item in web.balancers]
+
+    backend = site.start_backend()
+    gateway = site.add_gateway("one", [backend])
+    gateway.plane.flows[backend] = 3
+    gateway.start()
+    gateway.wait(lambda: list_balancers() == [("active", 3)])
+    gateway.write([backend], name="api", listen="192.0.2.1:81")
+    gateway.wait(lambda: list_balancers() == [("degraded", None)])
+    gateway.stop()
+    wait_until(lambda: list_balancers() == [("stopped", None)])
+
+
 def test_drain_waits_for_flows_and_for_a_stopped_agent(site):
     old, new = site.start_backend(), site.start_backend()
     gateway = site.add_gateway("one", [old, new])

@@ -28,8 +28,8 @@ def decide(state=ServingState.PREFERRED, config=CONFIG, rules_problem="", **fact
         ({}, "active", ""),
         ({"bgp": BgpState.STOPPED}, "active", ""),
         ({"state": ServingState.STANDBY, "is_standby": True}, "standby", ""),
-        ({"bgp": BgpState.STOPPED, "had_bgp_session": True}, "withdrawn", "no BGP daemon is running"),
-        ({"bgp": BgpState.STOPPED, "state": ServingState.NO_RETURN_PATH}, "withdrawn", "no BGP daemon is running"),
+        ({"bgp": BgpState.STOPPED, "had_bgp_session": True}, "withdrawn", "BGP is stopped or disabled"),
+        ({"bgp": BgpState.STOPPED, "state": ServingState.NO_RETURN_PATH}, "withdrawn", "BGP is stopped or disabled"),
         ({"bgp": BgpState.CONNECTING, "had_bgp_session": True}, "failed", "no BGP session is established"),
         ({"state": ServingState.NO_RETURN_PATH}, "failed", "serving"),
         ({"state": ServingState.FORWARDING_DISABLED}, "failed", "serving"),
@@ -56,7 +56,7 @@ def test_withdrawn_gateway_is_not_told_to_add_a_route(tmp_path):
     gateway.bgp = BgpState.STOPPED
     gateway.gets_responses = False
     gateway.run(5)
-    assert gateway.fault.startswith("withdrawn: no BGP daemon is running")
+    assert gateway.fault.startswith("withdrawn: BGP is stopped or disabled")
 
 
 def test_bgp_state_follows_the_sockets(monkeypatch):
