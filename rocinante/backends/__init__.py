@@ -3,6 +3,7 @@
 What the cluster stores:
 
     records              the operators' states and the balancers' reports
+    readiness            the part of a report that says whether the balancer could take over
     votes, verdicts      how the observers agree on a failure
 
 What a balancer decides:
@@ -26,6 +27,7 @@ What a node decides:
     upkeep               when a balancer or datacenter is no longer waited for
     evidence             what the balancers have confirmed, and still use
     drains, deadlines    when a backend is safe to stop, and when a drain ends regardless
+    failover             who would take over, from the `failover_members` and the links that `failover_status` collects
 """
 
 __all__: list[str] = []

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rocinante.backends import records
 from rocinante.backends.evidence import format_age
@@ -48,16 +48,27 @@ class Member:
         return f"{self} is {state}: {reason}" if state.is_known else f"{self}: {reason}"
 
 
+class _StandbyNeeds(NamedTuple):
+    """A standby gets no traffic with which to test its setup, so it must have the daemons that its active peer has."""
+
+    static_addresses: set[str]
+    """The return addresses whose routes work without BGP."""
+    vrrp_pairs: set[tuple[int, tuple[str, ...]]]
+    """The takeover groups and return addresses whose virtual addresses a VRRP daemon moves."""
+
+
 def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
     balancers = list(balancers)
-    static = {
-        address
+    active = [
+        item.report
         for item in balancers
         if not item.is_inactive and item.report.readiness.state is BalancerState.ACTIVE
-        if not item.report.readiness.has_bgp_session
-        for address in item.report.return_addresses
-    }
-    return [_build_member(item, *_find_state(item, static, now_ms)) for item in balancers]
+    ]
+    needs = _StandbyNeeds(
+        {address for item in active if not item.readiness.has_bgp_session for address in item.return_addresses},
+        {(item.readiness.takeover_group, item.return_addresses) for item in active if item.readiness.has_vrrp_daemon},
+    )
+    return [_build_member(item, *_find_state(item, needs, now_ms)) for item in balancers]
 
 
 def describe_stranger(agent: AgentView, datacenter: str) -> Member:
@@ -87,8 +98,7 @@ def add_hosts_without_service(services: Sequence[Sequence[Member]], others: Iter
     return results
 
 
-def _find_state(balancer: Balancer, static_addresses: set[str], now_ms: int) -> tuple[BalancerState, str]:
-    """`static_addresses` are the return addresses whose routes work without BGP."""
+def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[BalancerState, str]:
     report = balancer.report
     readiness = report.readiness
     age = format_age(now_ms - balancer.updated_ms)
@@ -98,10 +108,11 @@ def _find_state(balancer: Balancer, static_addresses: set[str], now_ms: int) -> 
         return BalancerState.SILENT, f"its agent has been silent for {age}"
     if readiness == NOT_REPORTED:
         return BalancerState.UNKNOWN, "its agent is version 0.9.0 or older"
-    # A standby cannot test its return address, because the responses go to the active gateway.
-    lacks_routes = not (readiness.has_bgp_session or static_addresses.issuperset(report.return_addresses))
-    if readiness.state is BalancerState.STANDBY and lacks_routes:
-        return BalancerState.WITHDRAWN, "it has no BGP session"
+    if readiness.state is BalancerState.STANDBY:
+        if not (readiness.has_bgp_session or needs.static_addresses.issuperset(report.return_addresses)):
+            return BalancerState.WITHDRAWN, "it has no BGP session"
+        if not readiness.has_vrrp_daemon and (readiness.takeover_group, report.return_addresses) in needs.vrrp_pairs:
+            return BalancerState.WITHDRAWN, "keepalived is not running"
     return readiness.state, readiness.reason
 
 

@@ -73,4 +73,4 @@ def _check_places(services: Sequence[ServiceFacts], without: Collection[str]) ->
         known.update(name.lower() for item in facts.members for name in (item.status.host, item.status.datacenter))
     for name in without:
         if name.lower() not in known:
-            raise NotFound(f"no balancer has the host or datacenter {name!r:.80}: check `rocinante failover status`")
+            raise NotFound(f"no balancer of these services is in {name!r:.80}: check `rocinante failover status`")

@@ -31,6 +31,7 @@ class Readiness(NamedTuple):
     """The sessions that a proxy serves."""
     listen_hosts: int = 0
     """A hash of a gateway's or director's listen addresses without their ports, because those are what is routed."""
+    has_vrrp_daemon: bool = False
 
 
 NOT_REPORTED: Final = Readiness()
@@ -64,4 +65,5 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         tuple(message.lagging_links),
         message.sessions if message.HasField("sessions") else None,
         message.listen_hosts,
+        message.has_vrrp_daemon,
     )

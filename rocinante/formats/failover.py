@@ -18,7 +18,7 @@ class BalancerState(StrEnum):
     DEGRADED = "degraded"
     """It may get traffic, but could not serve all of it."""
     WITHDRAWN = "withdrawn"
-    """Its routing daemon has been stopped, so it gets no traffic."""
+    """Its BGP or VRRP daemon has been stopped, so it gets no traffic."""
     FAILED = "failed"
     """It cannot serve, and has given up its addresses."""
     STOPPED = "stopped"

@@ -69,8 +69,8 @@ FAILOVER: Final = (
     _mutant(
         "a standby needs no BGP session",
         "backends/failover_members",
-        "STANDBY and lacks_routes:",
-        "STANDBY and False:",
+        "if not (readiness.has_bgp_session or needs",
+        "if not (True or needs",
         f"{_NODE}standby_needs_bgp_unless_its_master_works_without",
     ),
     _mutant(
@@ -93,6 +93,20 @@ FAILOVER: Final = (
         "self._had_bgp_session |= check.bgp is BgpState.ESTABLISHED",
         "pass",
         f"{_AGENT}gateway_is_withdrawn_as_soon_as_its_daemon_stops",
+    ),
+    _mutant(
+        "stale routes are ignored",
+        "agents/balancer/readiness",
+        "if facts.has_stale_routes:",
+        "if False:",
+        f"{_AGENT}gateway_whose_routes_stay_after_a_fault_still_attracts_traffic",
+    ),
+    _mutant(
+        "a standby needs no keepalived",
+        "backends/failover_members",
+        "if not readiness.has_vrrp_daemon and",
+        "if False and",
+        f"{_NODE}standby_needs_keepalived_if_its_master_has_it",
     ),
     _mutant(
         "a gateway hides its links",

@@ -109,6 +109,7 @@ class Gateway(Host):
         self.reported = ADDRESSES[1:]
         self.shared = self.retired = ()
         self.links = []
+        self.frozen_routes = set()
         self.bgp = BgpState.ESTABLISHED
         self.strays = []
         self.resets = []
@@ -142,6 +143,12 @@ class Gateway(Host):
         """The announced metrics of the listen address, the own return address and another gateway's."""
         routes = dict(self._selector.select(self.now_s, has_rules=self.has_rules))
         return [routes.get(address) for address in ADDRESSES]
+
+    def list_announced_routes(self):
+        return self.frozen_routes
+
+    def has_vrrp_daemon(self):
+        return True
 
     def read_bgp_state(self):
         return self.bgp

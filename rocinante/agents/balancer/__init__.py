@@ -11,6 +11,8 @@ service_rules  tracks how far the kernel has followed that plan, for the service
 synchronizer   applies the plans, and cuts and counts flows
 data_plane     the plan, and the interface that each agent implements
 serving        decides whether the host can serve, which routes it announces, and whether it may reset clients
+readiness      decides whether it could take over from the others, for the reports
+host           the interface through which a gateway or director supplies the facts for both
 forwarding     tests whether the host may forward packets
 reachability   decides whether this host has lost its path to the backends
 fault_file     records why the host cannot serve, for keepalived

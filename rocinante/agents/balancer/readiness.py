@@ -16,6 +16,7 @@ from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
 BGP_STOPPED: Final = "BGP is stopped or disabled"
+STALE_ROUTES: Final = "its announced routes do not follow its state: start rocinante-announce"
 _NO_BGP_SESSION: Final = "no BGP session is established"
 
 
@@ -47,6 +48,9 @@ class TakeoverFacts(NamedTuple):
     lagging_links: tuple[str, ...] = ()
     shared_addresses: frozenset[bytes] | None = frozenset()
     """The addresses that a successor needs apart from the service's, or None if it must be in this datacenter."""
+    has_stale_routes: bool = False
+    """Whether it announces other routes than it has decided on."""
+    has_vrrp_daemon: bool = False
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -58,6 +62,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         OWN_DATACENTER if facts.shared_addresses is None else _hash_addresses(config, facts.shared_addresses),
         facts.bgp is BgpState.ESTABLISHED,
         facts.lagging_links,
+        has_vrrp_daemon=facts.has_vrrp_daemon,
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
     )
 
@@ -66,6 +71,8 @@ def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) ->
     lacks_routes = serving.state is ServingState.NO_RETURN_PATH
     if facts.bgp is BgpState.STOPPED and (lacks_routes or facts.had_bgp_session):
         return BalancerState.WITHDRAWN, BGP_STOPPED
+    if facts.has_stale_routes:
+        return BalancerState.DEGRADED, STALE_ROUTES
     if serving.state.is_fault and not lacks_routes:
         return BalancerState.FAILED, serving.reason
     if facts.bgp is BgpState.CONNECTING and (lacks_routes or facts.had_bgp_session):

@@ -11,7 +11,7 @@
 | sync_gaps | when all connections must be verified |
 | host | the gateway's facts for `agents/balancer/serving.py` |
 | announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |
-| routes | the host's routes |
+| routes, routing_daemons | the host's routes; whether its BGP and VRRP daemons run |
 """
 
 __all__: list[str] = []

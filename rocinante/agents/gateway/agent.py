@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
+from rocinante.agents.balancer.readiness import STALE_ROUTES
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
@@ -121,7 +122,7 @@ class BalancingGatewayAgent(ConntrackAgent):
 
     def _check_prerequisites(self, listen: set[bytes]) -> None:
         missing = list_missing_prerequisites(listen, self._scope, lacks_resets=self._plane.lacks_resets)
-        problems = [self._upkeep.problem]
+        problems = [self._upkeep.problem, STALE_ROUTES if self._host.has_stale_routes else ""]
         if self._scope.return_addresses:
             problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
             problems.append(self._return_check.problem)

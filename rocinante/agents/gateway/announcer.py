@@ -22,8 +22,7 @@ from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.state_file import AgentStateStorage
 
-_PROTOCOL: Final = "167"
-"""Identifies the routes of this process, so that it deletes no others."""
+_PROTOCOL: Final = str(constants.ANNOUNCED_ROUTES_PROTOCOL)
 
 
 class RouteSelector:

@@ -53,6 +53,8 @@ RETURN_TEST_BACKENDS: Final = 8
 """Number of backends whose return path is tested in one round."""
 RETURN_TEST_FAILURES: Final = 3
 ANNOUNCED_ROUTES_TABLE: Final = 167
+ANNOUNCED_ROUTES_PROTOCOL: Final = 167
+"""Identifies the routes of `announce`, so that it deletes no others."""
 ANNOUNCE_INTERVAL_S: Final = 0.2
 ANNOUNCE_VERIFY_INTERVAL_S: Final = 5.0
 """The intervals at which `announce` reads the agent's list, and the routing table."""

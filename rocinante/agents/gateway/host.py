@@ -89,6 +89,7 @@ class GatewayHost:
         self._had_bgp_session = False
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
+        self.has_stale_routes = self.has_vrrp_daemon = False
         self.lagging_links: tuple[str, ...] = ()
         self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=self.is_vrrp_member)
         self.serving = AFTER_BOOT
@@ -142,6 +143,8 @@ class GatewayHost:
             self._had_bgp_session,
             self.lagging_links,
             frozenset() if self._rules.return_paths.own else self._virtual_addresses or None,
+            self.has_stale_routes,
+            self.has_vrrp_daemon,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

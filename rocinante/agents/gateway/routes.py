@@ -10,6 +10,7 @@ from typing import Final
 
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
+from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_PROTOCOL, ANNOUNCED_ROUTES_TABLE
 
 _NEW_ROUTE: Final = 24
 _GET_ROUTE: Final = 26
@@ -19,7 +20,10 @@ _ROUTE_HEADER: Final = struct.Struct("=BB6xI")
 _NEXT_HOP: Final = struct.Struct("=H2xi")
 _DESTINATION: Final = 1
 _INTERFACE: Final = 4
+_PRIORITY: Final = 6
 _MULTIPATH: Final = 9
+_STRICT_CHECK: Final = 12
+"""The socket option with which the kernel filters a dump by its header."""
 _RESERVED_ADDRESSES: Final = (socket.inet_aton("255.0.0.1"), socket.inet_pton(socket.AF_INET6, "3fff::1"))
 """Only a default route covers them."""
 
@@ -30,6 +34,22 @@ def find_transit_interfaces(return_addresses: Iterable[bytes]) -> frozenset[int]
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         public = {index for address in _RESERVED_ADDRESSES for index in _list_interfaces(sock, address)}
         return frozenset(index for address in return_addresses for index in _list_interfaces(sock, address)) - public
+
+
+def list_announced_routes() -> set[tuple[bytes, int]]:
+    """Returns the addresses and metrics that `announce` has put into its default table. Raises OSError."""
+    routes: set[tuple[bytes, int]] = set()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        sock.setsockopt(netlink.SOL_NETLINK, _STRICT_CHECK, 1)
+        header = struct.pack("=4xBB6x", ANNOUNCED_ROUTES_TABLE, ANNOUNCED_ROUTES_PROTOCOL)
+        sock.send(netlink.encode_request(_GET_ROUTE, netlink.DUMP, header))
+        while True:
+            for message in netlink.split_messages(sock.recv(DATAGRAM_BYTES)):
+                if message.kind != _NEW_ROUTE:
+                    return routes
+                tree = {_DESTINATION: 0, _PRIORITY: 1}
+                found = netlink.parse_attributes(message.data, netlink.HEADER_BYTES + len(header), tree)
+                routes.add((found.get(0, b""), int.from_bytes(found.get(1, b""), sys.byteorder)))
 
 
 def _list_interfaces(sock: socket.socket, address: bytes) -> Iterator[int]:

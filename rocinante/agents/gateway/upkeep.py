@@ -43,6 +43,10 @@ class UpkeepQueries(Protocol):
 
     def list_links(self) -> Iterable[LinkView]: ...
 
+    def list_announced_routes(self) -> set[tuple[bytes, int]]: ...
+
+    def has_vrrp_daemon(self) -> bool: ...
+
     def read_bgp_state(self) -> BgpState: ...
 
     def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]: ...
@@ -78,6 +82,8 @@ class GatewayUpkeep:
         self._counted_by_s = -math.inf
         self._strays = StrayTracker()
         self._gaps = SyncGapDetector()
+        self._differing_routes: object = None
+        """The announced and the decided routes, if they differed in the last round."""
         self.problem = ""
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
@@ -85,7 +91,9 @@ class GatewayUpkeep:
     def run_round(self, now_s: float) -> None:
         if self._addresses.own or not self._host.is_vrrp_member:  # otherwise BGP does not decide who gets the traffic
             self._return_check.bgp = self._queries.read_bgp_state()
+        self._host.has_vrrp_daemon = self._host.is_vrrp_member and self._queries.has_vrrp_daemon()
         try:
+            self._check_announced_routes()
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan, now_s)
                 self._update_return_paths()
@@ -102,6 +110,13 @@ class GatewayUpkeep:
         the address of one that has retired. Thread-safe."""
         used = self._addresses.others.intersection(self._plane.used_return_addresses or ())
         return tuple(sorted(map(format_address, used)))
+
+    def _check_announced_routes(self) -> None:
+        """Finds routes that no longer follow the decision. A host without any does not use `announce`."""
+        announced, decided = self._queries.list_announced_routes(), set(self._host.serving.routes.items())
+        differing = (announced, decided) if announced and announced != decided else None
+        self._host.has_stale_routes = differing is not None and differing == self._differing_routes
+        self._differing_routes = differing
 
     def _learn_addresses(self, plan: Plan, now_s: float) -> None:
         """Reads one service per round, because gateways normally have the same services."""

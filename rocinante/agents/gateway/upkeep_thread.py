@@ -11,9 +11,9 @@ from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.bgp import read_bgp_state
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
-from rocinante.agents.gateway.routes import find_transit_interfaces
+from rocinante.agents.gateway.routes import find_transit_interfaces, list_announced_routes
+from rocinante.agents.gateway.routing_daemons import has_vrrp_daemon, read_bgp_state
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.client import Client
@@ -35,6 +35,12 @@ class SystemQueries:
 
     def list_links(self) -> Iterable[LinkView]:
         return self._get_client().links(timeout_s=constants.UPKEEP_TIMEOUT_S)
+
+    def list_announced_routes(self) -> set[tuple[bytes, int]]:
+        return list_announced_routes()
+
+    def has_vrrp_daemon(self) -> bool:
+        return has_vrrp_daemon()
 
     def read_bgp_state(self) -> BgpState:
         return read_bgp_state()

@@ -97,6 +97,7 @@ class RoutedLab(SiteLab):
         self._wan_delay_s = wan_delay_s
         self._wan_mtu = wan_mtu
         self.backends: dict[str, NamespaceHost] = {}
+        self.announcers: dict[str, subprocess.Popen[bytes]] = {}
         self._birds: dict[str, subprocess.Popen[bytes]] = {}
 
     def build(self) -> None:
@@ -187,7 +188,7 @@ class RoutedLab(SiteLab):
     def start_rocinante(self, gateway: Gateway) -> None:
         gateway.start_agent()
         command = ["-m", "rocinante", "agent", "conntrack", "announce", f"--control={gateway.control}"]
-        gateway.host.start_python(*command, log=gateway.directory / "announce.log")
+        self.announcers[gateway.host.name] = gateway.host.start_python(*command, log=gateway.directory / "announce.log")
 
     def start_gateways(self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0) -> None:
         """Starts all gateways with the services of their site, and waits until the traffic goes to dc1."""

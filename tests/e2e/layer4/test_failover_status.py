@@ -123,6 +123,13 @@ def test_other_datacenter_names_each_fault(tmp_path_factory):
         remote.set_sysctls("net.ipv4.ip_forward = 1")
         wait_until_safe(lab)
 
+        lab.announcers[remote.host.name].send_signal(signal.SIGSTOP)
+        remote.set_sysctls("net.ipv4.ip_forward = 0")
+        wait_for_cause(lab, "gateway11", "gateway21 in dc2 is degraded: its announced routes", FAULT_NAMED_S)
+        lab.announcers[remote.host.name].send_signal(signal.SIGCONT)
+        remote.set_sysctls("net.ipv4.ip_forward = 1")
+        wait_until_safe(lab)
+
         remote.stop_agent()
         wait_for_cause(lab, "dc1", "gateway21 in dc2: its agent has been stopped", FAULT_NAMED_S)
         remote.start_agent()

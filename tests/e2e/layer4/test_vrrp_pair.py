@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from contextlib import closing
 
 import pytest
@@ -102,6 +104,14 @@ def test_gateway_that_cannot_serve_gives_up_the_address(directory):
             assert not first.status["healthy"]
             first.host.run("nft", "delete table inet cut")
             lab.wait_until_settled()
+
+        def read_states():
+            services = lab.node.get("failover/status?service=stream").get("services", ())
+            return [item["state"] for service in services for item in service["balancers"]]
+
+        lab.wait_for("the pair is ready", lambda: read_states() == ["active", "standby"])
+        os.kill(int((second.directory / "pid.pid").read_text()), signal.SIGTERM)
+        lab.wait_for("the standby has no keepalived", lambda: read_states() == ["active", "withdrawn"])
 
 
 def test_failed_checks_and_restarts_end_no_connection_and_move_no_address(directory):

@@ -185,6 +185,15 @@ def test_standby_needs_bgp_unless_its_master_works_without(sites, master_has_ses
 
 
 @pytest.mark.parametrize(
+    ("master", "standby", "state"), [(True, False, "withdrawn"), (True, True, "standby"), (False, False, "standby")]
+)
+def test_standby_needs_keepalived_if_its_master_has_it(sites, master, standby, state):
+    sites.report_gateway(1, has_vrrp_daemon=master)
+    sites.report_gateway(2, state=BalancerState.STANDBY, has_vrrp_daemon=standby)
+    assert sites.list_states()[1] == state
+
+
+@pytest.mark.parametrize(
     ("change", "text"),
     [
         ({"takeover_group": 8}, "no other gateway has the addresses of lb1 in dc1"),

@@ -192,6 +192,10 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "FilteredTable": on_host(FakeFilteredTable),
         "CtnetlinkClient": on_host(lambda host: CtnetlinkClient(host.netlink.open)),
         "find_transit_interfaces": lambda _addresses: frozenset(),
+        "list_announced_routes": on_host(
+            lambda host: {(net.network_address.packed, metric) for net, metric in host.networks}
+        ),
+        "has_vrrp_daemon": lambda: True,
         "read_bgp_state": on_host(lambda host: host.bgp_state),
         "is_forwarding_enabled": lambda _size: True,
         "list_strict_rp_filters": list,

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts, decide_readiness
 from rocinante.agents.balancer.serving import Serving, ServingState
-from rocinante.agents.gateway import bgp
+from rocinante.agents.gateway import routing_daemons
 from rocinante.backends.readiness import OWN_DATACENTER
 from tests.support.gateway_plans import plan_service
 from tests.support.serving_hosts import RoutedGateway
@@ -62,12 +62,12 @@ def test_withdrawn_gateway_is_not_told_to_add_a_route(tmp_path):
 def test_bgp_state_follows_the_sockets(monkeypatch):
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(bgp, "_BGP_PORT", listener.getsockname()[1])
-        assert bgp.read_bgp_state() is BgpState.STOPPED
+        monkeypatch.setattr(routing_daemons, "_BGP_PORT", listener.getsockname()[1])
+        assert routing_daemons.read_bgp_state() is BgpState.STOPPED
         listener.listen()
-        assert bgp.read_bgp_state() is BgpState.CONNECTING
+        assert routing_daemons.read_bgp_state() is BgpState.CONNECTING
         with socket.create_connection(listener.getsockname()):
-            assert bgp.read_bgp_state() is BgpState.ESTABLISHED
+            assert routing_daemons.read_bgp_state() is BgpState.ESTABLISHED
 
 
 def test_gateway_is_withdrawn_as_soon_as_its_daemon_stops(tmp_path):
@@ -78,3 +78,19 @@ def test_gateway_is_withdrawn_as_soon_as_its_daemon_stops(tmp_path):
         gateway.run(2)
         states.append(decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "").state)
     assert states == ["active", "withdrawn"]
+
+
+def test_gateway_whose_routes_stay_after_a_fault_still_attracts_traffic(tmp_path):
+    def read_state():
+        return decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "").state
+
+    gateway = RoutedGateway(tmp_path)
+    gateway.run()
+    gateway.frozen_routes = set(gateway.serving.routes.items())
+    gateway.run()
+    assert read_state() == "active"
+    gateway.is_forwarding = False
+    gateway.run(2)
+    assert read_state() == "failed", "the announcer gets a round to follow"
+    gateway.run(1)
+    assert read_state() == "degraded"
