@@ -4,7 +4,7 @@
 
 - the state of every balancer and link of the service is known;
 - the cluster has the connections or sessions of the lost balancers;
-- no remaining balancer may get traffic that it could not serve;
+- no remaining balancer may get traffic that it could not serve, also because its settings differ;
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
 
@@ -25,6 +25,7 @@ from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverS
 
 _NAMES_MAX: Final = 5
 _CAUSES_MAX: Final = 3
+_OTHER_SETTINGS: Final = "has other addresses, another session key or another --group"
 _RANKS: Final = {outcome: rank for rank, outcome in enumerate(FailoverOutcome)}
 
 
@@ -120,7 +121,7 @@ class _Site:
     stranded: list[Member] = field(default_factory=list)
     """The ready ones without a usable backend."""
     failing: dict[str, list[Member]] = field(default_factory=lambda: defaultdict(list))
-    """The ready ones whose check of each backend fails."""
+    """The ready ones that cannot use each backend."""
 
 
 @dataclass(slots=True)
@@ -149,9 +150,14 @@ class _Fleet:
         self._flows = Counter[str]()
         """The connections to each backend. Every gateway and director has them all."""
         self._groups: dict[tuple[object, ...], dict[str, _Site]] = defaultdict(lambda: defaultdict(_Site))
+        self._sharing: dict[tuple[str, str, int], dict[tuple[object, ...], _Site]] = defaultdict(dict)
+        """The takeover groups that get the same clients, by kind, datacenter and listen addresses."""
+        self._listed = {name for item in facts.members if not item.follows_guests for name in _list_own_backends(item)}
         for member in facts.members:
             if member.status.state.is_known:
-                self._add(member, self._groups[member.group][member.status.datacenter])
+                site = self._groups[member.group][member.status.datacenter]
+                self._sharing[member.status.kind, member.status.datacenter, member.listen_hosts][member.group] = site
+                self._add(member, site)
 
     def _add(self, member: Member, site: _Site) -> None:
         state = member.status.state
@@ -166,6 +172,8 @@ class _Fleet:
             (site.degraded if state is BalancerState.DEGRADED else site.unavailable).append(member)
             return
         site.ready.append(member)
+        for address in () if member.follows_guests else self._listed.difference(_list_own_backends(member)):
+            site.failing[address].append(member)
         # With `failover`, a standby backend has no entry until it is used.
         if not (has_backend or (member.has_failover and self._usable - member.entries.keys())):
             site.stranded.append(member)
@@ -214,10 +222,13 @@ class _Fleet:
         found.successors |= {id(site): site for site in successors}
         faults = [f"{item} has not shared its {_name_users(item)}" for item in members if not item.is_replicated]
         faults += map(Member.describe_state, _take((site.degraded for site in sites.values()), lost))
+        sharing = self._sharing[members[0].status.kind, datacenter, members[0].listen_hosts]
+        strangers = (site.ready for group, site in sharing.items() if group != members[0].group)
+        faults += [f"{item} gets the same clients, but {_OTHER_SETTINGS}" for item in _take(strangers, lost)]
         faults += [f"{item} has no usable backend" for item in _take((site.stranded for site in successors), lost)]
         for address in self._list_used_backends(members) if any(site.failing for site in successors) else ():
             failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
-            faults += [f"{item} cannot reach the backend {address}" for item in failing]
+            faults += [f"{item} cannot use the backend {address}" for item in failing]
         if not successors:
             faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
             found.gaps.append(self._explain_gap(members[0]))
@@ -236,7 +247,7 @@ class _Fleet:
     def _explain_gap(self, member: Member) -> str:
         kind = member.status.kind
         if any(group[0] == kind and group != member.group for group in self._groups):
-            return f"no other {kind} has the addresses of {member}"
+            return f"every other {kind} {_OTHER_SETTINGS}"
         return f"no other {kind} has the service"
 
     def _count(self, members: Sequence[Member], outcome: FailoverOutcome) -> tuple[int | None, int | None, int | None]:
@@ -283,6 +294,10 @@ class _Fleet:
 
 def _take(lists: Iterable[Iterable[Member]], lost: Set[Member], limit: int = _CAUSES_MAX) -> list[Member]:
     return list(islice((item for item in chain.from_iterable(lists) if item not in lost), limit))
+
+
+def _list_own_backends(member: Member) -> Iterator[str]:
+    return (address for address, entry in member.entries.items() if not entry.is_guest)
 
 
 def _add_known(counts: Iterable[int | None]) -> int | None:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from rocinante.backends import records
 from rocinante.backends.evidence import format_age
 from rocinante.backends.index import Balancer
-from rocinante.backends.readiness import NOT_REPORTED, OWN_DATACENTER
+from rocinante.backends.readiness import NOT_REPORTED
 from rocinante.backends.votes import BackendEntry
 from rocinante.formats.agents import AgentView
 from rocinante.formats.failover import BalancerState, BalancerStatus
@@ -37,6 +37,8 @@ class Member:
     has_failover: bool = False
     keeps_connections: bool = False
     listen_hosts: int = 0
+    follows_guests: bool = True
+    """Whether it can send a session to a backend that it does not list."""
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
@@ -55,6 +57,8 @@ class _StandbyNeeds(NamedTuple):
     """The return addresses whose routes work without BGP."""
     vrrp_pairs: set[tuple[int, tuple[str, ...]]]
     """The takeover groups and return addresses whose virtual addresses a VRRP daemon moves."""
+    attended: set[tuple[int, tuple[str, ...]]]
+    """Those that have a balancer that may hold the virtual addresses."""
 
 
 def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
@@ -67,6 +71,11 @@ def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
     needs = _StandbyNeeds(
         {address for item in active if not item.readiness.has_bgp_session for address in item.return_addresses},
         {(item.readiness.takeover_group, item.return_addresses) for item in active if item.readiness.has_vrrp_daemon},
+        {
+            (item.report.readiness.takeover_group, item.report.return_addresses)
+            for item in balancers
+            if item.is_inactive or item.report.readiness.state is not BalancerState.STANDBY
+        },
     )
     return [_build_member(item, *_find_state(item, needs, now_ms)) for item in balancers]
 
@@ -113,6 +122,8 @@ def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[
             return BalancerState.WITHDRAWN, "it has no BGP session"
         if not readiness.has_vrrp_daemon and (readiness.takeover_group, report.return_addresses) in needs.vrrp_pairs:
             return BalancerState.WITHDRAWN, "keepalived is not running"
+        if (readiness.takeover_group, report.return_addresses) not in needs.attended:
+            return BalancerState.FAILED, "neither it nor a peer with its settings holds the virtual addresses"
     return readiness.state, readiness.reason
 
 
@@ -130,10 +141,11 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
     kind = _KINDS.get(report.kind, report.kind)
     return Member(
         BalancerStatus(report.host, balancer.datacenter, kind, state, reason, connections, sessions),
-        (kind, balancer.datacenter if readiness.takeover_group == OWN_DATACENTER else readiness.takeover_group),
+        (kind, readiness.takeover_group, balancer.datacenter if readiness.is_local else ""),
         report.entries,
         readiness.is_replicated,
         report.has_failover,
         is_kernel,
         readiness.listen_hosts,
+        report.kind != records.HAPROXY_AGENT,
     )

@@ -7,9 +7,6 @@ from typing import Final, NamedTuple
 from rocinante.formats.failover import BalancerState
 from rocinante.pb.v1 import backend_pb2 as pb
 
-OWN_DATACENTER: Final = 0
-"""The takeover group of a balancer that only those in its datacenter can replace."""
-ANY_DATACENTER: Final = 1
 _REASON_BYTES_MAX: Final = 200
 _LAGGING_LINKS_MAX: Final = 3
 """These limits leave room for an entry in each part of a report."""
@@ -22,8 +19,8 @@ class Readiness(NamedTuple):
     reason: str = ""
     is_replicated: bool = False
     """Whether the cluster has its connections or sessions, apart from the newest."""
-    takeover_group: int = ANY_DATACENTER
-    """Equal for the balancers of one kind that can continue each other's connections."""
+    takeover_group: int = 0
+    """Equal for the balancers of one kind that can continue each other's connections or sessions."""
     has_bgp_session: bool = False
     lagging_links: tuple[str, ...] = ()
     """The datacenters whose flows do not reach a gateway's cluster in time."""
@@ -32,6 +29,8 @@ class Readiness(NamedTuple):
     listen_hosts: int = 0
     """A hash of a gateway's or director's listen addresses without their ports, because those are what is routed."""
     has_vrrp_daemon: bool = False
+    is_local: bool = False
+    """Whether only a balancer in its datacenter can replace it."""
 
 
 NOT_REPORTED: Final = Readiness()
@@ -66,4 +65,5 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.sessions if message.HasField("sessions") else None,
         message.listen_hosts,
         message.has_vrrp_daemon,
+        message.is_local,
     )

@@ -109,6 +109,27 @@ FAILOVER: Final = (
         f"{_NODE}standby_needs_keepalived_if_its_master_has_it",
     ),
     _mutant(
+        "a pair needs no master",
+        "backends/failover_members",
+        "not in needs.attended:",
+        "in ():",
+        f"{_NODE}pair_without_a_master_cannot_take_over",
+    ),
+    _mutant(
+        "other settings are harmless",
+        "backends/failover",
+        "if group != members[0].group)",
+        "if False)",
+        f"{_NODE}neighbor_with_other_settings_must_not_get_the_same_clients",
+    ),
+    _mutant(
+        "HAProxy follows any backend",
+        "backends/failover_members",
+        "report.kind != records.HAPROXY_AGENT",
+        "True",
+        f"{_NODE}haproxy_needs_the_servers_of_the_one_that_it_replaces",
+    ),
+    _mutant(
         "a gateway hides its links",
         "agents/gateway/host",
         "            self.lagging_links,\n",

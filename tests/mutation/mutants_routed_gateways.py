@@ -204,8 +204,8 @@ ROUTED_GATEWAYS: Final = (
     _mutant(
         "the return address of a VRRP pair is reported as a duplicate",
         "gateway/upkeep",
-        "if self._host.is_vrrp_member",
-        "if False",
+        "[] if self._host.is_vrrp_member",
+        "[] if False",
         "gateway/test_upkeep.py::test_duplicate_return_address_is_named_until_it_has_been_changed",
     ),
     _mutant(

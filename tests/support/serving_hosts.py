@@ -150,6 +150,9 @@ class Gateway(Host):
     def has_vrrp_daemon(self):
         return True
 
+    def find_down_interface(self, _addresses):
+        return ""
+
     def read_bgp_state(self):
         return self.bgp
 

@@ -6,12 +6,11 @@ here is only reported, and never changes a route."""
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.serving import Serving, ServingState
-from rocinante.backends.readiness import ANY_DATACENTER, OWN_DATACENTER, Readiness
+from rocinante.backends.readiness import Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
@@ -51,6 +50,10 @@ class TakeoverFacts(NamedTuple):
     has_stale_routes: bool = False
     """Whether it announces other routes than it has decided on."""
     has_vrrp_daemon: bool = False
+    down_interface: str = ""
+    """One that is down, and on which a virtual address belongs."""
+    zone: int | None = None
+    """The zone of the flows that it replicates (`--group`)."""
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -59,10 +62,11 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         state,
         reason,
         facts.replication.is_replicated,
-        OWN_DATACENTER if facts.shared_addresses is None else _hash_addresses(config, facts.shared_addresses),
+        _hash_takeover_group(config, facts),
         facts.bgp is BgpState.ESTABLISHED,
         facts.lagging_links,
         has_vrrp_daemon=facts.has_vrrp_daemon,
+        is_local=facts.shared_addresses is None,
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
     )
 
@@ -75,6 +79,8 @@ def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) ->
         return BalancerState.DEGRADED, STALE_ROUTES
     if serving.state.is_fault and not lacks_routes:
         return BalancerState.FAILED, serving.reason
+    if facts.down_interface:
+        return BalancerState.FAILED, f"the interface {facts.down_interface} of its virtual address is down"
     if facts.bgp is BgpState.CONNECTING and (lacks_routes or facts.had_bgp_session):
         return BalancerState.FAILED, _NO_BGP_SESSION
     if lacks_routes:
@@ -87,6 +93,6 @@ def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) ->
     return BalancerState.STANDBY if facts.is_standby else BalancerState.ACTIVE, ""
 
 
-def _hash_addresses(config: ServiceConfig, shared: Iterable[bytes]) -> int:
+def _hash_takeover_group(config: ServiceConfig, facts: TakeoverFacts) -> int:
     frontends = sorted(f"{item.protocol} {item.address}" for item in config.frontends)
-    return max(zlib.crc32(repr((frontends, sorted(shared))).encode()), ANY_DATACENTER + 1)
+    return zlib.crc32(repr((frontends, sorted(facts.shared_addresses or ()), facts.zone)).encode())

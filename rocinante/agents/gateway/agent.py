@@ -62,6 +62,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             open_route_file(options.control),
             is_forwarding_enabled,
             virtual_addresses=frozenset(options.scope.virtual),
+            zone=options.scope.zone,
         )
         self._queries = SystemQueries(lambda: self._cluster.client)
         self._upkeep = GatewayUpkeep(

@@ -74,6 +74,7 @@ class GatewayHost:
         is_forwarding_enabled: Callable[[int], bool],
         *,
         virtual_addresses: frozenset[bytes],
+        zone: int | None = None,
     ) -> None:
         self._gateway = gateway
         self._rules = rules
@@ -84,7 +85,9 @@ class GatewayHost:
         self._copies = self._announcements.copies
         self._observed_s = self._announcements.observed_s
         self._takeovers = 0
-        self._virtual_addresses = virtual_addresses
+        self.virtual_addresses = virtual_addresses
+        self._zone = zone
+        self.down_interface = ""
         self.is_vrrp_member = bool(virtual_addresses)
         self._had_bgp_session = False
         self.path_problem = ""
@@ -142,9 +145,11 @@ class GatewayHost:
             check.bgp,
             self._had_bgp_session,
             self.lagging_links,
-            frozenset() if self._rules.return_paths.own else self._virtual_addresses or None,
+            frozenset() if self._rules.return_paths.own else self.virtual_addresses or None,
             self.has_stale_routes,
             self.has_vrrp_daemon,
+            self.down_interface,
+            self._zone,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -1,10 +1,15 @@
-"""Reads the state of the host's BGP and VRRP daemons from their sockets, which needs no privileges."""
+"""Reads whether the host's BGP and VRRP daemons can work, from their sockets and interfaces. Needs no privileges."""
 
 from __future__ import annotations
 
+import ipaddress
+import socket
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.socket_table import has_tcp_socket
@@ -30,3 +35,23 @@ def has_vrrp_daemon() -> bool:
             if any(row.split()[1].endswith(f":{_VRRP_PROTOCOL:04X}") for row in rows):
                 return True
     return False
+
+
+def find_down_interface(virtual_addresses: Iterable[bytes]) -> str:
+    """Returns an interface without a link that alone has the network of a virtual address, or "". Raises OSError."""
+    is_up = {name: item.isup for name, item in psutil.net_if_stats().items()}
+    networks = [
+        (name, ipaddress.ip_address(item.address.partition("%")[0]), ipaddress.ip_address(item.netmask))
+        for name, items in psutil.net_if_addrs().items()
+        for item in items
+        if item.netmask and item.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+    for address in sorted(map(ipaddress.ip_address, virtual_addresses), key=int):
+        names = [
+            name
+            for name, own, mask in networks
+            if own.version == address.version and not (int(own) ^ int(address)) & int(mask)
+        ]
+        if names and not any(is_up.get(name, True) for name in names):
+            return names[0]
+    return ""

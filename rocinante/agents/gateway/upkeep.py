@@ -45,6 +45,8 @@ class UpkeepQueries(Protocol):
 
     def list_announced_routes(self) -> set[tuple[bytes, int]]: ...
 
+    def find_down_interface(self, virtual_addresses: Iterable[bytes]) -> str: ...
+
     def has_vrrp_daemon(self) -> bool: ...
 
     def read_bgp_state(self) -> BgpState: ...
@@ -91,8 +93,10 @@ class GatewayUpkeep:
     def run_round(self, now_s: float) -> None:
         if self._addresses.own or not self._host.is_vrrp_member:  # otherwise BGP does not decide who gets the traffic
             self._return_check.bgp = self._queries.read_bgp_state()
-        self._host.has_vrrp_daemon = self._host.is_vrrp_member and self._queries.has_vrrp_daemon()
         try:
+            if self._host.is_vrrp_member:
+                self._host.has_vrrp_daemon = self._queries.has_vrrp_daemon()
+                self._host.down_interface = self._queries.find_down_interface(self._host.virtual_addresses)
             self._check_announced_routes()
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan, now_s)

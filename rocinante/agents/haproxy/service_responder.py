@@ -75,9 +75,10 @@ class ServiceResponder:
         )
 
     def _find_takeover_problem(self, now_s: float, *, is_replicating: bool) -> str:
-        if any(server.table for server in self.servers) and not is_replicating:
-            return "HAProxy's stick tables are not in sync with the cluster"
-        return self.servers.find_problem(now_s, RemoteProxy.WARN)
+        if problem := self.servers.find_problem(now_s, RemoteProxy.WARN):
+            return problem
+        is_in_sync = is_replicating or not any(server.table for server in self.servers)
+        return "" if is_in_sync else "HAProxy is not connected to its agent as a peer, or the cluster is unavailable"
 
     def close(self, *, withdraws: bool = True, is_serving: bool = True) -> None:
         self.follower.close()

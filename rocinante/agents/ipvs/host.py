@@ -11,7 +11,8 @@ from rocinante.agents.ipvs.data_plane import IpvsDataPlane
 class DirectorHost:
     """Implements `BalancerHost`."""
 
-    def __init__(self, plane: IpvsDataPlane) -> None:
+    def __init__(self, plane: IpvsDataPlane, zone: int | None = None) -> None:
+        self._zone = zone
         self._plane = plane
 
     def resume(self, previous: Serving) -> Serving:
@@ -21,7 +22,7 @@ class DirectorHost:
         return decide_serving(HostFacts(has_rules, self._plane.forwarding, backend_path), previous)
 
     def collect_takeover_facts(self) -> TakeoverFacts:
-        return TakeoverFacts(self._plane.link.replication, is_standby=not self._plane.link.is_active)
+        return TakeoverFacts(self._plane.link.replication, is_standby=not self._plane.link.is_active, zone=self._zone)
 
     def select_carried(self, counts: ConnectionCounts) -> ConnectionCounts:
         """The kernel's counters include the copies, so with several active directors, each counts them all."""

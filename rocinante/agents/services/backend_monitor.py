@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+import zlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -204,7 +205,11 @@ class BackendMonitor:
         affinity = self._store.affinity
         is_sharing = affinity.ready and affinity.problem is None
         readiness = describe_proxy("" if is_sharing else "its sessions are not in sync: see `rocinante agent list`")
-        return readiness._replace(sessions=max(affinity.stats.flows - len(self.listings.published), 0))
+        config = self._config
+        return readiness._replace(
+            takeover_group=zlib.crc32(repr((config.cookie or config.header.lower(), config.is_issued)).encode()),
+            sessions=max(affinity.stats.flows - len(self.listings.published), 0),
+        )
 
     async def _check_backends(self) -> None:
         """Runs one round of checks. A backend is published before it is up, so its listing precedes its sessions."""

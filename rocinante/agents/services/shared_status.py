@@ -68,7 +68,7 @@ class SharedStatus:
         rules: KernelRules | None = None,
     ) -> None:
         self._rules = rules
-        self.readiness = describe_proxy()
+        self.readiness = describe_proxy("the agent is starting")
         """That of a proxy."""
         self.has_cookie_fallback = False
         """Whether the proxy routes all requests by itself while the agent exits."""

@@ -126,7 +126,7 @@ def ipvs(
             )
             plane = IpvsDataPlane(kernel, state_dir, link)
             balancer = BalancerRunner(
-                plane, DirectorHost(plane), options, cli_settings.create_client, runner.report.print_line
+                plane, DirectorHost(plane, zone), options, cli_settings.create_client, runner.report.print_line
             )
             runner.reload_files = balancer.request_reload
             agent = BalancingAgent(agent, balancer)

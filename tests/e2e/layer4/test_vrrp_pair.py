@@ -110,6 +110,9 @@ def test_gateway_that_cannot_serve_gives_up_the_address(directory):
             return [item["state"] for service in services for item in service["balancers"]]
 
         lab.wait_for("the pair is ready", lambda: read_states() == ["active", "standby"])
+        for link, state in ("down", "failed"), ("up", "standby"):
+            second.host.run_ip_batch(f"link set lan0 {link}")
+            lab.wait_for(f"the standby's link is {link}", lambda state=state: read_states() == ["active", state])
         os.kill(int((second.directory / "pid.pid").read_text()), signal.SIGTERM)
         lab.wait_for("the standby has no keepalived", lambda: read_states() == ["active", "withdrawn"])
 

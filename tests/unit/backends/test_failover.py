@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rocinante.backends import failover
-from rocinante.backends.readiness import NOT_REPORTED, OWN_DATACENTER, Readiness, describe_proxy
-from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT
+from rocinante.backends.readiness import NOT_REPORTED, Readiness, describe_proxy
+from rocinante.backends.records import CONNTRACK_AGENT, HAPROXY_AGENT, IPVS_AGENT
 from rocinante.errors import NotFound
 from rocinante.formats.backends import BackendState
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -110,7 +110,7 @@ def test_gateway_with_unshared_connections_cannot_be_stopped(sites):
 
 def test_successor_must_reach_the_backends_in_use(sites):
     sites.report_gateway(3, {A: DEAD._replace(is_guest=True)})
-    assert sites.check("lb1", "lb2").services[0].scenarios[0].result == f"lb3 in dc2 cannot reach the backend {A}"
+    assert sites.check("lb1", "lb2").services[0].scenarios[0].result == f"lb3 in dc2 cannot use the backend {A}"
     assert sites.find("lb1").outcome is SAFE
     assert sites.find("dc1").outcome is SAFE, "that backend would be lost anyway"
     assert sites.check("dc1").outcome is UNSAFE, "an evacuation leaves the backends running"
@@ -196,7 +196,7 @@ def test_standby_needs_keepalived_if_its_master_has_it(sites, master, standby, s
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"takeover_group": 8}, "no other gateway has the addresses of lb1 in dc1"),
+        ({"takeover_group": 8}, "every other gateway has other addresses, another session key or another --group"),
         ({"fields": {"kind": IPVS_AGENT}}, "no other gateway has the service"),
     ],
 )
@@ -209,7 +209,7 @@ def test_other_kind_or_address_does_not_protect(sites, change, text):
 
 def test_gateway_that_keeps_the_clients_address_needs_one_in_its_datacenter(sites):
     for number in 1, 2, 3:
-        sites.report_gateway(number, takeover_group=OWN_DATACENTER)
+        sites.report_gateway(number, is_local=True)
     assert [sites.check(*places).outcome for places in (["lb1"], ["lb1", "lb2"])] == [SAFE, UNPROTECTED]
 
 
@@ -222,6 +222,27 @@ def test_gateway_that_attracts_the_address_needs_the_service(sites, listen_hosts
     assert sites.directory.check_failover({"web"}, ["lb1"]).services[0].scenarios == (scenario,)
     assert scenario.outcome is outcome
     assert ("lb4 in dc1 is degraded: it attracts" in scenario.result) == (outcome is UNSAFE)
+
+
+@pytest.mark.parametrize(("listen_hosts", "outcome"), [(0, UNSAFE), (6, SAFE)])
+def test_neighbor_with_other_settings_must_not_get_the_same_clients(sites, listen_hosts, outcome):
+    sites.report_gateway(2, takeover_group=8, listen_hosts=listen_hosts)
+    assert sites.find("lb1").outcome is outcome
+
+
+def test_pair_without_a_master_cannot_take_over(sites):
+    for number in 1, 2:
+        sites.report_gateway(number, state=BalancerState.STANDBY, takeover_group=8)
+    assert sites.list_states() == ["failed", "failed", "active"]
+    assert sites.find("lb1").outcome is UNSAFE
+
+
+def test_haproxy_needs_the_servers_of_the_one_that_it_replaces():
+    fleet = Fleet()
+    for number, entries in enumerate(({A: UP, B: UP}, {A: UP}), 1):
+        fleet.report(number, entries, kind=HAPROXY_AGENT, readiness=describe_proxy())
+    first, second = fleet.directory.check_failover(None).services[0].scenarios
+    assert (first.result, second.outcome) == (f"lb2 in dc1 cannot use the backend {B}", SAFE)
 
 
 def test_metric_follows_the_result(sites):

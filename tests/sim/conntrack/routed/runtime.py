@@ -196,6 +196,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
             lambda host: {(net.network_address.packed, metric) for net, metric in host.networks}
         ),
         "has_vrrp_daemon": lambda: True,
+        "find_down_interface": lambda _addresses: "",
         "read_bgp_state": on_host(lambda host: host.bgp_state),
         "is_forwarding_enabled": lambda _size: True,
         "list_strict_rp_filters": list,

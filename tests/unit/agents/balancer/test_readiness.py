@@ -10,7 +10,6 @@ import pytest
 from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts, decide_readiness
 from rocinante.agents.balancer.serving import Serving, ServingState
 from rocinante.agents.gateway import routing_daemons
-from rocinante.backends.readiness import OWN_DATACENTER
 from tests.support.gateway_plans import plan_service
 from tests.support.serving_hosts import RoutedGateway
 
@@ -36,6 +35,7 @@ def decide(state=ServingState.PREFERRED, config=CONFIG, rules_problem="", **fact
         ({"state": ServingState.LAST_RESORT}, "degraded", "serving"),
         ({"state": ServingState.STARTING}, "degraded", "serving"),
         ({"replication": Replication("behind")}, "degraded", "behind"),
+        ({"down_interface": "lan0"}, "failed", "the interface lan0 of its virtual address is down"),
         ({"rules_problem": "no rules"}, "degraded", "no rules"),
         ({"path_problem": "no ports"}, "degraded", "no ports"),
     ],
@@ -46,9 +46,9 @@ def test_state_follows_from_the_facts(arguments, state, reason):
 
 def test_takeover_needs_the_same_addresses():
     other = replace(CONFIG, listen=plan_service("tcp", ["192.0.2.1:81"], {"10.0.0.1:80": 1}).config.listen)
-    groups = [decide(), decide(config=other), decide(shared_addresses=frozenset({b"1234"}))]
-    assert len({OWN_DATACENTER, *(item.takeover_group for item in groups)}) == 4
-    assert decide(shared_addresses=None).takeover_group == OWN_DATACENTER
+    groups = [decide(), decide(config=other), decide(shared_addresses=frozenset({b"1234"})), decide(zone=7)]
+    assert len({item.takeover_group for item in groups}) == 4
+    assert [item.is_local for item in (decide(), decide(shared_addresses=None))] == [False, True]
 
 
 def test_withdrawn_gateway_is_not_told_to_add_a_route(tmp_path):
