@@ -264,4 +264,11 @@ ROUTED_SIMULATION: Final = (
         "pass",
         "verification_closes_an_entry_that_has_had_retransmissions",
     ),
+    _mutant(
+        "a full sync brings back a replaced record",
+        "conntrack/remote_flows",
+        "elif self._is_in_full_sync and",
+        "elif False and",
+        "tests/unit/agents/conntrack/test_local_flows.py::test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced",
+    ),
 )

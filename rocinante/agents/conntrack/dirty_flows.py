@@ -55,6 +55,7 @@ class DirtyFlows:
         self._remote_flows = remote_flows
         self._get_remote = remote_flows.get
         remote_flows.is_own_record, remote_flows.on_overwritten = self.confirm_write, self.merge_overwritten_record
+        remote_flows.get_confirmed_ms = lambda key: flow.confirmed_ms if (flow := self._flows.get(key)) else -1
         remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.handle_stale_end_record
         self._flows: dict[bytes, LocalFlow] = {}
         self._dirty: dict[bytes, LocalFlow] = {}

@@ -35,6 +35,8 @@ class RemoteFlows:
         """Callback for when this gateway's record overwrites another gateway's."""
         self.is_stale_end: Callable[[bytes, bytes], bool] = lambda _key, _end_record: False
         """Callback that returns whether an end record belongs to an earlier connection than the local flow."""
+        self.get_confirmed_ms: Callable[[bytes], int] = lambda _key: -1
+        """Callback that returns the time of this gateway's latest record of a flow that the watch has delivered."""
         self.is_local: Callable[[bytes], bool] = lambda _key: False
         """Callback that returns whether a flow is in the local kernel or was only just removed from it."""
         self._records: dict[str, dict[bytes, bytes]] = {}
@@ -55,6 +57,7 @@ class RemoteFlows:
         self.local_datacenter = ""
         """This gateway's datacenter, learned from the origin of its own records, or "" if unknown."""
         self._newest_own_ms = -1
+        self._is_in_full_sync = False
         self.is_synced = False
         """Whether at least one full sync has completed."""
 
@@ -123,6 +126,7 @@ class RemoteFlows:
     def start_full_sync(self) -> None:
         """Starts a full sync, and keeps the previous records in use until it completes."""
         self._previous_records = self._previous_records or self._records
+        self._is_in_full_sync = True
         self._records = {}
         self._unconfirmed_cuts = set(self._cut_records)
         self.keys_without_backend.clear()
@@ -142,6 +146,7 @@ class RemoteFlows:
         for key in [key for key in self._cut_records if self.get_live(key) is not None]:
             self._superseded_cuts[key] = self._cut_records.pop(key)[1]
         self.is_synced = True
+        self._is_in_full_sync = False
         return removed
 
     def apply_batch(self, origin: str, batch: bytes, now_ms: int) -> list[bytes]:
@@ -188,6 +193,8 @@ class RemoteFlows:
                         continue
                     self._cut_records[key] = origin, value
                     self._unconfirmed_cuts.discard(key)
+                elif self._is_in_full_sync and updated_ms < self.get_confirmed_ms(key):
+                    continue  # this gateway's record has replaced it, and a full sync has no order
                 else:
                     records[key] = value
             else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -193,6 +194,20 @@ def test_update_is_sent_to_full_cluster_once_resync_confirms_flow() -> None:
     gateway.local_flows.finish_full_sync()
     ((_, update),) = gateway.local_flows.take_batches(10, only_stored=True)
     assert [record.mark for record in decode_batch(update)] == [7]
+
+
+@pytest.mark.parametrize("order", [("dc1", "dc2"), ("dc2", "dc1")])
+def test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced(order) -> None:
+    gateway = FakeGateway()
+    gateway.local_flows.on_entry(entry())
+    (own,) = gateway.flush()
+    records = {"dc1": own, "dc2": replace(own, tcp_state=TcpState.CLOSE, updated_ms=own.updated_ms - 1)}
+    gateway.remote_flows.start_full_sync()
+    gateway.local_flows.start_full_sync()
+    for origin in order:
+        gateway.receive(records[origin], origin=origin)
+    gateway.remote_flows.finish_full_sync()
+    assert gateway.remote_flows.get(own.key) is None
 
 
 def test_scan_detects_missed_events() -> None:
