@@ -271,4 +271,18 @@ ROUTED_SIMULATION: Final = (
         "elif False and",
         "tests/unit/agents/conntrack/test_local_flows.py::test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced",
     ),
+    _mutant(
+        "an old packet proves a cut",
+        "conntrack/flow_removals",
+        "if is_proven and carries_flow",
+        "if carries_flow",
+        "flush_of_a_former_gateway_cuts_nothing_although_no_agent_can_contest_it",
+    ),
+    _mutant(
+        "a confirmed reset proves no cut",
+        "conntrack/withheld_flows",
+        "local_flows.confirm_reset(key)",
+        "pass",
+        "deletion_cuts_an_idle_connection_that_has_moved_once_its_client_confirms",
+    ),
 )

@@ -80,6 +80,8 @@ seconds."""
 CUT_HOLD_MS: Final = 4_000
 """Time for which a gateway that may have lost a service's traffic keeps a deletion to itself. The client's next packets
 reach the gateway that carries the flow in that time, which then contests the cut."""
+CUT_PACKET_AGE_MS: Final = 10_000
+"""Age up to which a packet shows that a flow that began elsewhere still passed here when its entry was deleted."""
 CURRENT_PACKET_AGE_MS: Final = 30_000
 """Age up to which a packet shows that a flow to a dead backend still arrives at this gateway. It equals the silence
 after which such a flow is cut."""

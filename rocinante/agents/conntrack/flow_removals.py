@@ -23,6 +23,7 @@ from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
 from rocinante.agents.conntrack.constants import (
     CURRENT_PACKET_AGE_MS,
     CUT_HOLD_MS,
+    CUT_PACKET_AGE_MS,
     TIMEOUT_RESOLUTION_MS,
 )
 from rocinante.agents.conntrack.dirty_flows import DirtyFlows
@@ -60,6 +61,8 @@ _CAUSE_EVICTED = "lost"
 class _HeldCut(NamedTuple):
     flow: LocalFlow
     deleted_ms: int
+    is_proven: bool
+    """Whether the flow passed here at that time. The gateway that could contest the cut may be gone."""
 
 
 class FlowRemovals(DirtyFlows):
@@ -205,20 +208,26 @@ class FlowRemovals(DirtyFlows):
         flow.value = flow.value[:8] + value[8:]
         if is_held:
             self._held_cuts.pop(flow.key, None)
-            self._held_cuts[flow.key] = _HeldCut(flow, self.now_ms)
+            is_proven = not flow.is_replica or self.now_ms - flow.packet_ms < CUT_PACKET_AGE_MS
+            self._held_cuts[flow.key] = _HeldCut(flow, self.now_ms, is_proven)
         else:
             self._publish_cut(flow, self.now_ms)
 
+    def confirm_reset(self, key: bytes) -> None:
+        """Notes that a client's packet has arrived here after its entry was deleted."""
+        if (cut := self._held_cuts.get(key)) is not None:
+            self._held_cuts[key] = cut._replace(is_proven=True)
+
     def release_held_cuts(self, *, releases_all: bool = False) -> None:
-        """Queues the cuts whose hold has ended. If this gateway has turned out to be withdrawn, it restores their
-        entries instead."""
+        """Queues the cuts whose hold has ended. If one is not proven, or this gateway has turned out to be
+        withdrawn, it restores the entry instead."""
         due_ms = self.now_ms - CUT_HOLD_MS
         due = list(takewhile(lambda cut: releases_all or cut.deleted_ms <= due_ms, self._held_cuts.values()))
-        for flow, deleted_ms in due:
+        for flow, deleted_ms, is_proven in due:
             del self._held_cuts[flow.key]
             if self.has_flow(flow.key):  # a new connection has the tuple
                 continue
-            if carries_flow(self.get_evidence(flow)):
+            if is_proven and carries_flow(self.get_evidence(flow)):
                 self._publish_cut(flow, deleted_ms)
             else:
                 self._retain_record(flow)

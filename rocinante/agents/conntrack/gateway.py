@@ -195,8 +195,8 @@ class Gateway:
         self._last_iteration_at = now
         self._roles.take_over_if_due()
         self._helper_monitor.check_due_entries(now)
-        self._local_flows.release_held_cuts()
         self._withheld_flows.update()
+        self._local_flows.release_held_cuts()
         if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
             self._cluster.flush(now)
         self._flow_installer.run_step()

@@ -35,6 +35,8 @@ class WithheldFlows:
         due_ms = local_flows.now_ms - WITHHELD_RECORD_RETENTION_MS
         due = list(takewhile(lambda key: withheld[key] <= due_ms, withheld))
         confirmed = [entry_to_record(entry, 0, 0)[0] for entry in local_flows.balancer.take_reset_connections()]
+        for key in confirmed:
+            local_flows.confirm_reset(key)
         for key in (*due, *confirmed):
             is_withheld = withheld.pop(key, None) is not None
             if is_withheld and local_flows.role.ends_flows and (value := self._find_record(key)) is not None:

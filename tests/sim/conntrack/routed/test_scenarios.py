@@ -132,6 +132,33 @@ def test_operators_cuts_reset_idle_clients_and_reach_all_gateways() -> None:
         assert not list_broken(world, spared)
 
 
+def test_flush_of_a_former_gateway_cuts_nothing_although_no_agent_can_contest_it() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flow = world.traffic.open_flow(TCP, IDLE_S, drops_probes=True)
+        for datacenter in reversed(world.datacenters):
+            world.run_for(SCAN_S + 1)
+            world.move_route(datacenter)
+            assert not list_broken(world, [flow])
+        world.begin(Fault.AGENT_KILLED, world.gateways[0])
+        world.delete_entries(world.gateways[1])
+        world.run_for(CUT_S)
+        assert list_holders(world, flow) == world.gateways
+        world.move_route(world.datacenters[1])
+        assert not list_broken(world, [flow])
+
+
+def test_deletion_cuts_an_idle_connection_that_has_moved_once_its_client_confirms() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        world.move_route(world.datacenters[1])
+        assert not list_broken(world, [flow])
+        world.run_for(SCAN_S + 1)
+        world.delete_entries(world.gateways[1], flow)
+        world.run_for(CUT_S - 2)  # before any keepalive
+        assert flow.state is FlowState.RESET
+        assert not list_holders(world, flow)
+
+
 def test_restarted_agent_adopts_a_close_without_reviving_the_connection() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)
