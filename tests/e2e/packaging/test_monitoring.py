@@ -49,7 +49,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         running.start()
         running.wait_leader()
         generate_traffic(running)
-        yield running
+        with Client(running.endpoints()) as client, client.backends.track("web", ["10.0.0.5:80"]):
+            yield running
 
 
 def generate_traffic(cluster: Cluster) -> None:
@@ -73,6 +74,7 @@ def scraped(cluster: Cluster) -> dict[int, str]:
             return response.read().decode()
 
     cluster.wait_until(lambda: all("backend_down{" in scrape(n) for n in cluster.nodes), "the backend has metrics")
+    cluster.wait_until(lambda: all("at_risk{" in scrape(n) for n in cluster.nodes), "the balancer has reported")
     return {number: scrape(number) for number in cluster.nodes}
 
 
