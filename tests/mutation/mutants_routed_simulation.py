@@ -8,6 +8,7 @@ from tests.mutation.mutant import Mutant, agent_mutant
 
 _SCENARIOS: Final = "tests/sim/conntrack/routed/test_scenarios.py::test_"
 _VERIFICATION: Final = "tests/unit/agents/conntrack/test_verification.py::test_"
+_INSTALLER: Final = "tests/unit/agents/conntrack/test_installer.py::test_"
 _UPKEEP: Final = "tests/unit/agents/gateway/test_upkeep.py::test_"
 
 
@@ -270,6 +271,20 @@ ROUTED_SIMULATION: Final = (
         "elif self._is_in_full_sync and",
         "elif False and",
         "tests/unit/agents/conntrack/test_local_flows.py::test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced",
+    ),
+    _mutant(
+        "a closed entry without a record keeps its client waiting",
+        "conntrack/flow_removals",
+        "ENDED_REMOTELY or has_expired",
+        "ENDED_REMOTELY",
+        "client_that_has_missed_a_reset_does_not_hang_after_the_record_has_expired",
+    ),
+    _mutant(
+        "a copy that expires before its renewal stays missing",
+        "conntrack/flow_removals",
+        "if key in self.missed_updates:",
+        "if False:",
+        f"{_INSTALLER}copy_that_expires_just_before_its_renewal_is_installed_again",
     ),
     _mutant(
         "an old packet proves a cut",

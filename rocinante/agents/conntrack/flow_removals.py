@@ -28,7 +28,7 @@ from rocinante.agents.conntrack.constants import (
 )
 from rocinante.agents.conntrack.dirty_flows import DirtyFlows
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.local_balancer import NO_BALANCER, LocalBalancer, get_route
 from rocinante.agents.conntrack.packet_times import estimate_packet_ms, observe_packets
 from rocinante.agents.conntrack.record_conversion import (
@@ -85,6 +85,8 @@ class FlowRemovals(DirtyFlows):
         """Deletions that the other gateways learn after `CUT_HOLD_MS`, oldest first."""
         self.keys_to_restore: list[bytes] = []
         """Flows whose copies a process has deleted. The caller must install them again."""
+        self.missed_updates: set[bytes] = set()
+        """Flows whose entries expired just before a record renewed them. They are restored on the destroy event."""
         self.withheld: dict[bytes, int] = {}
         """The time at which the balancer has cut each flow whose record stays, oldest first (withheld_flows.py)."""
         self.entries_to_delete: list[ConntrackEntry] = []
@@ -144,6 +146,8 @@ class FlowRemovals(DirtyFlows):
             self._handle_evicted_entry(flow)
         else:
             self._handle_ended_entry(flow, value)
+            if key in self.missed_updates:
+                self.keys_to_restore.append(key)
 
     def _handle_deleted_entry(self, flow: LocalFlow, value: bytes, entry: ConntrackEntry, deleter_port: int) -> None:
         """Handles a conntrack entry that a process deleted. `value` is its last known state."""
@@ -185,12 +189,14 @@ class FlowRemovals(DirtyFlows):
         self.balancer.reset_connections([entry], is_contestable=is_contestable)
 
     def _reset_unaware_client(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
-        """Deletes the entry of a flow that has ended at another gateway, if it was reset and still gets packets.
-        Returns whether it did.
+        """Deletes an entry in the CLOSE state if it still gets packets although its flow has ended at another gateway,
+        or its record has expired. Returns whether it did.
 
         The client has missed the reset. Its retransmissions would keep this entry, and the backend's further resets
         find none at the other gateway."""
-        if entry.tcp_state != TcpState.CLOSE or flow.quiet_deadline_ms or not self._scope.return_addresses:
+        has_expired = flow.is_replica and flow.written_ms < 0 and self._get_remote(flow.key) is None
+        has_ended = flow.written_ms == ENDED_REMOTELY or has_expired
+        if not has_ended or flow.quiet_deadline_ms or not self._scope.return_addresses:
             return False
         self.remove(flow)
         self._queue_entry_deletion(flow.key, entry)
@@ -380,6 +386,7 @@ class FlowRemovals(DirtyFlows):
             else:
                 self._handle_ended_entry(flow, flow.value, early=True)
         self.counters.missed += len(missing)
+        self.missed_updates.clear()
         self._rewrite_records_without_backend()
         self._pending_deletes = {
             key: scan_number for key, scan_number in self._pending_deletes.items() if scan_number == self._scan_number

@@ -345,8 +345,9 @@ class FlowInstaller:
         if to_update:
             rejected = self._ctnetlink.change([entry for _, _, entry in to_update])
             self._record_install_results(to_update, rejected, created=False)
-            if self.is_installing and errno.ENOENT in rejected.values():  # the entry has just expired
-                self.has_failed_installs = True
+            if expired := [to_update[index][0] for index, error in rejected.items() if error == errno.ENOENT]:
+                self._local_flows.missed_updates.update(expired)
+                self.has_failed_installs = self.has_failed_installs or self.is_installing
         if to_create:
             rejected = self._ctnetlink.create([entry for _, _, entry in to_create])
             self._record_install_results(to_create, rejected)

@@ -56,6 +56,7 @@ _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 _ASSURED = int(ConntrackStatus.ASSURED)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
+_CLOSE = int(TcpState.CLOSE)
 _TCP: Final = 6
 
 
@@ -134,7 +135,7 @@ class LocalFlows(FlowRemovals):
             flow.packet_ms, flow.quiet_deadline_ms = self.now_ms, 0
         else:
             self.observe_entry(flow, entry)
-            if flow.written_ms == ENDED_REMOTELY and self._reset_unaware_client(flow, entry):
+            if entry.tcp_state == _CLOSE and self._reset_unaware_client(flow, entry):
                 return
         if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive

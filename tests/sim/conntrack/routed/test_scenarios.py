@@ -325,6 +325,23 @@ def test_client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry() -> Non
         assert flow.state is FlowState.RESET
 
 
+def test_client_that_has_missed_a_reset_does_not_hang_after_the_record_has_expired() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        world.move_route(world.datacenters[1])
+        world.traffic.drop_connections(flow.mapping.server)
+        flow.drops_probes = True
+        assert world.gateways[0].kernel.receive(flow.backend.send(0, RST | ACK))  # and then lost
+        world.run_for(2)
+        with fault(world, Fault.POWER, world.gateways[0]):  # it never writes the end of the flow
+            world.run_for(1)
+        world.run_for(15)
+        assert [bool(gateway.kernel.find(flow.ct_tuple)) for gateway in world.gateways] == [False, True]
+        flow.send_request()
+        world.run_for(3 * SCAN_S)
+        assert flow.state is FlowState.RESET
+
+
 def test_verification_closes_an_entry_that_has_had_retransmissions() -> None:
     with start(TCP, layouts=(Layout.SINGLE,)) as world:
         (flow,) = open_flows(world, 1)

@@ -135,11 +135,30 @@ def test_earlier_record_deadline_does_not_shorten_entry() -> None:
     assert run_takeover(gateway, FakeKernel()) == [("change", 7)]
 
 
-def test_entry_expiring_during_takeover_is_retried() -> None:
-    class ExpiringKernel(FakeKernel):
-        def change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
-            return dict.fromkeys(range(len(entries)), errno.ENOENT)
+class ExpiringKernel(FakeKernel):
+    def change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
+        return dict.fromkeys(range(len(entries)), errno.ENOENT)
 
+
+def test_copy_that_expires_just_before_its_renewal_is_installed_again() -> None:
+    gateway, udp = FakeGateway(), entry(protocol=17, tcp_state=NO_STATE)
+    gateway.local_flows.set_role(GatewayRole.ACTIVE_ACTIVE)
+    key, value = entry_to_record(udp._replace(timeout_s=5), NOW, 0)
+    gateway.receive(unpack_record(key, value))
+    gateway.local_flows.mark_installed(key, value)
+    gateway.local_flows.now_ms += 6_000
+    gateway.receive(unpack_record(*entry_to_record(udp._replace(timeout_s=120), NOW + 6_000, 0)))
+    kernel = cast(CtnetlinkClient, ExpiringKernel())
+    flow_installer = FlowInstaller(gateway.local_flows, gateway.remote_flows, ReplicationScope(), kernel, kernel)
+    flow_installer.apply_remote_changes([key], create=True)
+    flow_installer.run_step()
+    gateway.local_flows.on_destroy(udp._replace(timeout_s=0))
+    assert gateway.local_flows.get(key) is None
+    flow_installer.run_step()
+    assert gateway.local_flows.get(key) is not None
+
+
+def test_entry_expiring_during_takeover_is_retried() -> None:
     gateway, udp = FakeGateway(), entry(protocol=17, tcp_state=NO_STATE)
     gateway.local_flows.on_scanned_entry(udp._replace(timeout_s=5))
     gateway.receive(unpack_record(*entry_to_record(udp, NOW + 1, 0)))
