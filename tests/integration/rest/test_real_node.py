@@ -52,7 +52,9 @@ def test_node_metrics_match_reference_and_have_help_texts(cluster: Cluster) -> N
         http.put("/v1/kv/k", content=b"1")
         caller.backends.set_state("10.0.0.5:80", "draining", service="web", force=True)
         cluster.wait_until(lambda: "backend_sessions{" in http.get("/metrics").text, "the backend has metrics")
-        text = http.get("/metrics").text
+        with caller.backends.track("web", ["10.0.0.5:80"]):
+            cluster.wait_until(lambda: "at_risk{" in http.get("/metrics").text, "the balancer has reported")
+            text = http.get("/metrics").text
     families = list(text_string_to_metric_families(text))
     assert len(families) > 60
     undocumented = [
