@@ -3,7 +3,7 @@
 What the cluster stores:
 
     records              the operators' states and the balancers' reports
-    readiness            the part of a report that says whether the balancer could take over
+    readiness            the part of a report that states whether the balancer could take over
     votes, verdicts      how the observers agree on a failure
 
 What a balancer decides:

@@ -37,7 +37,7 @@ NOT_REPORTED: Final = Readiness()
 
 
 def describe_proxy(problem: str = "") -> Readiness:
-    """Returns the readiness of a balancer that stores sessions. `problem` says why it does not share them."""
+    """Returns the readiness of a balancer that stores sessions. `problem` is why it does not share them."""
     return Readiness(BalancerState.DEGRADED if problem else BalancerState.ACTIVE, problem, is_replicated=not problem)
 
 

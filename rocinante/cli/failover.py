@@ -61,7 +61,7 @@ def show_status(
         option("--wait DURATION", "Wait at most this long until they can.", parser=duration_parser(above_s=0)),
     ] = None,
 ) -> None:
-    """List the balancers of all datacenters, and say who would take over from each host and datacenter.
+    """List the balancers of all datacenters, and show who would take over from each host and datacenter.
 
     The command changes nothing. With --without, it succeeds only after every balancer has confirmed its state, which
     normally takes up to 15 s. The exit status is 4 if the result is not safe, and 1 if a name is unknown.
@@ -149,7 +149,7 @@ def _format_result(item: FailoverScenario) -> str:
 
 
 def fetch_summary(client: Client) -> FailoverStatus | None:
-    """Returns the status for `rocinante status`, or None if there is no balancer, or the nodes do not tell."""
+    """Returns the status for `rocinante status`, or None if there is no balancer, or the nodes report none."""
     with suppress(RocinanteError):
         result = client.backends.check_failover(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
         return result if result.services else None

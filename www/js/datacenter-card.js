@@ -102,7 +102,7 @@ function createBackendMark() {
   return { root, update };
 }
 
-/** Creates the line that says what the loss of the datacenter would mean. The table has the causes of a risk. */
+/** Creates the line that shows what the loss of the datacenter would mean. The table has the causes of a risk. */
 function createLoss(name) {
   const [text, outcome] = [h("span"), h("span")];
   const root = h("p", { class: "node-foot" }, h("span", {}, h("strong", {}, `If ${name} fails`), text), outcome);

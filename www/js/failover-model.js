@@ -47,7 +47,7 @@ function mergeHost(balancers, scenarios) {
   return { host, state, reasons, kinds: unique(balancers.map(({ kind }) => kind)), load: sumLoads(balancers), outcome: scenarios?.[0].outcome ?? "safe" };
 }
 
-/** Sorts the hosts with a problem of their own first, and then those that nobody could replace. */
+/** Sorts the hosts with a problem of their own first, and then those that no other host could replace. */
 function compareHosts(a, b) {
   const areReady = [a, b].every(({ state }) => BALANCER_LEVELS[state] === "good");
   return (areReady && compareOutcomes(a.outcome, b.outcome)) || compareStates(a.state, b.state) || compareNames(a.host, b.host);

@@ -1,4 +1,4 @@
-"""The request handler that says whether a failover would succeed."""
+"""The request handler that reports whether a failover would succeed."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ def check_safe_to_stop(ctx: RestContext) -> JsonObject:
     errors=(404,),
 )
 def check_failover(ctx: RestContext) -> JsonObject:
-    """Lists the balancers of all datacenters, and says who would take over from each host and datacenter."""
+    """Lists the balancers of all datacenters, and shows who would take over from each host and datacenter."""
     status = failover.check_failover(
         ctx, ctx[SERVICE], ctx[WITHOUT], counts_sessions=not ctx[OLD_SESSIONS], linearizable=ctx[LINEARIZABLE]
     )
