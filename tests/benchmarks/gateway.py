@@ -1,223 +1,173 @@
-"""Compares a gateway that runs `agent conntrack --services` with the same static nftables rules and conntrackd.
+"""Compares gateways that run `agent conntrack --services` with the same static nftables rules and conntrackd.
 
-Each run builds a new lab with an active and a standby gateway, and both systems install the active one's connections
-in the standby's kernel at once. The systems take turns. A run measures:
+Each run builds a new lab. Its topology is one of:
 
-    disable    the time until the active gateway, and then the standby, have no flow to a backend that had all of them.
-               The agent gets a REST request through the cluster. Its peer runs `conntrack -D`, and changes no rule
-    churn      new TCP connections per second through the gateway, from one client process, and the CPU time per
-               connection of the processes that replicate them, until they have caught up"""
+    pair       an active and a standby gateway with virtual addresses, and one node
+    routed     two linked datacenters with BIRD. Two ECMP gateways in dc1 carry the load, and dc2's takes over
+
+Its workload is one of:
+
+    short      TCP connections that the server closes at once
+    mix        74 % TCP connections of 50 ms to 3 s, 1 % of 20 s, and 25 % single UDP exchanges
+    disable    the time until the pair has no flow to a backend that had all of them. The agent gets a REST request
+               through the cluster. Its peer runs `conntrack -D`, and changes no rule
+
+`short` and `mix` hold a fixed rate until the tables stop growing, measure consecutive windows, and end with a failover.
+The systems are:
+
+    agent                the defaults
+    agent-delayed        with `--sync-delay 1s`
+    earlier              the agent and the node of the commit that --against names
+    conntrackd           FTFW mode with large buffers, filters in the kernel, and only `assured` and `destroy` events
+    conntrackd-untuned   with all events, and without UDP
+    conntrackd-cached    like `conntrackd`, but the standby installs the connections only at the failover"""
 
 from __future__ import annotations
 
+import argparse
+import itertools
 import json
-import subprocess
+import sys
 import tempfile
-import time
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-import psutil
-import yaml
+from tests.benchmarks.earlier_commit import build_commit
+from tests.benchmarks.gateway_disable import DisableResult, measure_disable
+from tests.benchmarks.gateway_pair import AgentLab, ConntrackdLab, PairLab
+from tests.benchmarks.gateway_sites import SitesLab
+from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun, format_range
+from tests.benchmarks.harness import comma_separated, create_parser
+from tests.support.tools import ROOT
 
-from rocinante.tools.bench.gateways import ConntrackdGatewayPair
-from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
-from rocinante.tools.netns.network import run_command
-from tests.benchmarks import gateway_traffic
-from tests.benchmarks.gateway_traffic import CHURN_PORT, FILL_PORT, SOURCE_PREFIX
-from tests.benchmarks.harness import create_parser
-from tests.support.balancer_lab import BalancerLab
-
-BACKENDS: Final = ("10.2.0.21", "10.2.0.22")
-SOURCES: Final = [f"{SOURCE_PREFIX}{number}" for number in range(100, 132)]
-_SCRIPT: Final = ("-I", "-S", gateway_traffic.__file__)
-_DATACENTER: Final = "dc1"
-_TIMEOUT_S: Final = 60.0
-_SETTLE_S: Final = 0.5
-_IDLE_CORES: Final = 0.1
-_FILL_FILTER: Final = ("-p", "tcp", "--orig-dst", VIRTUAL_ADDRESSES[0], "--dport", str(FILL_PORT))
+_AGENT_OPTIONS: Final = {"agent": (), "agent-delayed": ("--sync-delay", "1s"), "earlier": ()}
+_CONNTRACKD_OPTIONS: Final = {
+    "conntrackd": {"is_tuned": True},
+    "conntrackd-untuned": {"is_tuned": False},
+    "conntrackd-cached": {"is_tuned": True, "has_kernel_copies": False},
+}
+_CHOICES: Final = {
+    "topology": ("pair", "routed"),
+    "workload": ("short", "mix", "disable"),
+    "system": (*_AGENT_OPTIONS, *_CONNTRACKD_OPTIONS),
+}
+_DEFAULT_SYSTEMS: Final = ("agent", "agent-delayed", "conntrackd")
+_DISABLE_ROUNDS: Final = 3
 
 
-class Sample(NamedTuple):
-    per_second: float
-    cpu_us: float
-    disable_s: float
-    standby_s: float
+class Case(NamedTuple):
+    topology: str
+    workload: str
+    system: str
 
     def __str__(self) -> str:
-        return (
-            f"{self.per_second:7,.0f} connections/s, {self.cpu_us:4.0f} µs CPU each; flows gone after "
-            f"{self.disable_s:.2f} s, at the standby after {self.standby_s:.2f} s"
-        )
+        return " ".join(self)
+
+    @property
+    def is_supported(self) -> bool:
+        if self.workload == "disable":
+            return self.topology == "pair" and self.system not in ("agent-delayed", "conntrackd-cached")
+        return self.topology == "pair" or self.system in _AGENT_OPTIONS
 
 
-class BenchLab(BalancerLab, ABC):
-    """Two backends, and a pair of gateways that a subclass starts."""
-
-    processes: Sequence[psutil.Process] = ()
-    """The processes that replicate connections."""
-
-    @abstractmethod
-    def start_gateways(self) -> Sequence[LabGateway]: ...
-
-    @abstractmethod
-    def disable(self, backend: str) -> None: ...
-
-    def add_gateways(self, *datacenters: str, **options: Any) -> list[LabGateway]:
-        """Starts gateways without the lab's source NAT, so that the backends see the clients' addresses."""
-        gateways = super().add_gateways(*datacenters, **options)
-        for gateway in gateways:
-            gateway.host.run("nft", "flush", "chain", "inet", "gateway", "sources")
-        return gateways
-
-    def measure(self, flows: int, seconds: float) -> Sample:
-        self._user.run_ip_batch(*(f"address add {source}/24 dev eth0" for source in SOURCES))
-        for address in BACKENDS:
-            host = self.add_backend_host(address)
-            host.run_ip_batch(f"route add default via {VIRTUAL_ADDRESSES[1]}")
-            host.start_python(*_SCRIPT, "serve", address, log=self.directory / "server.log")
-        active, _ = self.start_gateways()
-        active.host.run_ip_batch(
-            f"address add {VIRTUAL_ADDRESSES[0]}/24 dev lan0", f"address add {VIRTUAL_ADDRESSES[1]}/24 dev wan0"
-        )
-        disable_s, standby_s = self._measure_disable(flows)
-        cpu_s = self._wait_until_idle()
-        connections = int(self._run_client("churn", [str(seconds), *SOURCES]))
-        cpu_s = self._wait_until_idle() - cpu_s
-        return Sample(connections / seconds, 1e6 * cpu_s / connections, disable_s, standby_s)
-
-    def _measure_disable(self, flows: int) -> tuple[float, float]:
-        active, standby = self.gateways
-        self._run_client("probe", SOURCES)  # finds the addresses that hash to the first backend
-        sources = [line.partition("src=")[2].split()[0] for line in list_flows(active)]
-        self._run_client("fill", [str(flows - len(sources)), *sources])
-        self._wait_until_idle()
-        counts = [len(list_flows(gateway)) for gateway in self.gateways]
-        if counts[0] != flows or counts[1] < 0.99 * flows:
-            raise SystemExit(f"the gateways have {counts} of {flows} flows")
-        watchers = [self._start_watcher(gateway, count) for gateway, count in zip(self.gateways, counts, strict=True)]
-        started_s, durations_s = time.monotonic(), []
-        self.disable(BACKENDS[0])
-        for gateway, watcher in zip((active, standby), watchers, strict=True):
-            watcher.communicate(timeout=_TIMEOUT_S)
-            self.wait_until(f"{gateway.name} has no flow", lambda gateway=gateway: not list_flows(gateway))
-            durations_s.append(time.monotonic() - started_s)
-        return durations_s[0], durations_s[1]
-
-    def _start_watcher(self, gateway: LabGateway, flows: int) -> subprocess.Popen[bytes]:
-        """Starts a process that exits when few of the flows are left. Listing all of them would slow their removal."""
-        remaining = int(gateway.host.run("conntrack", "-C")) - int(0.98 * flows)
-        log = gateway.directory / "watcher.log"
-        watcher = gateway.host.start_python(*_SCRIPT, "await-count", str(remaining), log=log, pipe=True)
-        assert watcher.stdout is not None
-        watcher.stdout.readline()
-        return watcher
-
-    def _run_client(self, mode: str, arguments: Sequence[str]) -> bytes:
-        log = self.directory / "client.log"
-        client = self._user.start_python(*_SCRIPT, mode, VIRTUAL_ADDRESSES[0], *arguments, log=log, pipe=True)
-        output, _ = client.communicate(timeout=10 * _TIMEOUT_S)
-        if client.returncode:
-            raise SystemExit(log.read_text())
-        return output
-
-    def _wait_until_idle(self) -> float:
-        """Waits until the replication has caught up, and returns the CPU time of its processes."""
-        times_s: list[float] = []
-
-        def is_idle() -> bool:
-            time.sleep(_SETTLE_S)
-            times_s.append(sum(sum(process.cpu_times()[:2]) for process in self.processes))
-            return len(times_s) > 1 and times_s[-1] - times_s[-2] <= _IDLE_CORES * _SETTLE_S
-
-        self.wait_until("the replication is idle", is_idle)
-        return times_s[-1]
+def parse_options() -> argparse.Namespace:
+    parser = create_parser(__doc__, rounds=None)
+    for name, choices in _CHOICES.items():
+        default = list(_DEFAULT_SYSTEMS if name == "system" else choices)
+        text = f"comma-separated list (default: {','.join(default)})"
+        parser.add_argument(f"--{name}", type=comma_separated(), default=default, help=text)
+    parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, as the system `earlier`")
+    parser.add_argument(
+        "--rounds", type=int, help=f"number of runs per system (default: 1; disable: {_DISABLE_ROUNDS})"
+    )
+    parser.add_argument("--rate", type=float, default=1_200, help="new flows per second (default: 1200)")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of a window (default: 10, one table scan)")
+    parser.add_argument("--windows", type=int, default=3, help="number of windows (default: 3)")
+    parser.add_argument(
+        "--time-wait", type=int, default=120, help="timeout of closed entries in seconds (default: 120)"
+    )
+    parser.add_argument("--tolerance", type=float, default=2, help="allowed error of the rate in percent (default: 2)")
+    parser.add_argument("--flows", type=int, default=100_000, help="number of flows of the disabled backend")
+    options = parser.parse_args()
+    for name, choices in _CHOICES.items():
+        if unknown := set(getattr(options, name)) - set(choices):
+            parser.error(f"unknown {name} {min(unknown)!r}: choose from {', '.join(choices)}")
+    for name in ("rounds", "rate", "seconds", "windows", "time_wait", "flows"):
+        if (value := getattr(options, name)) is not None and value <= 0:
+            parser.error(f"--{name.replace('_', '-')} must be positive")
+    if "earlier" in options.system and not options.against:
+        parser.error("the system `earlier` needs --against")
+    if options.against and "earlier" not in options.system:
+        options.system.append("earlier")
+    return options
 
 
-class AgentLab(BenchLab):
-    rules = ""
-    """The table that the agent has created."""
-
-    def start_gateways(self) -> Sequence[LabGateway]:
-        services = {
-            name: {
-                "protocol": "tcp",
-                "listen": f"{VIRTUAL_ADDRESSES[0]}:{port}",
-                "backends": [f"{address}:{port}" for address in BACKENDS],
-            }
-            for name, port in (("churn", CHURN_PORT), ("fill", FILL_PORT))
-        }
-        (path := self.directory / "services.yaml").write_text(yaml.safe_dump({"services": services}))
-        self.add_datacenters(_DATACENTER)
-        options = ("--quiet", "--services", str(path))
-        gateways = self.add_gateways(_DATACENTER, _DATACENTER, keepalived=False, options=options)
-        self.wait_until("the backends are in service", self._are_backends_in_service)
-        pids = run_command("ip", "netns", "pids", self._nodes[_DATACENTER].namespace).split()
-        pids += [gateway.agent_pid for gateway in gateways]
-        self.processes = [psutil.Process(int(pid)) for pid in pids]
-        self.rules = gateways[0].host.run("nft", "list", "table", "inet", "rocinante_services")
-        return gateways
-
-    def _are_backends_in_service(self) -> bool:
-        backends = [backend for service in self.read_services(_DATACENTER) for backend in service["backends"]]
-        return sum(backend["gets_new_sessions"] and backend["observers"] == 2 for backend in backends) == 4
-
-    def disable(self, backend: str) -> None:
-        self.set_backend_state(_DATACENTER, f"{backend}:{FILL_PORT}", "disabled")
+def list_runs(options: argparse.Namespace) -> list[Case]:
+    """Returns the cases in their order. The systems take turns, and every other round reverses their order."""
+    runs = []
+    for topology, workload in itertools.product(options.topology, options.workload):
+        cases = [case for system in options.system if (case := Case(topology, workload, system)).is_supported]
+        for number in range(options.rounds or (_DISABLE_ROUNDS if workload == "disable" else 1)):
+            runs += reversed(cases) if number % 2 else cases
+    return runs
 
 
-class ConntrackdLab(BenchLab):
-    def __init__(self, directory: Path, rules: str) -> None:
-        super().__init__(directory)
-        self._rules = rules
-
-    def start_gateways(self) -> Sequence[LabGateway]:
-        pair = ConntrackdGatewayPair(self)
-        gateways = pair.start(direct=True)
-        for gateway in gateways:
-            gateway.host.run("nft", "-f", "-", text=self._rules)
-        self.processes = [psutil.Process(pair.publisher_pid(gateway)) for gateway in gateways]
-        return gateways
-
-    def disable(self, backend: str) -> None:
-        command = self.gateways[0].host.wrap_command("conntrack", "-D", *_FILL_FILTER, "--reply-src", backend)
-        subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
+def create_lab(case: Case, directory: Path, options: argparse.Namespace) -> PairLab | SitesLab:
+    if case.system in _CONNTRACKD_OPTIONS:
+        return ConntrackdLab(directory, **_CONNTRACKD_OPTIONS[case.system])
+    tree = build_commit(options.against) if case.system == "earlier" else ROOT
+    if case.topology == "pair":
+        return AgentLab(directory, tree, _AGENT_OPTIONS[case.system])
+    return SitesLab(directory, tree, _AGENT_OPTIONS[case.system], options.rate * options.time_wait)
 
 
-def list_flows(gateway: LabGateway) -> list[str]:
-    """Returns the entries of the first backend in the service that `fill` uses."""
-    return gateway.host.run("conntrack", "-L", *_FILL_FILTER, "--reply-src", BACKENDS[0]).splitlines()
+def measure(case: Case, options: argparse.Namespace) -> SteadyResult | DisableResult:
+    with tempfile.TemporaryDirectory() as directory, create_lab(case, Path(directory), options) as lab:
+        deployment = lab.deploy()
+        pids = ", ".join(f"{name} {process.pid}" for name, process in deployment.processes.items())
+        print(f"{case}: started with the PIDs {pids}; logs are in {directory}", file=sys.stderr, flush=True)
+        if case.workload == "disable":
+            assert isinstance(lab, PairLab)
+            return measure_disable(lab, deployment, options.flows)
+        settings = Settings(options.rate, options.time_wait, options.seconds, options.windows, options.tolerance / 100)
+        return SteadyRun(deployment, case.workload, settings).measure()
+
+
+def print_summary(results: Mapping[Case, Sequence[SteadyResult | DisableResult]]) -> None:
+    values = {
+        case: [value for run in runs for value in (run.cpu_us if isinstance(run, SteadyResult) else [run.disable_s])]
+        for case, runs in results.items()
+    }
+    print("medians and ranges:")
+    for case, own in values.items():
+        text = f"{format_range(own, '.2f')} s" if case.workload == "disable" else f"{format_range(own, '.0f')} µs"
+        for baseline in (*_CONNTRACKD_OPTIONS, "earlier"):
+            theirs = values.get(case._replace(system=baseline))
+            if theirs and median(theirs) and case.system in _AGENT_OPTIONS and case.system != baseline:
+                text += f", {median(own) / median(theirs):.2f} × {baseline}"
+        print(f"{case!s:32} {text}")
 
 
 def main() -> None:
-    parser = create_parser(__doc__, rounds=3)
-    parser.add_argument("--flows", type=int, default=100_000, help="number of flows of the disabled backend")
-    parser.add_argument("--seconds", type=float, default=4, help="duration of the churn")
-    options = parser.parse_args()
+    options = parse_options()
+    if not (runs := list_runs(options)):
+        raise SystemExit("nothing to measure: conntrackd and `disable` need the pair, and `disable` immediate copies")
     is_json_only = str(options.json) == "-"
-    samples: dict[str, list[Sample]] = {"agent": [], "conntrackd": []}
-    rules = ""
-    for number in range(1, options.rounds + 1):
-        for name in sorted(samples, reverse=number % 2 == 0):
-            with tempfile.TemporaryDirectory() as directory:
-                with AgentLab(Path(directory)) if name == "agent" else ConntrackdLab(Path(directory), rules) as lab:
-                    samples[name].append(lab.measure(options.flows, options.seconds))
-                rules = lab.rules if isinstance(lab, AgentLab) else rules
-            if not is_json_only:
-                print(f"round {number}  {name:10} {samples[name][-1]}", flush=True)
-    text = json.dumps({name: [sample._asdict() for sample in runs] for name, runs in samples.items()}, indent=2)
+    results: dict[Case, list[SteadyResult | DisableResult]] = {}
+    for case in runs:
+        results.setdefault(case, []).append(measure(case, options))
+        if not is_json_only:
+            print(f"{case}: {results[case][-1]}", flush=True)
+    text = json.dumps({str(case): [asdict(run) for run in runs] for case, runs in results.items()}, indent=2)
     if is_json_only:
         print(text)
         return
     if options.json:
         options.json.write_text(text + "\n")
-    for name, runs in samples.items():
-        print(f"median   {name:10} {Sample(*map(median, zip(*runs, strict=True)))}")
-    ratio = median(ours.per_second / theirs.per_second for ours, theirs in zip(*samples.values(), strict=True))
-    print(f"The agent's gateway accepts {ratio:.2f} × as many connections per second.")
+    print_summary(results)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,10 @@
-"""Creates and observes the TCP connections of the gateway benchmark. Runs as a script in the lab's namespaces.
+"""Creates and observes the idle TCP connections of the gateway benchmarks. Runs as a script in the lab's namespaces.
 
     gateway_traffic.py serve ADDRESS [SOURCE-PREFIX]
-    gateway_traffic.py churn SERVICE-ADDRESS SECONDS SOURCE-ADDRESS...
     gateway_traffic.py fill SERVICE-ADDRESS COUNT SOURCE-ADDRESS...
     gateway_traffic.py probe SERVICE-ADDRESS SOURCE-ADDRESS...
     gateway_traffic.py await-count COUNT
 
-`churn` opens connections one after the other, waits until the server closes each, and prints their number.
 `fill` abandons its connections without a packet, so that they stay established in the gateway and need no sockets.
 `probe` does the same once for each address, from a port that `fill` does not use.
 `await-count` exits when the connection table has at most this many entries."""
@@ -14,7 +12,6 @@
 from __future__ import annotations
 
 import itertools
-import select
 import socket
 import sys
 import time
@@ -22,7 +19,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-CHURN_PORT: Final = 8000
 FILL_PORT: Final = 8001
 SOURCE_PREFIX: Final = "10.1.0."
 _TCP_REPAIR: Final = 19
@@ -32,13 +28,12 @@ _POLL_S: Final = 0.005
 
 
 def serve(address: str, source_prefix: str = SOURCE_PREFIX) -> NoReturn:
-    listeners = {socket.create_server((address, port), backlog=4096): port for port in (CHURN_PORT, FILL_PORT)}
+    listener = socket.create_server((address, FILL_PORT), backlog=4096)
     while True:
-        for listener in select.select(list(listeners), [], [])[0]:
-            connection, (peer, _) = listener.accept()
-            with connection:
-                if listeners[listener] == FILL_PORT and peer.startswith(source_prefix):  # not a health check
-                    connection.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
+        connection, (peer, _) = listener.accept()
+        with connection:
+            if peer.startswith(source_prefix):  # not a health check
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
 
 
 def connect(service: tuple[str, int], sources: Sequence[str], ports: range = _SOURCE_PORTS) -> Iterator[socket.socket]:
@@ -49,15 +44,6 @@ def connect(service: tuple[str, int], sources: Sequence[str], ports: range = _SO
             sock.connect(service)
             yield sock
     raise SystemExit("the source ports are exhausted")
-
-
-def churn(address: str, seconds: float, sources: Sequence[str]) -> None:
-    end_s = time.monotonic() + seconds
-    for count, sock in enumerate(connect((address, CHURN_PORT), sources)):
-        sock.recv(1)
-        if time.monotonic() > end_s:
-            print(count)
-            return
 
 
 def fill(address: str, count: int, sources: Sequence[str], ports: range = _SOURCE_PORTS) -> None:
@@ -75,8 +61,6 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["serve", address, *prefix]:
             serve(address, *prefix)
-        case ["churn", address, seconds, *sources]:
-            churn(address, float(seconds), sources)
         case ["fill", address, count, *sources]:
             fill(address, int(count), sources)
         case ["probe", address, *sources]:

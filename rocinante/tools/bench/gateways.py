@@ -13,6 +13,7 @@ import re
 import shutil
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -60,7 +61,7 @@ General {{
  NetlinkBufferSizeMaxGrowth 67108864
  Filter From Kernelspace {{
   Protocol Accept {{
-   TCP
+   {protocols}
   }}
   State Accept {{
    ESTABLISHED CLOSED TIME_WAIT CLOSE_WAIT for TCP
@@ -103,8 +104,9 @@ class ConntrackdGatewayPair:
     """Runs and controls a pair of gateways that replicate connections with Debian's conntrackd. Has the same interface
     as `AgentGatewayPair`."""
 
-    def __init__(self, lab: GatewayLab) -> None:
+    def __init__(self, lab: GatewayLab, *, protocols: Sequence[str] = ("TCP",)) -> None:
         self._lab = lab
+        self._protocols = protocols
         self._pids: dict[str, int] = {}
 
     def start(self, *, direct: bool) -> list[LabGateway]:
@@ -114,6 +116,7 @@ class ConntrackdGatewayPair:
                 (gateway.directory / name).unlink(missing_ok=True)
             text = _CONNTRACKD_CONFIG.format(
                 direct="On" if direct else "Off",
+                protocols=" ".join(self._protocols),
                 here=gateway.admin_address,
                 there=other.admin_address,
                 directory=gateway.directory,

@@ -1,0 +1,63 @@
+"""Defines what the gateway benchmarks need from a lab, whichever topology and replication system it has."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from rocinante.tools.netns.network import NamespaceHost, run_command
+from tests.benchmarks import gateway_load
+from tests.benchmarks.gateway_load import CLOSING_PORT, ECHO_PORT
+
+LOAD_SCRIPT: Final = ("-I", "-S", gateway_load.__file__)
+
+
+@dataclass(frozen=True)
+class Deployment:
+    directory: Path
+    clients: NamespaceHost
+    sources: Sequence[str]
+    """The clients' addresses. The first is reserved for the long flows."""
+    service: str
+    gateways: Sequence[NamespaceHost]
+    """The last one takes over in a failover."""
+    processes: Mapping[str, psutil.Process]
+    """The processes that replicate connections, by name."""
+    fail_over: Callable[[], None]
+    count_wan_bytes: Callable[[], int] | None = None
+    has_kernel_copies: bool = True
+    """Whether the last gateway installs the connections before a failover."""
+
+
+def describe_load_services(service: str, backends: Sequence[str]) -> dict[str, Any]:
+    def describe(protocol: str, port: int) -> dict[str, Any]:
+        return {
+            "protocol": protocol,
+            "listen": f"{service}:{port}",
+            "backends": [f"{host}:{port}" for host in backends],
+        }
+
+    return {
+        "closing": describe("tcp", CLOSING_PORT),
+        "stream": describe("tcp", ECHO_PORT),
+        "datagram": describe("udp", ECHO_PORT) | {"check": {"send": "?"}},
+    }
+
+
+def find_node_process(host: NamespaceHost) -> psutil.Process:
+    """Returns the only process of a node's host."""
+    (pid,) = run_command("ip", "netns", "pids", host.namespace).split()
+    return psutil.Process(int(pid))
+
+
+def read_cpu_s(process: psutil.Process) -> float:
+    """Returns the user and system time of a process, including the commands that it has run."""
+    return sum(process.cpu_times()[:4])
+
+
+def count_entries(gateway: NamespaceHost) -> int:
+    return int(gateway.run("conntrack", "-C"))

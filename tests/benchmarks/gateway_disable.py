@@ -1,0 +1,80 @@
+"""Measures the time until both gateways of a pair have no flow to a disabled backend that had all of them."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from rocinante.tools.netns.network import NamespaceHost
+from tests.benchmarks.gateway_deployment import Deployment, count_entries, read_cpu_s
+from tests.benchmarks.gateway_pair import BACKENDS, FILL_FILTER, FILL_SCRIPT, PairLab
+
+_TIMEOUT_S: Final = 60.0
+_SETTLE_S: Final = 0.5
+_IDLE_CORES: Final = 0.1
+
+
+@dataclass(frozen=True)
+class DisableResult:
+    disable_s: float
+    standby_s: float
+
+    def __str__(self) -> str:
+        return f"flows gone after {self.disable_s:.2f} s, at the standby after {self.standby_s:.2f} s"
+
+
+def measure_disable(lab: PairLab, deployment: Deployment, flows: int) -> DisableResult:
+    gateways = deployment.gateways
+    run_client(deployment, "probe", deployment.sources)  # finds the addresses that hash to the first backend
+    sources = [line.partition("src=")[2].split()[0] for line in _list_flows(gateways[0])]
+    run_client(deployment, "fill", [str(flows - len(sources)), *sources])
+    _wait_until_idle(lab, deployment)
+    lab.wait_until("the standby has the flows", lambda: len(_list_flows(gateways[1])) >= 0.99 * flows)
+    counts = [len(_list_flows(gateway)) for gateway in gateways]
+    if counts[0] != flows:
+        raise SystemExit(f"the gateways have {counts} of {flows} flows")
+    watchers = [_start_watcher(lab, gateway, count) for gateway, count in zip(gateways, counts, strict=True)]
+    started_s, durations_s = time.monotonic(), []
+    lab.disable(BACKENDS[0])
+    for gateway, watcher in zip(gateways, watchers, strict=True):
+        watcher.communicate(timeout=_TIMEOUT_S)
+        lab.wait_until(f"{gateway.name} has no flow", lambda gateway=gateway: not _list_flows(gateway))
+        durations_s.append(time.monotonic() - started_s)
+    return DisableResult(*durations_s)
+
+
+def run_client(deployment: Deployment, mode: str, arguments: Sequence[str]) -> None:
+    log = deployment.directory / "client.log"
+    if deployment.clients.start_python(*FILL_SCRIPT, mode, deployment.service, *arguments, log=log).wait(
+        10 * _TIMEOUT_S
+    ):
+        raise SystemExit(log.read_text())
+
+
+def _list_flows(gateway: NamespaceHost) -> list[str]:
+    """Returns the entries of the first backend in the service that `fill` uses."""
+    return gateway.run("conntrack", "-L", *FILL_FILTER, "--reply-src", BACKENDS[0]).splitlines()
+
+
+def _start_watcher(lab: PairLab, gateway: NamespaceHost, flows: int) -> subprocess.Popen[bytes]:
+    """Starts a process that exits when few of the flows are left. Listing all of them would slow their removal."""
+    remaining = count_entries(gateway) - int(0.98 * flows)
+    log = lab.directory / "watcher.log"
+    watcher = gateway.start_python(*FILL_SCRIPT, "await-count", str(remaining), log=log, pipe=True)
+    assert watcher.stdout is not None
+    watcher.stdout.readline()
+    return watcher
+
+
+def _wait_until_idle(lab: PairLab, deployment: Deployment) -> None:
+    times_s: list[float] = []
+
+    def is_idle() -> bool:
+        time.sleep(_SETTLE_S)
+        times_s.append(sum(map(read_cpu_s, deployment.processes.values())))
+        return len(times_s) > 1 and times_s[-1] - times_s[-2] <= _IDLE_CORES * _SETTLE_S
+
+    lab.wait_until("the replication is idle", is_idle)
