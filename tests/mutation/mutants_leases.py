@@ -29,16 +29,23 @@ _LENGTHS: Final = _define(
     (
         "the last lease replaces a longer one",
         _LEASES,
-        "max(end_s, self._ends_s.get(backend, end_s))",
+        "max(end_s, self.unix_s)",
         "end_s",
         "shorter_lease_does_not_hide_longer_one",
     ),
     (
         "an unsaved lease is granted",
         _LEASES,
-        "if not self._save(end_s):",
-        "if False:",
+        "and not self._save(end_s):",
+        "and False:",
         "lease_that_cannot_be_saved_is_refused",
+    ),
+    (
+        "a clock that is set back extends a lease",
+        _LEASES,
+        "now.monotonic_s + constants.LEASE_S_MAX",
+        "math.inf",
+        "inherited_leases_end_five_seconds_after_start_if_clock_was_set_back",
     ),
     ("a stopping agent grants leases", _LEASES, "self._is_closed or ", "", "closed_ledger_grants_nothing"),
 )

@@ -11,7 +11,6 @@ from contextlib import suppress
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.service_connections import ScanOrder, ServiceConnections
 from rocinante.agents.proxy_sockets import ProxySocketTable
-from rocinante.agents.services.constants import LEASE_S_MAX
 from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.agents.session_holds import Renewals, Scan
 from rocinante.agents.socket_table import Connections, describe_query_error
@@ -109,7 +108,7 @@ class ConnectionScanner:
             service.record_callers(now_s)
         await self._scan_all()
         idle = [item for item in self.services.values() if not item.may_have_connections]
-        leased_s = min(max((item.leased_s for item in idle), default=0.0), LEASE_S_MAX)
+        leased_s = max((item.leased_s for item in idle), default=0.0)
         if leased_s or any(item.was_used_recently(now_s) for item in idle):
             await asyncio.sleep(leased_s + CONNECTION_SETTLE_S)  # the proxy may be about to connect
             await self._scan_all()

@@ -9,6 +9,7 @@ from typing import Final
 from rocinante.agents.affinity.backend_watches import BackendWatches
 from rocinante.agents.constants import HELD_FIRST_VISITS_MAX
 from rocinante.agents.services.backend_monitor import BackendMonitor
+from rocinante.agents.services.leases import ClockReading
 from rocinante.agents.services.service_runtime import Service
 from rocinante.agents.services.session_store import SessionStore
 from rocinante.agents.session_holds import RequestLog
@@ -67,7 +68,8 @@ class SessionService(Service):
         lifetime_s = self.store.affinity.get_stored_lifetime_s(flow_id, backend)
         if lifetime_s is None or not gets_new_sessions(self.pool, backend):
             return None
-        return self.monitor.leases.grant(backend, time.time(), self.config.ttl_s, lifetime_s)
+        now = ClockReading(time.time(), time.monotonic())
+        return self.monitor.leases.grant(backend, now, self.config.ttl_s, lifetime_s)
 
     def choose(self, seed: bytes) -> Backend:
         """Returns the backend for a known key, on which all agents agree. Raises Unavailable if there is none."""

@@ -24,6 +24,7 @@ from rocinante.agents.constants import (
     HOLD_SCAN_INTERVAL_S_MAX,
     HOLD_SCAN_TTLS,
 )
+from rocinante.agents.services.leases import ClockReading
 from rocinante.agents.services.saved_state import ServiceState
 from rocinante.agents.session_holds import Renewals, RequestLog, Scan, SessionHolds
 from rocinante.backends import constants
@@ -70,7 +71,8 @@ class ServiceConnections:
         self._report = service.monitor.connections
         self._leases = service.monitor.leases
         now_s = time.monotonic()
-        unseen_until_s = now_s + self._leases.inherited_end_s - time.time() + CONNECTION_SETTLE_S
+        leased_s = self._leases.get_inherited_remaining_s(ClockReading(time.time(), now_s))
+        unseen_until_s = now_s + leased_s + CONNECTION_SETTLE_S
         self._holds = SessionHolds(service.config.name, now_s, unseen_until_s)
         self._holds_scanned_s = -math.inf
         self._idle_finder = IdleSessionFinder()
@@ -198,7 +200,7 @@ class ServiceConnections:
     @property
     def leased_s(self) -> float:
         """The time for which the proxy can still send requests without asking."""
-        return max(0.0, self._leases.end_s - time.time())
+        return self._leases.get_remaining_s(ClockReading(time.time(), time.monotonic()))
 
     # --- the held sessions
 

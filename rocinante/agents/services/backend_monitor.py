@@ -14,7 +14,7 @@ from rocinante.agents.services.checker import BackendChecker
 from rocinante.agents.services.config import parse_file_address
 from rocinante.agents.services.discovery import BackendDiscovery
 from rocinante.agents.services.health_check import CheckPacer
-from rocinante.agents.services.leases import LeaseLedger
+from rocinante.agents.services.leases import ClockReading, LeaseLedger
 from rocinante.agents.services.listings import ServiceListings
 from rocinante.agents.services.saved_state import SavedBackends, ServiceState
 from rocinante.agents.services.session_counts import SessionCountUpdater
@@ -69,11 +69,12 @@ class BackendMonitor:
         previous = map(parse_backend_address, self._saved.up if self._saved else ())
         callers = CallerHistory(has_foreign_proxy=state.load_foreign_proxy())
         self.connections = ConnectionReport(self.pool, previous, callers)
-        self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end)
+        now = ClockReading(time.time(), time.monotonic())
+        self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end, now)
         self.status = SharedStatus(
             self.pool, self.connections, self.leases, identity, self.checker.check_reported, self._save, rules
         )
-        self._restore(self._saved or SavedBackends({}, []), time.monotonic())
+        self._restore(self._saved or SavedBackends({}, []), now.monotonic_s)
         self.listings.update_index()
 
     def _restore(self, saved: SavedBackends, now_s: float) -> None:

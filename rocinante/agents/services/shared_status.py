@@ -11,7 +11,7 @@ from typing import Protocol
 
 from rocinante.agents.services import constants
 from rocinante.agents.services.cookie_scopes import CookieScopes
-from rocinante.agents.services.leases import LeaseLedger
+from rocinante.agents.services.leases import ClockReading, LeaseLedger
 from rocinante.backends.connection_report import ConnectionReport
 from rocinante.backends.pool import BackendPool, Decision
 from rocinante.backends.readiness import Readiness, describe_proxy
@@ -172,7 +172,7 @@ class SharedStatus:
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
         backends = self._connections.list_backends()
-        leased = self._leases.select_leased(backends, time.time())
+        leased = self._leases.select_leased(backends, ClockReading(time.time(), now_s))
         if self._rules is not None:
             leased |= self._rules.select_targeted(backends)
         self._connections.add_counts(entries, now_s, leased)
