@@ -278,6 +278,12 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
         _gauge("failover_at_risk", "1 if the loss of a host or datacenter is unsafe or unknown.", "service"),
         _gauge("backend_failing_observers", "Agents whose last check of a backend failed.", "backend", "service"),
         _gauge("backend_sessions", "Sessions of a backend, counted once a minute.", "backend", "service"),
+        _gauge(
+            "backends_omitted",
+            "Backends beyond the 2,000 that have metrics. Those that no balancer lists are omitted first, and failing "
+            "ones last.",
+            "listed",
+        ),
         _gauge("backend_growth", "Largest growth factor of a backend's flows over the previous hour; 0 if below 10."),
         _counter("balancer_claims_total", "Claims of all balancers."),
         _counter("balancer_conflicts_total", "Flows for which a balancer used another backend than the others."),

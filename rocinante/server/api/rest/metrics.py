@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
@@ -31,7 +32,7 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from rocinante.formats.backends import BackendHealth, ServiceStatus
+from rocinante.formats.backends import BackendHealth, BackendStatus, ServiceStatus
 from rocinante.formats.balancers import DEFAULT_NAME, group_balancers, summarize_group
 from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
@@ -186,13 +187,24 @@ def _backend_samples(services: Sequence[ServiceStatus]) -> Iterable[MetricSample
         is_threatened = any(backend.deadline_warning for backend in service.backends)
         yield _make_sample("backend_drains_blocked", bool(service.absent), service=service.name)
         yield _make_sample("backend_last_has_deadline", is_threatened, service=service.name)
-    backends = ((service.name, backend) for service in services for backend in service.backends)
-    for name, backend in islice(backends, _BACKENDS_MAX):
+    backends = [(service.name, backend) for service in services for backend in service.backends]
+    backends.sort(key=lambda pair: _rank_for_metrics(pair[1]))
+    omitted = Counter(bool(backend.datacenters) for _, backend in backends[_BACKENDS_MAX:])
+    yield _make_sample("backends_omitted", omitted[True], listed="true")
+    yield _make_sample("backends_omitted", omitted[False], listed="false")
+    for name, backend in backends[:_BACKENDS_MAX]:
         labels = {"service": name, "backend": backend.address}
         yield _make_sample("backend_down", backend.health is BackendHealth.DOWN, **labels, state=backend.state)
         yield _make_sample("backend_failing_observers", backend.failing, **labels)
         if backend.sessions is not None:
             yield _make_sample("backend_sessions", backend.sessions, **labels)
+
+
+def _rank_for_metrics(backend: BackendStatus) -> tuple[bool, bool, bool]:
+    """Returns a key that sorts listed backends first. Among them, failing ones come first. Among the others, which
+    only have a state, those with sessions do."""
+    is_listed = bool(backend.datacenters)
+    return not is_listed, not backend.failing, not (is_listed or backend.sessions)
 
 
 def _build_families(samples: Iterable[MetricSample], prefix: str) -> Iterable[Metric]:
