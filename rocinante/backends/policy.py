@@ -120,7 +120,7 @@ def find_ending(pool: BackendPool, now_s: float, address_sizes: Iterable[int] = 
     """Returns the backends that are disabled or agreed dead. With `address_sizes`, a dead one needs a replacement in
     its own address family."""
     return EndingBackends(
-        frozenset(backend for backend in pool.states if is_disabled(pool, backend)),
+        frozenset(backend for backend, state in pool.states.items() if state is BackendState.DISABLED),
         frozenset(record.backend for size in address_sizes for record in list_agreed_dead(pool, now_s, size)),
     )
 

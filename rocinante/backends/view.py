@@ -93,6 +93,8 @@ class ViewBuilder:
         """Whether an observer without votes cannot change the view."""
         self.due_s = math.inf
         """The time at which the view can change without a new record."""
+        self._encoded_intents: list[bytes] | None = None
+        """The records of the view's states. There can be thousands, and they change more rarely than the verdict."""
         self._counter = VoteCounter()
         self._disrupted_s = -math.inf
         self._has_own_votes = False
@@ -116,16 +118,18 @@ class ViewBuilder:
         """Applies the records. Unless they are current, the verdict stays, because responses may be missing."""
         self.begin_update()
         verdict = self._find_verdict(records, now_s) if is_current else self.view.verdict
-        intents = list(filter(None, (decode_intent(record.data) for record in records.select(StatusKind.INTENT))))
-        markers = (decode_enable_marker(record.data) for record in records.select(StatusKind.INTENT))
-        self.view = self.view._replace(
-            is_loaded=True,
-            is_current=is_current,
-            states={intent.address: intent.state for intent in intents},
-            intents_digest=digest_intents(intents),
-            verdict=verdict,
-            enabled_ms={marker.address: marker.changed_ms for marker in markers if marker},
-        )
+        view = self.view._replace(is_loaded=True, is_current=is_current, verdict=verdict)
+        if (encoded := [record.data for record in records.select(StatusKind.INTENT)]) != self._encoded_intents:
+            self._encoded_intents = encoded
+            intents = list(filter(None, map(decode_intent, encoded)))
+            view = view._replace(
+                states={intent.address: intent.state for intent in intents},
+                intents_digest=digest_intents(intents),
+                enabled_ms={
+                    marker.address: marker.changed_ms for marker in map(decode_enable_marker, encoded) if marker
+                },
+            )
+        self.view = view
 
     def _find_verdict(self, records: StatusRecords, now_s: float) -> ServiceVerdict:
         verdict = decode_verdict(self._service, records.datacenter, records.find_data)

@@ -48,6 +48,7 @@ from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
 from tests.mutation.mutants_routed_gateways import ROUTED_GATEWAYS
 from tests.mutation.mutants_routed_simulation import ROUTED_SIMULATION
+from tests.mutation.mutants_service_isolation import SERVICE_ISOLATION
 from tests.mutation.mutants_service_permissions import SERVICE_PERMISSIONS
 from tests.mutation.mutants_session_balancing import SESSION_BALANCING
 from tests.mutation.mutants_session_ends import SESSION_ENDS
@@ -77,6 +78,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *LINK_KEYS,
         *STATUS_RECORDS,
         *PROTOCOLS,
+        *SERVICE_ISOLATION,
         *SERVICE_PERMISSIONS,
         *TRANSPORTS,
         *BYPASS,

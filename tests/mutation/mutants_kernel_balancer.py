@@ -36,7 +36,7 @@ KERNEL_BALANCER: Final = (
             "a drain ends flows",
             "only_disabling_ends_flows_even_of_an_unlisted_backend",
             "backends/policy.py",
-            " if is_disabled(pool, backend))",
+            " if state is BackendState.DISABLED)",
             ")",
         ),
         ("a saved state ends flows", "saved_state_ends_no_flow", _PLANNER, "if not has_loaded_states:", "if False:"),

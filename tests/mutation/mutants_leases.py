@@ -64,7 +64,7 @@ _DRAINS: Final = _define(
     (
         "a state is confirmed during a lease",
         _STATUS,
-        "leased.isdisjoint(self._pool.states)",
+        "self._pool.states.keys().isdisjoint(leased)",
         "True",
         "disable_waits_for_lease",
     ),
@@ -78,7 +78,7 @@ _DRAINS: Final = _define(
     (
         "every lease delays every backend",
         _STATUS,
-        "leased.isdisjoint(self._pool.states)",
+        "self._pool.states.keys().isdisjoint(leased)",
         "not leased",
         "disable_does_not_wait_for_lease_of_other_backend",
     ),

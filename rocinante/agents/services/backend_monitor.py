@@ -6,8 +6,9 @@ import asyncio
 import itertools
 import time
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from rocinante.agents.services import constants
 from rocinante.agents.services.checker import BackendChecker
@@ -35,6 +36,14 @@ from rocinante.formats.backends import BackendState
 from rocinante.net.resolver import HostResolver
 
 
+class _FormattedStates(NamedTuple):
+    """The states as they are saved. There can be thousands, so they are formatted only when they change."""
+
+    states: Mapping[Backend, BackendState]
+    closed: list[str]
+    disabled: list[str]
+
+
 class BackendMonitor:
     """Observes the backends of one service. It starts from the saved state, so a restart waits for no check.
 
@@ -56,6 +65,7 @@ class BackendMonitor:
         self._state = state
         self._saved = state.load_backends()
         self.has_saved_state = self._saved is not None
+        self._saved_states = _format_states({})
         self._is_checked = False
         self._drained_elsewhere: set[str] = set()
         self._rounds = itertools.count()
@@ -102,14 +112,16 @@ class BackendMonitor:
     def _save(self) -> None:
         pool = self.pool
         now_s = time.monotonic()
+        if self._saved_states.states is not pool.states:
+            self._saved_states = _format_states(pool.states)
         sources = {record.address: record.config for record in pool.list_own()}
         sources |= {str(backend): item for backend, item in pool.withdrawn.items()}
         up = (record for record in pool.records.values() if record.health is Health.UP)
         current = SavedBackends(
             addresses=dict(self._discovery.addresses),
             up=sorted(record.address for record in up if record.is_guest or not pool.is_self_drained(record)),
-            closed=sorted(map(str, pool.states)),
-            disabled=sorted(str(backend) for backend, state in pool.states.items() if state is BackendState.DISABLED),
+            closed=self._saved_states.closed,
+            disabled=self._saved_states.disabled,
             awaited=sorted(map(str, pool.list_awaited(now_s))),
             sources={address: _format_source(address, item) for address, item in sources.items() if item},
         )
@@ -252,6 +264,11 @@ class BackendMonitor:
             standbys = list(map(parse_backend_address, addresses))
             self.pool.set_standbys(frozenset(standbys))
             await asyncio.gather(*map(self.is_member, standbys))
+
+
+def _format_states(states: Mapping[Backend, BackendState]) -> _FormattedStates:
+    disabled = (backend for backend, state in states.items() if state is BackendState.DISABLED)
+    return _FormattedStates(states, sorted(map(str, states)), sorted(map(str, disabled)))
 
 
 def _format_source(address: str, item: BackendConfig) -> str:

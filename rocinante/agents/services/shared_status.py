@@ -171,7 +171,7 @@ class SharedStatus:
         group = self._find_group_to_rely_on(group_id)
         now_s = time.monotonic()
         entries = build_entries(self._pool, now_s, is_occasional=group is not None)
-        backends = self._connections.list_backends()
+        backends = self._connections.list_active_backends()
         leased = self._leases.select_leased(backends, ClockReading(time.time(), now_s))
         if self._rules is not None:
             leased |= self._rules.select_targeted(backends)
@@ -181,7 +181,7 @@ class SharedStatus:
                 entries[str(backend)] = entry._replace(flows=flows, carried_flows=carried)
         is_verifying = group is None and bool(self._pool.list_unverified())
         is_in_effect = self._rules is None or self._rules.is_in_effect
-        is_confirmed = leased.isdisjoint(self._pool.states) and is_in_effect and not is_verifying
+        is_confirmed = self._pool.states.keys().isdisjoint(leased) and is_in_effect and not is_verifying
         digest = encode_confirmation(self._view.intents_digest, is_confirmed=is_confirmed)
         if is_confirmed and group is not None and digest != self._confirmed_digest and self._connections.lacks_a_count:
             return  # a large group confirms and counts in one write, after the state has reached all members

@@ -46,6 +46,65 @@ def test_drained_address_outside_pool_has_entry_until_it_has_no_connection() -> 
     assert GUEST not in get_counts(pool, report)
 
 
+def settle_removed_backend() -> tuple[BackendPool, ConnectionReport]:
+    """Returns a report that has found no connection to GUEST, which is drained and not in the pool."""
+    pool, report = create_report(GUEST)
+    get_counts(pool, report)
+    report.record_scan({GUEST: ()}, 1.0)
+    assert GUEST not in get_counts(pool, report, 1.0)
+    return pool, report
+
+
+def test_removed_backend_without_connection_is_no_longer_scanned() -> None:
+    pool, report = settle_removed_backend()
+    assert not report.counted
+    assert not report.lacks_a_count
+    pool.apply_states({**pool.states, A: BackendState.DRAINING})
+    get_counts(pool, report, 2.0)
+    assert report.counted == {A}
+
+
+def test_removed_backend_is_counted_again_when_its_state_changes() -> None:
+    pool, report = settle_removed_backend()
+    pool.apply_states({GUEST: BackendState.DISABLED})
+    assert get_counts(pool, report, 2.0)[GUEST] is None
+
+
+def test_removed_backend_is_counted_again_when_full_scan_finds_connection() -> None:
+    pool, report = settle_removed_backend()
+    report.record_scan({backend: {1} for backend in report.list_backends()}, 2.0)
+    assert get_counts(pool, report, 2.0)[GUEST] is None
+
+
+def test_removed_backend_is_counted_again_after_it_was_a_guest() -> None:
+    pool, report = settle_removed_backend()
+    pool.record_listing(GUEST, 2.0, exists=True)
+    get_counts(pool, report, 2.0)
+    pool.advance(1e6)
+    assert GUEST not in pool
+    assert get_counts(pool, report, 1e6)[GUEST] is None
+
+
+def test_drained_backend_is_scanned_once_more_after_it_leaves_pool() -> None:
+    pool, report = create_report(GUEST)
+    pool.record_listing(GUEST, 0.0, exists=True)
+    get_counts(pool, report)
+    report.record_scan({GUEST: ()}, 1.0)
+    pool.advance(1e6)
+    get_counts(pool, report, 1e6)
+    report.record_scan({GUEST: ()}, 1e6 + 0.1)  # the proxy has yet to connect for its last request
+    get_counts(pool, report, 1e6 + 0.1)
+    assert report.counted == {GUEST}
+
+
+def test_kernel_balancer_stops_counting_removed_backend_without_flows() -> None:
+    pool, report = create_report(GUEST)
+    get_counts(pool, report)
+    report.record_counts({}, 1.0)
+    get_counts(pool, report, 1.0)
+    assert not report.counted
+
+
 def test_guest_of_previous_process_is_counted_until_it_has_no_connection() -> None:
     pool, report = create_report(previous=[GUEST])
     assert get_counts(pool, report)[GUEST] is None
