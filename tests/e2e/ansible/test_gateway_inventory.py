@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import subprocess
 from pathlib import Path
 
+import jinja2
 import pytest
+import yaml
 
 from rocinante.flows.key import zone_for_group
 from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, run_ansible
@@ -142,6 +145,17 @@ def test_routed_example_gets_the_bird_configuration_of_the_manual(tmp_path):
     shared = re.findall(r"(?ms)^(?:protocol kernel|protocol bfd|function|filter|template) .*?^\}", manual)
     assert len(shared) == 6
     assert [block for block in shared if block not in text] == []
+
+
+@pytest.mark.parametrize(("variables", "added"), [({}, ""), ({"gateway_sync_delay": "1s"}, " --sync-delay 1s")])
+def test_agent_options_have_a_sync_delay_only_if_it_is_set(variables, added):
+    role = Path(COLLECTION, "roles/gateway")
+    defaults = yaml.safe_load((role / "defaults/main.yml").read_text())
+    environment = jinja2.Environment()
+    environment.filters |= {"split": str.split, "flatten": itertools.chain.from_iterable}
+    settings = defaults | {"gateway_install": "always", "gateway_addresses": VIRTUAL} | variables
+    text = environment.from_string((role / "templates/agent.default.j2").read_text()).render(settings)
+    assert text.endswith(f"\nCONNTRACK_OPTIONS=--install always --virtual-address 192.0.2.1{added}")
 
 
 def test_gateway_role_has_the_networkd_configuration_of_the_manual():

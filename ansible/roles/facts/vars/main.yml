@@ -71,6 +71,7 @@ facts_prefixed:
   - rocinante_gateway_return_addresses
   - rocinante_gateway_router_id
   - rocinante_gateway_services
+  - rocinante_gateway_sync_delay
   - rocinante_gateway_unicast_peers
   - rocinante_ratelimit_limits
   - rocinante_ratelimit_listen

@@ -11,4 +11,5 @@ gateway_advert_seconds: 0.1
 gateway_services: ""
 gateway_install: "{{ 'always' if gateway_services else 'on-takeover' }}"
 gateway_group: ""
+gateway_sync_delay: ""
 gateway_options: ""

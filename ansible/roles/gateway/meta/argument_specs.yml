@@ -73,6 +73,12 @@ argument_specs:
         default: ""
         description: >-
           The gateway group, for a cluster with gateways at several sites. Connections fail over only within a group.
+      gateway_sync_delay:
+        type: str
+        default: ""
+        description: >-
+          A duration such as C(1s). The gateway then shares only the flows that outlive it, which saves CPU time, and a failure
+          loses the younger ones. It needs gateway_addresses or gateway_return_addresses. If empty, each flow is shared at once.
       gateway_options:
         type: str
         default: ""
