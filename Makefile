@@ -316,10 +316,11 @@ bench-connections: setup-dev ## Measure the cost of counting 50,000 open connect
 	@$(BOOTSTRAP) apt wrk
 	$(PY) -m tests.benchmarks.connections $(ARGS)
 
-bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure route moves and firewall reloads (root; 6 minutes)
+bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure table scans, route moves and reloads (root; 40 minutes)
 	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2
 	$(PY) -m tests.benchmarks.gateway $(ARGS)
 ifeq ($(ARGS),)
+	$(PY) -m tests.benchmarks.gateway_scans
 	$(PY) -m tests.benchmarks.gateway_outages
 endif
 
@@ -339,8 +340,9 @@ bench-goals: setup-dev ## Measure the flow engine against its performance target
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.goals $(ARGS)
 
-bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subcommand, and the fleet and session benchmarks
+bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subcommand, and the fleet, session and gateway benchmarks
 	@$(BOOTSTRAP) apt-test
+	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/bench $(ARGS)
 
 # Internal targets

@@ -32,6 +32,10 @@ class Deployment:
     has_kernel_copies: bool = True
     """Whether the last gateway installs the connections before a failover."""
 
+    def set_time_wait(self, seconds: int) -> None:
+        for gateway in self.gateways:
+            gateway.run("sysctl", "-qw", f"net.netfilter.nf_conntrack_tcp_timeout_time_wait={seconds}")
+
 
 def describe_load_services(service: str, backends: Sequence[str]) -> dict[str, Any]:
     def describe(protocol: str, port: int) -> dict[str, Any]:

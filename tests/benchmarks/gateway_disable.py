@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import subprocess
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from rocinante.tools.netns.network import NamespaceHost
-from tests.benchmarks.gateway_deployment import Deployment, count_entries, read_cpu_s
+from tests.benchmarks.gateway_deployment import Deployment, count_entries
 from tests.benchmarks.gateway_pair import BACKENDS, FILL_FILTER, FILL_SCRIPT, PairLab
 
 _TIMEOUT_S: Final = 60.0
-_SETTLE_S: Final = 0.5
-_IDLE_CORES: Final = 0.1
 
 
 @dataclass(frozen=True)
@@ -28,10 +25,10 @@ class DisableResult:
 
 def measure_disable(lab: PairLab, deployment: Deployment, flows: int) -> DisableResult:
     gateways = deployment.gateways
-    run_client(deployment, "probe", deployment.sources)  # finds the addresses that hash to the first backend
+    lab.run_client("probe", *deployment.sources)  # finds the addresses that hash to the first backend
     sources = [line.partition("src=")[2].split()[0] for line in _list_flows(gateways[0])]
-    run_client(deployment, "fill", [str(flows - len(sources)), *sources])
-    _wait_until_idle(lab, deployment)
+    lab.run_client("fill", str(flows - len(sources)), *sources)
+    lab.wait_until_idle()
     lab.wait_until("the standby has the flows", lambda: len(_list_flows(gateways[1])) >= 0.99 * flows)
     counts = [len(_list_flows(gateway)) for gateway in gateways]
     if counts[0] != flows:
@@ -44,14 +41,6 @@ def measure_disable(lab: PairLab, deployment: Deployment, flows: int) -> Disable
         lab.wait_until(f"{gateway.name} has no flow", lambda gateway=gateway: not _list_flows(gateway))
         durations_s.append(time.monotonic() - started_s)
     return DisableResult(*durations_s)
-
-
-def run_client(deployment: Deployment, mode: str, arguments: Sequence[str]) -> None:
-    log = deployment.directory / "client.log"
-    if deployment.clients.start_python(*FILL_SCRIPT, mode, deployment.service, *arguments, log=log).wait(
-        10 * _TIMEOUT_S
-    ):
-        raise SystemExit(log.read_text())
 
 
 def _list_flows(gateway: NamespaceHost) -> list[str]:
@@ -67,14 +56,3 @@ def _start_watcher(lab: PairLab, gateway: NamespaceHost, flows: int) -> subproce
     assert watcher.stdout is not None
     watcher.stdout.readline()
     return watcher
-
-
-def _wait_until_idle(lab: PairLab, deployment: Deployment) -> None:
-    times_s: list[float] = []
-
-    def is_idle() -> bool:
-        time.sleep(_SETTLE_S)
-        times_s.append(sum(map(read_cpu_s, deployment.processes.values())))
-        return len(times_s) > 1 and times_s[-1] - times_s[-2] <= _IDLE_CORES * _SETTLE_S
-
-    lab.wait_until("the replication is idle", is_idle)

@@ -5,6 +5,7 @@ The lab moves the virtual addresses itself, because keepalived could also move t
 from __future__ import annotations
 
 import tempfile
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import chdir
@@ -18,7 +19,13 @@ import yaml
 from rocinante.tools.bench.gateways import ConntrackdGatewayPair
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
 from tests.benchmarks import gateway_traffic
-from tests.benchmarks.gateway_deployment import LOAD_SCRIPT, Deployment, describe_load_services, find_node_process
+from tests.benchmarks.gateway_deployment import (
+    LOAD_SCRIPT,
+    Deployment,
+    describe_load_services,
+    find_node_process,
+    read_cpu_s,
+)
 from tests.benchmarks.gateway_traffic import FILL_PORT, SOURCE_PREFIX
 from tests.support.balancer_lab import BalancerLab
 from tests.support.tools import ROOT
@@ -29,6 +36,9 @@ SOURCES: Final = [f"{SOURCE_PREFIX}{number}" for number in range(100, 132)]
 FILL_SCRIPT: Final = ("-I", "-S", gateway_traffic.__file__)
 FILL_FILTER: Final = ("-p", "tcp", "--orig-dst", SERVICE, "--dport", str(FILL_PORT))
 _DATACENTER: Final = "dc1"
+_CLIENT_TIMEOUT_S: Final = 600.0
+_SETTLE_S: Final = 0.5
+_IDLE_CORES: Final = 0.1
 _EVENT_RULES: Final = """
 table inet events {
  chain prerouting {
@@ -66,7 +76,7 @@ class PairLab(BalancerLab, ABC):
             host.run_ip_batch(f"route add default via {VIRTUAL_ADDRESSES[1]}")
             for script in (LOAD_SCRIPT, FILL_SCRIPT):
                 host.start_python(*script, "serve", address, log=self.directory / "server.log")
-        processes = self.start_gateways()
+        self._processes = self.start_gateways()
         self.activate(self.gateways[0])
         return Deployment(
             directory=self.directory,
@@ -74,7 +84,7 @@ class PairLab(BalancerLab, ABC):
             sources=SOURCES,
             service=SERVICE,
             gateways=[gateway.host for gateway in self.gateways],
-            processes=processes,
+            processes=self._processes,
             fail_over=self.fail_over,
             has_kernel_copies=self.has_kernel_copies,
         )
@@ -90,6 +100,22 @@ class PairLab(BalancerLab, ABC):
         active, standby = self.gateways
         active.power_off()
         self.activate(standby)
+
+    def run_client(self, mode: str, *arguments: str) -> None:
+        """Runs a mode of gateway_traffic.py to its end."""
+        log = self.directory / "client.log"
+        if self._user.start_python(*FILL_SCRIPT, mode, SERVICE, *arguments, log=log).wait(_CLIENT_TIMEOUT_S):
+            raise SystemExit(log.read_text())
+
+    def wait_until_idle(self) -> None:
+        """Waits until the replication has caught up."""
+
+        def is_idle() -> bool:
+            before_s = sum(map(read_cpu_s, self._processes.values()))
+            time.sleep(_SETTLE_S)
+            return sum(map(read_cpu_s, self._processes.values())) - before_s <= _IDLE_CORES * _SETTLE_S
+
+        self.wait_until("the replication is idle", is_idle)
 
 
 class AgentLab(PairLab):

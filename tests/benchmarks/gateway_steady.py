@@ -68,7 +68,7 @@ class SteadyResult:
     survivors: int
 
     def __str__(self) -> str:
-        rate = median(self.per_second)
+        rate = max(median(self.per_second), 1)
         lines = [f"{format_range(self.cpu_us, '.0f')} µs per connection at {rate:,.0f}/s"]
         lines += (
             f"{name:10} {1e6 * median(cores) / rate:4.0f} µs, {self.memory_mib[name]:4.0f} MiB, "
@@ -98,10 +98,7 @@ class SteadyRun:
 
     def measure(self) -> SteadyResult:
         deployment = self._deployment
-        for gateway in deployment.gateways:
-            gateway.run(
-                "sysctl", "-qw", f"net.netfilter.nf_conntrack_tcp_timeout_time_wait={self._settings.time_wait_s}"
-            )
+        deployment.set_time_wait(self._settings.time_wait_s)
         with self._long_flows as long_flows:
             for kind in _OLD_FLOWS[self._workload]:
                 long_flows.open(kind)
@@ -126,7 +123,9 @@ class SteadyRun:
         def use() -> None:
             keepalive_s = time.monotonic()
             generator = random.Random(0)  # a fixed pause could stay in phase with an agent's timer
-            while not stopped.wait(generator.uniform(0, _PROBE_PAUSE_S_MAX)):
+            is_stopped = False
+            while not is_stopped:
+                is_stopped = stopped.wait(generator.uniform(0, _PROBE_PAUSE_S_MAX))
                 if time.monotonic() > keepalive_s:
                     keepalive_s += _KEEPALIVE_INTERVAL_S
                     self._long_flows.send_keepalives()
@@ -197,7 +196,7 @@ class SteadyRun:
         wan_bytes_per_s = compute_rates([reading.wan_bytes for reading in readings])
         return SteadyResult(
             per_second=per_second,
-            cpu_us=[1e6 * cores / rate for cores, rate in zip(all_cores, per_second, strict=True)],
+            cpu_us=[1e6 * cores / max(rate, 1) for cores, rate in zip(all_cores, per_second, strict=True)],
             cores={name: compute_rates([reading.cpu_s[name] for reading in readings]) for name in memory_mib},
             memory_mib=memory_mib,
             entries=[reading.entries for reading in readings],

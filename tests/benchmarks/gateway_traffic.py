@@ -1,10 +1,12 @@
-"""Creates and observes the idle TCP connections of the gateway benchmarks. Runs as a script in the lab's namespaces.
+"""Creates and observes the TCP connections that fill a gateway's table. Runs as a script in the lab's namespaces.
 
     gateway_traffic.py serve ADDRESS [SOURCE-PREFIX]
+    gateway_traffic.py churn SERVICE-ADDRESS COUNT SOURCE-ADDRESS...
     gateway_traffic.py fill SERVICE-ADDRESS COUNT SOURCE-ADDRESS...
     gateway_traffic.py probe SERVICE-ADDRESS SOURCE-ADDRESS...
     gateway_traffic.py await-count COUNT
 
+`churn` opens connections one after the other, and waits until the server of gateway_load.py closes each.
 `fill` abandons its connections without a packet, so that they stay established in the gateway and need no sockets.
 `probe` does the same once for each address, from a port that `fill` does not use.
 `await-count` exits when the connection table has at most this many entries."""
@@ -19,6 +21,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
+CHURN_PORT: Final = 8000
 FILL_PORT: Final = 8001
 SOURCE_PREFIX: Final = "10.1.0."
 _TCP_REPAIR: Final = 19
@@ -46,6 +49,11 @@ def connect(service: tuple[str, int], sources: Sequence[str], ports: range = _SO
     raise SystemExit("the source ports are exhausted")
 
 
+def churn(address: str, count: int, sources: Sequence[str]) -> None:
+    for sock in itertools.islice(connect((address, CHURN_PORT), sources), count):
+        sock.recv(1)
+
+
 def fill(address: str, count: int, sources: Sequence[str], ports: range = _SOURCE_PORTS) -> None:
     for sock in itertools.islice(connect((address, FILL_PORT), sources, ports), count):
         sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
@@ -61,6 +69,8 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["serve", address, *prefix]:
             serve(address, *prefix)
+        case ["churn", address, count, *sources]:
+            churn(address, int(count), sources)
         case ["fill", address, count, *sources]:
             fill(address, int(count), sources)
         case ["probe", address, *sources]:
