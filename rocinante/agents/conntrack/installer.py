@@ -276,7 +276,7 @@ class FlowInstaller:
             return None
         if key in self._local_flows.withheld and get_route(entry) in self._local_flows.balancer.ending_routes.all:
             return None
-        return key, value, self._promote_half_open(entry)
+        return key, value, _promote_half_open(entry)
 
     def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
@@ -301,20 +301,8 @@ class FlowInstaller:
         return (
             key,
             value,
-            self._promote_half_open(
-                entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)
-            ),
+            _promote_half_open(entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)),
         )
-
-    def _promote_half_open(self, entry: ConntrackEntry) -> ConntrackEntry:
-        """Returns the entry with an unanswered SYN state promoted to ESTABLISHED if this gateway is active, so that
-        conntrack accepts the connection's packets.
-
-        If traffic moved here during a handshake, another gateway may have forwarded the SYN-ACK. Conntrack also accepts
-        a SYN and its reply in the ESTABLISHED state."""
-        if entry.tcp_state in _UNREPLIED_STATES and self._local_flows.role.is_active:
-            return entry._replace(tcp_state=TcpState.ESTABLISHED)
-        return entry
 
     def _apply_changes(self, changes: list[EntryChange]) -> None:
         """Applies changes to the kernel by creating, updating or replacing entries, depending on which already
@@ -404,17 +392,16 @@ class FlowInstaller:
         ]
         self._ctnetlink.set_liberal([entry for entry in entries if entry is not None])
         if self._local_flows.role.is_active:
-            self._establish_half_open([flow for flow in flows if flow.value[STATE_OFFSET] in _UNREPLIED_STATES])
+            self._promote_own_handshakes([flow for flow in flows if flow.value[STATE_OFFSET] in _UNREPLIED_STATES])
 
-    def _establish_half_open(self, flows: list[LocalFlow]) -> None:
-        """Marks half-open connections as established if their handshake started before this gateway took over the
-        traffic (see `_promote_half_open`)."""
+    def _promote_own_handshakes(self, flows: list[LocalFlow]) -> None:
+        """Applies `_promote_half_open` to the handshakes that started before this gateway took over the traffic."""
         entries = [
             record_to_entry(flow.key, flow.value, self._local_flows.now_ms)
             for flow in flows
             if not (flow.created_ms and self._local_flows.is_forwarding(flow))
         ]
-        self._ctnetlink.change([self._promote_half_open(entry) for entry in entries if entry is not None])
+        self._ctnetlink.change([_promote_half_open(entry) for entry in entries if entry is not None])
 
     def _record_install_results(
         self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True
@@ -425,6 +412,14 @@ class FlowInstaller:
         for index, (key, value, entry) in enumerate(changes):
             if index not in rejected:
                 self._local_flows.mark_installed(key, value, created=created, timeout_s=entry.timeout_s)
+
+
+def _promote_half_open(entry: ConntrackEntry) -> ConntrackEntry:
+    """Returns the entry with an unanswered SYN state promoted to SYN_RECV.
+
+    Another gateway may have forwarded the SYN-ACK, and its record may never arrive. In SYN_RECV, conntrack accepts the
+    rest of the handshake as well as the packets of the open connection."""
+    return entry._replace(tcp_state=TcpState.SYN_RECV) if entry.tcp_state in _UNREPLIED_STATES else entry
 
 
 def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:

@@ -57,6 +57,8 @@ _ASSURED = int(ConntrackStatus.ASSURED)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
 _CLOSE = int(TcpState.CLOSE)
+_SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
+_SEEN_REPLY = int(ConntrackStatus.SEEN_REPLY)
 _TCP: Final = 6
 
 
@@ -107,8 +109,11 @@ class LocalFlows(FlowRemovals):
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
 
         This is a hot path, so it avoids calls that would have no effect."""
-        if not self._half_open and entry.tcp_state in HALF_OPEN_STATES:
-            return
+        if entry.tcp_state in HALF_OPEN_STATES:
+            if not self._half_open:
+                return
+            if entry.tcp_state == _SYN_RECV and not entry.status & _SEEN_REPLY:  # the agent has promoted it
+                entry = entry._replace(tcp_state=_SYN_SENT)
         if not is_replicable(entry):
             return
         key, value = entry_to_record(entry, self.now_ms, self.grace_ms)

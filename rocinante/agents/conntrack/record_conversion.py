@@ -50,6 +50,7 @@ _NAT_FLAGS: Final = int(FlowFlag.NAT_SRC | FlowFlag.NAT_DST)
 """The NAT flags of a record, which are one bit lower than in the conntrack status."""
 HALF_OPEN_STATES: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
 _NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
+_SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
 _SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
 ESTABLISHED_TIMEOUT_INDEX: Final = default_timeout_index(6, int(FlowFlag.ASSURED))
 """Index of the timeout for established TCP connections in the kernel's default timeouts (entry.py)."""
@@ -137,6 +138,8 @@ def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
         # ASSURED implies an established connection.
         if value[STICKY_FLAGS_OFFSET] & _ASSURED and (state == _NONE or state in HALF_OPEN_STATES):
             state = _ESTABLISHED
+        elif state == _SYN_SENT and value[STICKY_FLAGS_OFFSET] & _SEEN_REPLY:  # the SYN-ACK has passed a promoted copy
+            state = _SYN_RECV
         value = value[:STATE_OFFSET] + bytes((state,)) + value[STATE_OFFSET + 1 :]
     if not previous or (previous[_COUNTERS_SLICE] == _ZERO_COUNTERS and len(previous) <= WIDE_BYTES):
         return value

@@ -181,7 +181,7 @@ class NftablesDataPlane:
     def cut(self, plan: Plan) -> int:
         spared = set(list_ending_filters(plan, are_spared=True))
         entries = self._entries.list_entries(spared)
-        deleted = [entry for entry in entries if entry.tcp_state == TcpState.SYN_SENT and get_route(entry) in spared]
+        deleted = [entry for entry in entries if _is_unanswered(entry) and get_route(entry) in spared]
         self._entries.delete(deleted)
         deleted += self._entries.delete_matching(set(list_ending_filters(plan)))
         self._resets.submit(self._select_open(deleted))
@@ -241,6 +241,12 @@ class _EntrySample:
                     del self.entries[1::2]
                     spacing *= 2
             yield entry
+
+
+def _is_unanswered(entry: ConntrackEntry) -> bool:
+    """The copy of an unanswered handshake is in the SYN_RECV state."""
+    is_copy = entry.tcp_state == TcpState.SYN_RECV and not entry.status & _SEEN_REPLY
+    return is_copy or entry.tcp_state == TcpState.SYN_SENT
 
 
 def _group_by_backend(

@@ -10,7 +10,9 @@ import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, KEEPALIVE_PAUSES_S
 from rocinante.agents.conntrack.record_conversion import with_update_time
+from rocinante.flows import TcpState
 from rocinante.flows.record import CLOSED_STATES
+from rocinante.flows.value import STATE_OFFSET
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP
@@ -419,3 +421,15 @@ def test_udp_flow_that_left_a_paused_agent_keeps_its_new_backend() -> None:
         world.run_for(SCAN_S)
         assert not list_broken(world, [flow])
         assert flow.mapping.server.datacenter is world.datacenters[1]
+
+
+def test_connection_survives_a_move_to_a_site_that_got_only_its_syn() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flow = world.traffic.open_flow(TCP, IDLE_S)
+        while not world.datacenters[1].flows.get(flow.key):
+            world.run_for(0.000_5)
+        with fault(world, Fault.LINK, *permutations(world.datacenters)):
+            world.run_for(SCAN_S)
+            assert world.datacenters[1].flows.get(flow.key)[STATE_OFFSET] == TcpState.SYN_SENT
+            world.move_route(world.datacenters[1])
+            assert not list_broken(world, [flow])
