@@ -632,3 +632,11 @@ class RevisionScanner:
 
     def __iter__(self) -> RevisionScanner: ...
     def __next__(self) -> tuple[bytes, bytes]: ...
+
+def receive_datagrams(fd: int, limit: int, /) -> list[bytes]:
+    """Returns up to `limit` datagrams that are queued at a non-blocking socket, each truncated to 4 KiB. An empty one
+    stands for datagrams that were lost (ENOBUFS). Raises OSError."""
+
+def drop_obsolete_events(events: list[bytes], /) -> list[bytes]:
+    """Returns conntrack events in their order, with only the last of consecutive TCP state changes of one entry. A
+    short connection changes its state six times."""

@@ -74,6 +74,6 @@ extern PyType_Spec data_frame_codec_spec;
 extern PyMethodDef flow_deletion_methods[], flow_round_methods[], log_command_methods[];
 extern PyMethodDef batch_methods[], checksum_methods[], change_methods[], log_methods[], message_methods[],
     write_methods[], flow_key_methods[], flow_object_methods[], flow_request_methods[], flow_write_methods[],
-    direct_frame_methods[], stick_update_methods[];
+    direct_frame_methods[], stick_update_methods[], netlink_event_methods[];
 
 #endif

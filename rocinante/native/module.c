@@ -87,6 +87,7 @@ static int module_exec(PyObject *module) {
     if (PyModule_AddFunctions(module, flow_object_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, flow_request_methods) < 0) return -1;
     if (PyModule_AddFunctions(module, direct_frame_methods) < 0) return -1;
+    if (PyModule_AddFunctions(module, netlink_event_methods) < 0) return -1;
     return PyModule_AddStringConstant(module, "SOURCES", SOURCES);
 }
 

@@ -52,6 +52,7 @@ from rocinante.native.fallback.log_commands import (
     frame_commands,
     unframe_commands,
 )
+from rocinante.native.fallback.netlink_events import drop_obsolete_events, receive_datagrams
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
 from rocinante.native.fallback.stick_updates import (
     decode_stick_updates,
@@ -74,6 +75,7 @@ __all__ = [
     "decode_direct_frames",
     "decode_newest_versions",
     "decode_stick_updates",
+    "drop_obsolete_events",
     "encode_changes",
     "encode_flow_objects",
     "encode_frame",
@@ -99,6 +101,7 @@ __all__ = [
     "parse_flow_request",
     "parse_write",
     "parse_writes",
+    "receive_datagrams",
     "restore_rows",
     "save_rows",
     "search",
