@@ -26,6 +26,7 @@ from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverS
 _NAMES_MAX: Final = 5
 _CAUSES_MAX: Final = 3
 _OTHER_SETTINGS: Final = "has other addresses, another session key or another --group"
+_DELAYS_FLOWS: Final = "delays its new connections: run `rocinante agent conntrack share` there"
 _RANKS: Final = {outcome: rank for rank, outcome in enumerate(FailoverOutcome)}
 
 
@@ -221,6 +222,8 @@ class _Fleet:
         successors = [ready[datacenter]] if datacenter in ready else list(ready.values())
         found.successors |= {id(site): site for site in successors}
         faults = [f"{item} has not shared its {_name_users(item)}" for item in members if not item.is_replicated]
+        if self._is_planned:
+            faults += [f"{item} {_DELAYS_FLOWS}" for item in members if item.sync_delay_ms]
         faults += map(Member.describe_state, _take((site.degraded for site in sites.values()), lost))
         sharing = self._sharing[members[0].status.kind, datacenter, members[0].listen_hosts]
         strangers = (site.ready for group, site in sharing.items() if group != members[0].group)
@@ -282,6 +285,8 @@ class _Fleet:
             text = f"{'' if doomed and not self._is_planned else 'all '}{kept:,} {noun}s {verbs[1]}"
         else:
             text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
+        if delay_ms := max((item.sync_delay_ms for item in members), default=0):
+            text += f", except those younger than {delay_ms / 1000:g} s"
         if not doomed:
             return text
         number = f"{doomed:,} {noun}{'s' * (doomed > 1)}"

@@ -39,6 +39,7 @@ class Member:
     listen_hosts: int = 0
     follows_guests: bool = True
     """Whether it can send a session to a backend that it does not list."""
+    sync_delay_ms: int = 0
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
@@ -148,4 +149,5 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
         is_kernel,
         readiness.listen_hosts,
         report.kind != records.HAPROXY_AGENT,
+        readiness.sync_delay_ms,
     )

@@ -31,6 +31,8 @@ class Readiness(NamedTuple):
     has_vrrp_daemon: bool = False
     is_local: bool = False
     """Whether only a balancer in its datacenter can replace it."""
+    sync_delay_ms: int = 0
+    """The age that a gateway's new flows must reach before it shares them."""
 
 
 NOT_REPORTED: Final = Readiness()
@@ -66,4 +68,5 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.listen_hosts,
         message.has_vrrp_daemon,
         message.is_local,
+        message.sync_delay_ms,
     )

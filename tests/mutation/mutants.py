@@ -13,6 +13,7 @@ from tests.mutation.mutants_backend_changes import BACKEND_CHANGES
 from tests.mutation.mutants_backend_nodes import BACKEND_NODES
 from tests.mutation.mutants_backend_rules import BACKEND_RULES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
+from tests.mutation.mutants_busy_gateways import BUSY_GATEWAYS
 from tests.mutation.mutants_bypass import BYPASS
 from tests.mutation.mutants_caddy import CADDY_RULES
 from tests.mutation.mutants_connections import CONNECTIONS
@@ -89,6 +90,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *GATEWAY_BALANCING,
         *ROUTED_GATEWAYS,
         *ROUTED_SIMULATION,
+        *BUSY_GATEWAYS,
         *AUTHORITY,
         *FAILOVER,
         *PROXY_REQUESTS,

@@ -20,9 +20,9 @@ GATEWAY_BALANCING: Final = (
     _mutant("the gateway's buckets ignore weights", "buckets", " / weight, ", ", ", "test_buckets_follow_the_weights"),
     _mutant(
         "the gateway's count includes closed connections",
-        "data_plane",
-        "for entry in entries if entry.tcp_state not in CLOSED_STATES)",
-        "for entry in entries)",
+        "entry_tally",
+        " if entry.tcp_state not in CLOSED_STATES]",
+        "]",
         "test_count_includes_only_open_balanced_connections",
     ),
     _mutant(

@@ -233,8 +233,8 @@ ROUTED_SIMULATION: Final = (
     _mutant(
         "a count misses the unknown return addresses",
         "gateway/data_plane",
-        "!= entry.source:",
-        "in paths.own | paths.others:",
+        "frozenset(key[0] for key in ports)",
+        "frozenset(key[0] for key in ports) & (paths.own | paths.others)",
         "flows_survive_if_their_gateway_is_forgotten_before_another_has_learned_its_address",
     ),
     _mutant(

@@ -89,6 +89,7 @@ class FakeReplication:
     is_replicated: bool = True
     problem: str = ""
     verifications: int = 0
+    sync_delay_ms: int = 0
 
     def find_takeover_problem(self):
         return self.problem

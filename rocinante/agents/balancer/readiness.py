@@ -54,6 +54,7 @@ class TakeoverFacts(NamedTuple):
     """One that is down, and on which a virtual address belongs."""
     zone: int | None = None
     """The zone of the flows that it replicates (`--group`)."""
+    sync_delay_ms: int = 0
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -68,6 +69,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         has_vrrp_daemon=facts.has_vrrp_daemon,
         is_local=facts.shared_addresses is None,
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
+        sync_delay_ms=facts.sync_delay_ms,
     )
 
 

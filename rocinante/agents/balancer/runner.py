@@ -18,7 +18,7 @@ import uvloop
 
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.config import load_balanced_services
-from rocinante.agents.balancer.data_plane import DataPlane
+from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlane
 from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.host import BalancerHost
 from rocinante.agents.balancer.metrics import BalancingMetrics
@@ -33,6 +33,7 @@ from rocinante.agents.services.service_runtime import RuntimeOptions, Service, S
 from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import BACKENDS_MAX, CONNECTION_REPORT_INTERVAL_S
+from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
@@ -57,6 +58,8 @@ class BalancerOptions:
     list_used_return_addresses: Callable[[], tuple[str, ...]] = tuple
     """Returns those of other gateways that flows have. Must not block."""
     uses_last_valid: bool = False
+    take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None
+    """See `DataPlaneSynchronizer`. Must not block."""
 
 
 class BalancerRunner:
@@ -92,7 +95,9 @@ class BalancerRunner:
             has_sessions=False,
         )
         self._runtime = ServiceRuntime(make_client(), runtime_options, report)
-        self._synchronizer = DataPlaneSynchronizer(plane, self._runtime.database)
+        self._synchronizer = DataPlaneSynchronizer(
+            plane, self._runtime.database, take_scanned_counts=options.take_scanned_counts
+        )
         self._services: dict[str, Service] = {}
         self._rules: dict[str, ServiceRules] = {}
         self._removal_due_s = self._flow_counts_due_s = 0.0

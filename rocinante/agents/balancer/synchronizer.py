@@ -37,9 +37,16 @@ class BalancedService(NamedTuple):
 
 class DataPlaneSynchronizer:
     """Runs on the balancer's event loop, and calls the data plane on the thread `data-plane`. `clock` returns monotonic
-    seconds."""
+    seconds. `take_scanned_counts` returns the result of a scan that began after the plane's last operation, if any."""
 
-    def __init__(self, plane: DataPlane, database: StateDatabase, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        plane: DataPlane,
+        database: StateDatabase,
+        clock: Callable[[], float] = time.monotonic,
+        take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None,
+    ) -> None:
+        self._take_scanned_counts = take_scanned_counts
         self._plane = plane
         self._database = database
         self._clock = clock
@@ -105,8 +112,13 @@ class DataPlaneSynchronizer:
             await self._apply(plan)
         if self.applied is not None:
             await self._cut_if_due(self.applied)
-            if self._collect_plan() == self.applied and self._is_count_due():
+            if self._collect_plan() != self.applied:
+                return
+            if self._is_count_due():
                 await self._count(self.applied)
+            elif (counts := self._take_scanned_counts(self.applied)) is not None:
+                started_s, self._counted_s = self._counted_s, self._clock()
+                self._record_counts(self.services, self.applied, counts, started_s)
 
     def _collect_plan(self) -> Plan:
         return {name: service.rules.plan for name, service in self.services.items()}
@@ -252,8 +264,12 @@ class DataPlaneSynchronizer:
         if recounts != self._recounts:
             return
         self._counted_s = self._clock()
-        if counts is None:
-            return
+        if counts is not None:
+            self._record_counts(services, plan, counts, started_s)
+
+    def _record_counts(
+        self, services: Mapping[str, BalancedService], plan: Plan, counts: ConnectionCounts, started_s: float
+    ) -> None:
         self._problems.pop("count", None)
         self.counts = counts
         for name, service in services.items():

@@ -6,18 +6,21 @@
 | role_switch, table_scanner, cluster_sync | its three jobs: takeovers, scans, and the exchange with the cluster |
 | roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
+| sync_delay, flood | which new flows are not shared yet; when only the assured ones are |
 | flow_removals | what the removal of an entry means for the other gateways; their cuts |
 | packet_times | when a connection last had a packet here, which decides who may end it |
 | local_balancer, withheld_flows | the interface to agents/gateway; the flows that it keeps from being installed |
 | verification | which connections get keepalives, because their close may have been lost |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
+| flow_poller | renewing UDP flows while the scans are late |
 | helper_monitor | finding the sequence number adjustments of NAT helpers, which cause no event |
 | packet_hold | delaying a connection's first reply until its flow is committed |
 | record_conversion, backend_field | conversion between conntrack entries and flow records; the backend in a record |
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
+| dump_decoder, event_pacing, poll_set | skipping closed entries; reading events in batches; waiting for input |
 | addresses, sysctl | the host's IP addresses; kernel settings |
 """
 

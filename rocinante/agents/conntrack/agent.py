@@ -7,10 +7,10 @@ loop never blocks on the cluster, and traffic never blocks on the agent. Writes 
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 
 from rocinante.agents.clock import HostClock
@@ -19,6 +19,7 @@ from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
+from rocinante.agents.conntrack.poll_set import PollSet
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
@@ -47,6 +48,7 @@ class ConntrackOptions:
     """The file with the services to balance."""
     state_directory: Path | None = None
     uses_last_valid: bool = False
+    sync_delay_s: float = 0.0
 
 
 class ConntrackAgent(Agent[ClientFlowCluster]):
@@ -58,10 +60,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
     ) -> None:
         self._writer = ClusterWriter[LocalFlow](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
-        self._source_fds: list[int] = []
-        self._ready_callbacks: dict[Callable[[], None], None] = {}
-        """Read callbacks of the file descriptors that have become readable."""
-        self._wakeup = asyncio.Event()
+        self._sources: PollSet | None = None
         self.gateway = Gateway(
             options.scope,
             options.install,
@@ -74,6 +73,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
             read_free_entries=read_free_entry_count,
             queue=None if options.hold_queue is None else NetfilterQueue(options.hold_queue),
             state_store=SavedStateStore(JsonStateFile(options.control.with_suffix(".state")), get_table_id()),
+            sync_delay_s=options.sync_delay_s,
         )
 
     @property
@@ -82,6 +82,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         return {
             "POST /takeover": self._handle_takeover_command,
             "POST /release": self._handle_release_command,
+            "POST /share": self._handle_share_command,
             "GET /replicated": lambda: build_replicated_response(is_replicated=self.gateway.is_replicated),
         }
 
@@ -89,26 +90,17 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         return self.gateway.collect_metrics()
 
     async def start(self) -> None:
-        for source, read in self.gateway.get_poll_sources():
-            self._source_fds.append(source.fileno())
-            asyncio.get_running_loop().add_reader(source.fileno(), self._on_readable, read)
+        self._sources = PollSet(self.gateway.get_poll_sources())
         self.gateway.start()
         self._watcher.start()
 
     async def run_iteration(self) -> bool:
-        timer = asyncio.get_running_loop().call_later(self.gateway.get_poll_timeout_s(), self._wakeup.set)
-        await self._wakeup.wait()
-        self._wakeup.clear()
-        timer.cancel()
-        callbacks, self._ready_callbacks = self._ready_callbacks, {}
-        for read in callbacks:
-            read()
+        assert self._sources is not None
+        pause_s = self.gateway.event_pause_s
+        self._sources.set_muted(self.gateway.event_source, is_muted=pause_s > 0)
+        await self._sources.read(min(self.gateway.get_poll_timeout_s(), pause_s or inf))
         self.gateway.run_due_work()
         return True
-
-    def _on_readable(self, read: Callable[[], None]) -> None:
-        self._ready_callbacks[read] = None
-        self._wakeup.set()
 
     def replace_cluster(self, cluster: ClientFlowCluster) -> None:
         self._writer.replace_cluster(cluster)
@@ -118,8 +110,8 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         try:
             self.gateway.drain(should_abort)
         finally:
-            for source in self._source_fds:
-                asyncio.get_running_loop().remove_reader(source)
+            if self._sources is not None:
+                self._sources.close()
             self._watcher.close()
             self._writer.close()
             self.gateway.close()
@@ -129,6 +121,11 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         installed = self.gateway.force_takeover("received the `takeover` command")
         body = f'{{"installed": {installed}, "seconds": {time.monotonic() - started_s:.3f}}}\n'
         return HttpReply(200, body, JSON_CONTENT_TYPE)
+
+    def _handle_share_command(self) -> ControlResponse:
+        if self.gateway.share_all_flows():
+            return HttpReply(200, "{}\n", JSON_CONTENT_TYPE)
+        return HttpReply(503, "the cluster has not stored all flows yet: check the agent's `status`\n")
 
     def _handle_release_command(self) -> ControlResponse:
         self.gateway.release("received the `release` command")

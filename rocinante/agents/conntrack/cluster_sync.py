@@ -10,6 +10,7 @@ from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.sync_delay import SyncDelay
 from rocinante.agents.constants import WATCH_QUEUE_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource
 from rocinante.agents.probe import ClusterProbe
@@ -34,6 +35,7 @@ class ClusterSync:
         self._local_flows = local_flows
         self._remote_flows = remote_flows
         self._installer = installer
+        self.delay = SyncDelay(local_flows)
         self._monotonic = monotonic
         self.is_in_sync = False
         """Whether this gateway has received all of the cluster's flows, with no gap since the last outage."""
@@ -76,8 +78,8 @@ class ClusterSync:
         can_flush = self.writer.can_write and self.probe.has_responded and self._remote_flows.is_synced
         return max(self.flush_due_s - self._monotonic(), 0.0) if can_flush else constants.WRITER_POLL_S
 
-    def flush(self, now_s: float) -> None:
-        """Writes pending flows to the cluster if the writer can accept a batch.
+    def flush(self, now_s: float, pause_s_min: float = 0.0) -> None:
+        """Writes pending flows to the cluster if the writer can accept a batch, and sets the time of the next one.
 
         While remote records may be missing locally, only new connections are written, because rewriting an older one
         could overwrite the record that cut it."""
@@ -91,6 +93,10 @@ class ClusterSync:
         if writer.is_cluster_full:
             writer.is_cluster_full = False
             self._cluster_full_until_s = now_s + constants.CLUSTER_FULL_BACKOFF_S
+        self.delay.set_aside_new_flows()
+        if not self._local_flows.pending_count:
+            self.flush_due_s = now_s + pause_s_min
+            return
         flow_count = 0
         for flows, batch in self._local_flows.take_batches(
             constants.BATCH_RECORDS_MAX, only_stored=now_s < self._cluster_full_until_s, only_new=not self.is_in_sync
@@ -98,9 +104,8 @@ class ClusterSync:
             writer.write_encoded(flows, batch)
             flow_count += len(flows)
         pause_s = constants.FLUSH_INTERVAL_S_MIN + flow_count * constants.FLUSH_DELAY_PER_RECORD_S
-        self.flush_due_s = now_s + (
-            min(pause_s, constants.FLUSH_INTERVAL_S_MAX) if flow_count else constants.FLUSH_INTERVAL_S_MAX
-        )
+        pause_s = min(pause_s, constants.FLUSH_INTERVAL_S_MAX) if flow_count else constants.FLUSH_INTERVAL_S_MAX
+        self.flush_due_s = now_s + max(pause_s, pause_s_min)
 
     def read_changes(self, *, has_scanned: bool) -> None:
         """Applies the changes that the watch has delivered."""

@@ -15,6 +15,27 @@ DATAGRAM_BYTES: Final = 64 * 1024
 """Read size for netlink sockets. The kernel sends a dump in datagrams of at most 32 KiB."""
 READ_EVENTS_MAX: Final = 1_000
 """Maximum number of conntrack events processed before the agent turns to other work."""
+EVENT_RATE_WINDOW_S: Final = 1.0
+PACED_EVENTS_PER_S_MIN: Final = 500
+PACED_EVENTS_PER_S_FULL: Final = 2_000
+EVENT_PAUSE_S_MAX: Final = 0.05
+"""The rate of events from which they are read in batches, and the rate at which the pause between two reads reaches its
+maximum."""
+EVENT_PAUSE_DELAY_SHARE: Final = 0.1
+"""With `--sync-delay`, that maximum is at least this share of the delay."""
+SYNC_DELAY_S_MAX: Final = 10.0
+"""A longer delay would come close to the shortest timeout of a UDP entry."""
+SYNC_DELAY_SUSPENSION_S: Final = 600.0
+"""Time after the `share` command in which new flows are not delayed."""
+FLOOD_START_FLOWS_PER_S: Final = 2_000
+FLOOD_FLOWS_PER_S: Final = 5_000
+"""The rates of unanswered flows at which a flood begins and continues. The first is lower, because an agent that is
+behind sees only some of them."""
+FLOOD_HOLD_S: Final = 30.0
+"""Time for which a gateway counts as flooded afterward, so that no scan shares the flood's UDP entries."""
+FLOOD_BACKLOG_S: Final = 0.5
+FLOOD_FREE_SHARE: Final = 0.25
+"""The age of the unread events, and the free entries per tracked flow, at which a gateway is strained."""
 DUMP_DATAGRAMS_MAX: Final = 8
 """Maximum number of dump datagrams processed before the agent turns to other work."""
 REQUESTS_PER_SEND: Final = 64
@@ -46,8 +67,10 @@ DEFAULT_UDP_TIMEOUT_S: Final = 30
 entry last for one timeout, and only a scan renews them."""
 SCAN_INTERVAL_FACTOR: Final = 10
 """Minimum ratio of the interval between table scans to the duration of a scan."""
+LATE_SCAN_S: Final = 4.0
+"""Time by which the end of a scan may be late before the flows that need its renewal are looked up instead."""
 RESCAN_DELAY_S: Final = 1.0
-"""Delay between the last event overrun and the table scan that recovers the lost events."""
+"""Delay between an event overrun and the table scan that recovers the lost events."""
 AUDIT_SAMPLE_SIZE: Final = 2_048
 """Number of flows that the audit looks up and compares after each table scan."""
 AUDIT_SETTLED_S: Final = 2.0

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
+from rocinante import native
 from rocinante.agents.backlog import EventBacklog
 from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.constants import (
@@ -25,6 +26,7 @@ from rocinante.agents.conntrack.constants import (
     READ_EVENTS_MAX,
     REQUESTS_PER_SEND,
 )
+from rocinante.agents.conntrack.dump_decoder import ClosedEntries, DumpDecoder
 from rocinante.agents.conntrack.entry import (
     CT_DELETE,
     CT_NEW,
@@ -159,18 +161,9 @@ class ConntrackEventReader:
 
         `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it.
         `on_expectation` receives the original tuple of a connection whose helper has announced a related one."""
-        receive, decode = self._socket.recv, self._decoder.decode
-        for count in range(READ_EVENTS_MAX):
-            try:
-                datagram = receive(DATAGRAM_BYTES)
-            except BlockingIOError:
-                return count
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:
-                    raise
-                self.overrun = True
-                self.overruns += 1
-                continue
+        events = self._receive()
+        decode = self._decoder.decode
+        for datagram in native.compiled.drop_obsolete_events(events):
             kind = netlink.peek_message_type(datagram)
             try:
                 if kind == CT_NEW:
@@ -179,9 +172,28 @@ class ConntrackEventReader:
                     on_destroy(decode(datagram), netlink.peek_port_id(datagram))
                 elif kind == EXPECTATION_NEW:
                     on_expectation(decode_expectation_master(datagram))
+                elif not datagram:
+                    self.overrun = True
+                    self.overruns += 1
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
-        return READ_EVENTS_MAX
+        return len(events)
+
+    def _receive(self) -> list[bytes]:
+        """Returns the next events, with an empty one in place of those that were lost."""
+        if isinstance(self._socket, socket.socket):
+            return native.compiled.receive_datagrams(self._socket.fileno(), READ_EVENTS_MAX)
+        events = []
+        for _ in range(READ_EVENTS_MAX):
+            try:
+                events.append(self._socket.recv(DATAGRAM_BYTES))
+            except BlockingIOError:
+                break
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                events.append(b"")
+        return events
 
     def count_unread(self) -> int:
         """Estimates the number of queued events from their memory, which is the first field of SO_MEMINFO."""
@@ -200,7 +212,9 @@ class ConntrackTableDumper:
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         self._socket = open_socket()
-        self._decoder = EntryDecoder(default_timeouts_s)
+        self._decoder = DumpDecoder(default_timeouts_s)
+        self._skips_closed = False
+        self._closed: ClosedEntries | None = None
         self.running = False
         self.is_complete = True
         """Whether the last dump included every entry that existed throughout the dump."""
@@ -208,8 +222,10 @@ class ConntrackTableDumper:
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def start(self) -> None:
+    def start(self, *, skips_closed: bool = False, closed: ClosedEntries | None = None) -> None:
+        """Starts a dump. `DumpDecoder.decode` describes the arguments."""
         self._socket.send(netlink_requests.DUMP)
+        self._skips_closed, self._closed = skips_closed, closed
         self.running = self.is_complete = True
 
     def read(self, on_entry: Callable[[ConntrackEntry], None], limit: int = DUMP_DATAGRAMS_MAX) -> None:
@@ -217,8 +233,11 @@ class ConntrackTableDumper:
         ends."""
         for _ in range(limit):
             try:
-                for header in netlink.split_messages(self._socket.recv(DATAGRAM_BYTES)):
-                    self._handle_message(header, on_entry)
+                datagram = self._socket.recv(DATAGRAM_BYTES)
+                for entry in self._decoder.decode(
+                    datagram, self._handle_message, skips_closed=self._skips_closed, closed=self._closed
+                ):
+                    on_entry(entry)
             except BlockingIOError:
                 return
             except MalformedMessage:  # the dump continues
@@ -228,12 +247,9 @@ class ConntrackTableDumper:
             if not self.running:
                 return
 
-    def _handle_message(self, header: netlink.NetlinkMessage, on_entry: Callable[[ConntrackEntry], None]) -> None:
-        """Handles one message of a dump. Clears `is_complete` if the kernel aborted the dump, because entries that it
-        omitted may still exist."""
-        if header.kind == CT_NEW:
-            on_entry(self._decoder.decode(header.data))
-        elif header.kind in (netlink.DONE, netlink.ERROR):
+    def _handle_message(self, header: netlink.NetlinkMessage) -> None:
+        """Clears `is_complete` if the kernel aborted the dump, because entries that it omitted may still exist."""
+        if header.kind in (netlink.DONE, netlink.ERROR):
             self.running = False
             self.is_complete = (
                 self.is_complete and header.kind == netlink.DONE and not netlink.parse_done_code(header.data)
@@ -248,17 +264,18 @@ class CtnetlinkClient:
     """Creates, updates, deletes and looks up entries in the kernel's conntrack table.
 
     `failed` counts unexpected rejections by errno or by a pseudo error code from `sysctl.py`. `default_timeouts_s` are
-    the kernel's default timeouts (entry.py)."""
+    the kernel's default timeouts (entry.py). `longest_timeouts_s` are those with which lookups are decoded."""
 
     def __init__(
         self,
         open_socket: NetlinkSocketFactory = open_netfilter_socket,
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
+        longest_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         self._socket = open_socket()
         self._default_timeouts_s = default_timeouts_s
         self._policy_entries: list[ConntrackEntry] = []
-        self._decoder = EntryDecoder()
+        self._decoder = EntryDecoder(longest_timeouts_s)
         self.port, _ = self._socket.getsockname()
         self.installed = 0
         self.failed: Counter[int] = Counter()

@@ -59,6 +59,9 @@ class DirtyFlows:
         remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.handle_stale_end_record
         self._flows: dict[bytes, LocalFlow] = {}
         self._dirty: dict[bytes, LocalFlow] = {}
+        self.delayed: dict[bytes, LocalFlow] = {}
+        """New flows whose first write waits until they have outlived `delay_ms` (sync_delay.py)."""
+        self.delay_ms = 0
         self._ended: dict[bytes, LocalFlow] = {}
         """Flows that were removed from the kernel and whose final record has not been written yet."""
         self._orphans: dict[bytes, OrphanedFlow] = {}
@@ -306,8 +309,26 @@ class DirtyFlows:
         return times_ms(flow.value)[0] > self.now_ms + 1000 * SHORT_TIMEOUT_S
 
     def has_pending_write(self, flow: LocalFlow) -> bool:
-        """Returns whether a write of the flow is queued or in flight."""
-        return flow.key in self._dirty or flow.is_in_flight
+        """Returns whether a write of the flow is delayed, queued or in flight."""
+        return flow.key in self._dirty or flow.key in self.delayed or flow.is_in_flight
+
+    def list_unshared_flows(self) -> list[LocalFlow]:
+        """Returns the queued flows that began here, and of which the cluster has no record."""
+        return [
+            flow
+            for flow in self._dirty.values()
+            if flow.written_ms == -1 and flow.is_created_after(0) and self._get_remote(flow.key) is None
+        ]
+
+    def has_outlived_delay(self, flow: LocalFlow) -> bool:
+        """Returns whether a flow has had a packet after the delay."""
+        return flow.packet_ms - flow.created_ms >= self.delay_ms
+
+    def delay(self, flow: LocalFlow) -> None:
+        self.delayed[flow.key] = self._dirty.pop(flow.key)
+
+    def end_delay(self, flow: LocalFlow) -> None:
+        self.mark_dirty(self.delayed.pop(flow.key))
 
     def handle_deleted_records(self, keys: Iterable[bytes]) -> None:
         """Handles records that an operator deleted or whose connections ended in another datacenter. The gateway that
@@ -380,6 +401,12 @@ class DirtyFlows:
             candidates = (flow for flow in candidates if flow.written_ms == -1 and flow.is_created_after(0))
         if only_stored:
             candidates = (flow for flow in candidates if self._has_cluster_record(flow))
+        elif len(self._dirty) > limit:  # the renewals of established flows must not wait behind a flood of new ones
+            queued = list(candidates)
+            candidates = chain(
+                (flow for flow in queued if flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS),
+                (flow for flow in queued if not flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS),
+            )
         taken = []
         for flow in list(islice(candidates, limit)):
             if self._ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
@@ -387,6 +414,7 @@ class DirtyFlows:
             taken.append(flow)
             after_ms = flow.written_ms
             if self._dirty.pop(flow.key, None):
+                self.delayed.pop(flow.key, None)
                 remote_value = self._remote_flows.get_live(flow.key)
                 if remote_value is not None:
                     flow.value = merge_remote_record(flow.value, remote_value)

@@ -217,6 +217,16 @@ def decode_expectation_master(message: bytes) -> ConntrackEntry:
     return ConntrackEntry._make(values)
 
 
+def locate_fields(message: bytes) -> dict[str, range]:
+    """Returns where a message has the fields of `ConntrackEntry`, by name. Raises `MalformedMessage`."""
+    positions, _ = locate_attribute_values(message, _ATTRIBUTES_OFFSET, _ATTRIBUTE_TREE, _FORMATS)
+    return {
+        ConntrackEntry._fields[index]: range(offset, offset + struct.calcsize(value_format))
+        for offset, value_format, index in positions
+        if index < _EXTRAS_INDEX
+    }
+
+
 _POLICY_ROUNDING_S: Final = 5
 """Policy timeouts are rounded up to a multiple of this value. The kernel reports only the remaining time, so each scan
 would otherwise see a different timeout."""

@@ -157,6 +157,8 @@ class ConntrackCounters:
     events: int = 0
     missed: int = 0
     """Number of changes that a table scan found but no event reported."""
+    unanswered: int = 0
+    """Number of new flows without a response, less those that were assured when they were first tracked."""
     cut: int = 0
     """Number of connections that this gateway deleted because a record in the cluster marked them as cut."""
 

@@ -15,7 +15,7 @@ An entry can be removed from the kernel while its connection is still alive. Onl
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ from rocinante.agents.conntrack.record_conversion import (
     HALF_OPEN_STATES,
     STICKY_FLAGS_OFFSET,
     add_base_counters,
+    counters_differ,
     entry_to_record,
     inherit_omitted_fields,
     is_replicable,
@@ -50,9 +51,11 @@ from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
 _IMMINENT_EXPIRY_MS = 5_000
-"""The end of a flow is not written if its record expires within this time anyway."""
+"""The end of a flow is not written if its record expires within this time anyway. A record in TIME_WAIT has told
+the others long ago, so it may also stay for the grace time."""
 _ASSURED = int(ConntrackStatus.ASSURED)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
+_TIME_WAIT = int(TcpState.TIME_WAIT)
 _CAUSE_ENDED = "ended"
 _CAUSE_DELETED = "deleted"
 _CAUSE_EVICTED = "lost"
@@ -205,7 +208,7 @@ class FlowRemovals(DirtyFlows):
 
     def _cut_flow(self, flow: LocalFlow, value: bytes, *, is_held: bool) -> None:
         """Removes a flow, and cuts it on all gateways unless they have never had it."""
-        is_unknown = flow.key in self._dirty and flow.written_ms < 0 and not flow.is_replica
+        is_unknown = self.has_pending_write(flow) and flow.written_ms < 0 and not flow.is_replica
         self.remove(flow)
         if is_unknown and self._remote_flows.get_live(flow.key) is None:
             if self._deleted_before_scan is not None:
@@ -280,7 +283,9 @@ class FlowRemovals(DirtyFlows):
         if not early and flow.epoch != self._epoch:  # no packets since this gateway took over
             self._retain_record(flow)
             return
-        if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _IMMINENT_EXPIRY_MS:
+        has_news = flow.value[STATE_OFFSET] != _TIME_WAIT or counters_differ(value, flow.value)
+        horizon_ms = _IMMINENT_EXPIRY_MS + (0 if has_news else self.grace_ms)
+        if is_unwritten or times_ms(flow.value)[0] > self.now_ms + horizon_ms:
             self._queue_end_record(flow, value)
 
     def _queue_end_record(self, flow: LocalFlow, value: bytes) -> None:
@@ -297,12 +302,17 @@ class FlowRemovals(DirtyFlows):
     def remove(self, flow: LocalFlow) -> bool:
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
         write the end of the flow."""
-        del self._flows[flow.key]
+        self.forget(flow)
         self.doubted_keys.append(flow.key)
+        return not self._is_standby or flow.epoch == self._epoch
+
+    def forget(self, flow: LocalFlow) -> None:
+        """Stops tracking a flow."""
+        del self._flows[flow.key]
         if self.helper_flows:
             self.helper_flows.pop(flow.key, None)
         self._dirty.pop(flow.key, None)
-        return not self._is_standby or flow.epoch == self._epoch
+        self.delayed.pop(flow.key, None)
 
     def handle_missing_flow(self, key: bytes, value: bytes) -> None:
         """Handles a flow whose conntrack entry was removed while no agent was running. `value` is its current record.
@@ -362,14 +372,28 @@ class FlowRemovals(DirtyFlows):
         """Starts a table scan, during which the caller passes every conntrack entry to `on_scanned_entry`."""
         self._scan_number, self._scan_started_ms = self._scan_number + 1, self.now_ms
 
-    def finish_scan(self) -> int:
+    def list_unseen_flows(self) -> list[LocalFlow]:
+        """Returns the flows that the current scan has not found. It skips entries in TIME_WAIT, so such a flow is
+        included only once its record has expired."""
+        now, scan_number = self.now_ms.to_bytes(8), self._scan_number
+        return [
+            flow
+            for flow in self._flows.values()
+            if flow.last_scan < scan_number and (flow.value[STATE_OFFSET] != _TIME_WAIT or flow.value < now)
+        ]
+
+    def finish_scan(self, unseen: Iterable[LocalFlow] | None = None) -> int:
         """Completes a table scan and removes the flows that it did not find, inferring the likely cause from the events
-        received.
+        received. `unseen` is an earlier result of `list_unseen_flows`.
 
         Returns the number of removed connections that may still be alive because their entries disappeared while other
         gateways carried the traffic."""
         is_first_scan, lost_count = self._scan_number <= self._takeover_scan + 1, 0
-        missing = [flow for flow in self._flows.values() if flow.last_scan < self._scan_number]
+        missing = [
+            flow
+            for flow in (self.list_unseen_flows() if unseen is None else unseen)
+            if flow.last_scan < self._scan_number and self._flows.get(flow.key) is flow
+        ]
         cause = max(self._removal_counts, key=self._removal_counts.__getitem__)
         for flow in missing:
             has_expired = times_ms(flow.value)[0] - self.grace_ms <= self.now_ms

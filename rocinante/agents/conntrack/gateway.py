@@ -24,6 +24,8 @@ from rocinante.agents.conntrack.ctnetlink import (
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
+from rocinante.agents.conntrack.event_pacing import EventPacer
+from rocinante.agents.conntrack.flood import FLOODED, FloodDetector
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
@@ -67,12 +69,13 @@ class Gateway:
     - `clock` provides the cluster time. `monotonic` and `cpu_time` return the elapsed time and this thread's CPU time
       in seconds.
     - `state_store` holds the state saved by the previous agent on this host.
+    - `sync_delay_s` is the time that a new flow must last to be shared (sync_delay.py).
     - The caller closes `writer` and `watcher`. This class closes `addresses` and `queue`.
     """
 
     _was_active_at_start = False
     _free_entries = inf
-    _save_at = 0.0
+    _save_at = _delay_resumes_s = 0.0
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
 
@@ -93,8 +96,12 @@ class Gateway:
         queue: NetfilterQueue | None = None,
         state_store: SavedStateStore | None = None,
         read_free_entries: Callable[[], float] = lambda: inf,
+        sync_delay_s: float = 0.0,
     ) -> None:
         self._scope = scope
+        self._sync_delay_ms = round(1000 * sync_delay_s)
+        self._pacer = EventPacer()
+        self._flood = FloodDetector()
         self._install_mode = install_mode
         self._log_line = log_line
         self._addresses = addresses
@@ -129,8 +136,9 @@ class Gateway:
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._cluster = ClusterSync(writer, watcher, probe, local_flows, remote_flows, self._flow_installer, monotonic)
+        self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_timeouts_s)
         self._scanner = TableScanner(
-            dump, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time
+            dump, self._lookups, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time
         )
         self._roles = RoleSwitch(
             scope,
@@ -185,6 +193,55 @@ class Gateway:
             self._remote_flows.local_datacenter = saved_state.home
         self._roles.start(self._update_clock())
         self._was_active_at_start = self._roles.is_active
+        self._update_sync_delay()
+
+    @property
+    def event_source(self) -> Pollable:
+        return self._events
+
+    @property
+    def event_pause_s(self) -> float:
+        """The time for which events may wait. If it is not 0, the caller need not wake up for `event_source`, but must
+        read it first in each iteration."""
+        may_wait = (self.is_standby or self._gets_responses) and not self._roles.has_event_backlog
+        return self._pacer.get_pause_s(self._local_flows.delay_ms / 1000) if may_wait else 0.0
+
+    @property
+    def _gets_responses(self) -> bool:
+        """Whether the responses of the flows that begin here come back here, and so need no other gateway's copy."""
+        role = self._local_flows.role
+        if role is GatewayRole.ACTIVE_ACTIVE:
+            return bool(self._scope.return_addresses) and not self.is_withdrawn
+        return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
+
+    @property
+    def sync_delay_ms(self) -> int:
+        """The delay that is in effect. Thread-safe."""
+        return self._local_flows.delay_ms
+
+    def _update_sync_delay(self) -> None:
+        """Delays flows only while this gateway keeps their traffic."""
+        is_delaying = self._gets_responses and self._monotonic() >= self._delay_resumes_s
+        self._cluster.delay.set_delay(self._sync_delay_ms if is_delaying else 0)
+
+    def suspend_sync_delay(self) -> None:
+        """Queues the delayed flows, and delays no others for a while."""
+        self._delay_resumes_s = self._monotonic() + constants.SYNC_DELAY_SUSPENSION_S
+        self._update_clock()
+        self._update_sync_delay()
+
+    def share_all_flows(self, should_abort: Callable[[], bool] = lambda: False) -> bool:
+        """Suspends the delay, and blocks until the cluster has all flows. Returns whether that happened within the time
+        limit, and before `should_abort()` returned True."""
+        self._read_conntrack_events()
+        self.suspend_sync_delay()
+        deadline = self._monotonic() + constants.FINAL_FLUSH_S
+        while (now := self._monotonic()) < deadline and not should_abort():
+            self._cluster.flush(now)
+            if not self._cluster.waiting_count:
+                return True
+            self._cluster.writer.wait(constants.FLUSH_INTERVAL_S_MAX)
+        return False
 
     def run_due_work(self) -> None:
         """Performs the work that is due: role changes, writes to the cluster, table scans and flow installation."""
@@ -192,13 +249,18 @@ class Gateway:
         if now - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:  # receive the remote changes before scanning
             self._scanner.due_s = max(self._scanner.due_s, now + constants.SCAN_DELAY_AFTER_PAUSE_S)
             self._helper_monitor.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
+            self._scanner.poller.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
         self._last_iteration_at = now
         self._roles.take_over_if_due()
         self._helper_monitor.check_due_entries(now)
         self._withheld_flows.update()
         self._local_flows.release_held_cuts()
+        if self._sync_delay_ms:
+            self._update_sync_delay()
+            self._cluster.delay.share_due_flows()
         if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
-            self._cluster.flush(now)
+            self._cluster.flush(now, self.event_pause_s)
+        self._scanner.poller.run_step(now)
         self._flow_installer.run_step()
         self._roles.finish_takeover_if_installed()
         self._verifier.run_step(now)
@@ -228,10 +290,20 @@ class Gateway:
             self._save_at = now + constants.STATE_SAVE_INTERVAL_S
             self._save_state()
             self._free_entries = self._read_free_entries()
+            self._detect_flood(now)
+
+    def _detect_flood(self, now: float) -> None:
+        local_flows = self._local_flows
+        is_behind = self._events.backlog.get_age_s(now) > constants.FLOOD_BACKLOG_S
+        is_strained = is_behind or self._free_entries < constants.FLOOD_FREE_SHARE * len(local_flows)
+        is_flooded = self._flood.update(local_flows.counters.unanswered, now, is_strained=is_strained)
+        if is_flooded != local_flows.is_flooded:
+            local_flows.is_flooded = is_flooded
+            self._log_line(FLOODED if is_flooded else "the flood has ended, and all flows are shared again")
 
     def get_poll_timeout_s(self) -> float:
         """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
-        if self._flow_installer.is_busy:
+        if self._flow_installer.is_busy or self._scanner.poller.is_busy:
             return 0.0
         if not self._cluster.probe.has_responded or self._local_flows.pending_count:
             return self._cluster.get_flush_wait_s()
@@ -241,6 +313,8 @@ class Gateway:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
         now = self._monotonic()
         timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(now), max(self._verifier.due_s - now, 0.0))
+        if (due_ms := self._cluster.delay.due_ms) is not None and not self.event_pause_s:
+            timeout_s = min(timeout_s, max(due_ms - self._clock.cluster_ms(), 1) / 1000)
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
 
     def drain(self, should_abort: Callable[[], bool] = lambda: False) -> None:
@@ -249,12 +323,7 @@ class Gateway:
         if self._reply_holder is not None:
             self._reply_holder.close()
         self._local_flows.release_held_cuts(releases_all=True)
-        deadline = self._monotonic() + constants.FINAL_FLUSH_S
-        while (now := self._monotonic()) < deadline and not should_abort():
-            self._cluster.flush(now)
-            if not self._cluster.waiting_count:
-                break
-            self._cluster.writer.wait(constants.FLUSH_INTERVAL_S_MAX)
+        self.share_all_flows(should_abort)
         self._update_clock()
         self._save_state(is_final=True)
 
@@ -322,7 +391,14 @@ class Gateway:
     def close(self) -> None:
         if self._reply_holder is not None:
             self._reply_holder.close()
-        for resource in (self._events, self._scanner.dump, self._addresses, self._ctnetlink, self._deleter):
+        for resource in (
+            self._events,
+            self._scanner.dump,
+            self._addresses,
+            self._ctnetlink,
+            self._deleter,
+            self._lookups,
+        ):
             resource.close()
 
     def force_takeover(self, reason: str) -> int:
@@ -414,7 +490,8 @@ class Gateway:
         written = self._cluster.writer.totals
         counters = self._local_flows.counters
         reply_holder = self._reply_holder
-        flows = len(self._local_flows)
+        delayed = len(self._local_flows.delayed)
+        flows = len(self._local_flows) - delayed
         waiting = self._cluster.waiting_count
         reason = self.get_not_ready_reason()
         missing = self._flow_installer.missing_count
@@ -425,7 +502,7 @@ class Gateway:
         problem = reason or (
             f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}" if table_full or missing else self._find_sync_problem()
         )
-        problem = problem or (OVERLOADED if self._is_behind else "")
+        problem = problem or (OVERLOADED if self._is_behind else FLOODED if self._local_flows.is_flooded else "")
         return ConntrackMetrics(
             active=self._roles.is_active,
             ready=not reason,
@@ -454,6 +531,7 @@ class Gateway:
             problem=problem,
             replicated=self.is_replicated,
             active_active=self._local_flows.role is GatewayRole.ACTIVE_ACTIVE,
+            delayed=delayed,
         )
 
     def _update_clock(self) -> float:
@@ -492,6 +570,7 @@ class Gateway:
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
         self._local_flows.is_input_delayed = False
         self._local_flows.counters.events += event_count
+        self._pacer.note_read(event_count, started_s)
         self._roles.has_event_backlog = event_count == constants.READ_EVENTS_MAX
         self._events.backlog.note_read(started_s, has_more=self._roles.has_event_backlog, has_lost=self._events.overrun)
         if not self._roles.has_event_backlog:
@@ -499,7 +578,7 @@ class Gateway:
         self._local_flows.has_stale_events = self._local_flows.has_stale_events and self._roles.has_event_backlog
         if self._events.overrun:
             self._events.overrun = False
-            self._scanner.due_s = self._monotonic() + constants.RESCAN_DELAY_S  # wait for the event rate to drop
+            self._scanner.request_scan(constants.RESCAN_DELAY_S)
 
     def _is_scan_due(self, now: float) -> bool:
         """Returns whether a table scan should start now.
@@ -530,8 +609,7 @@ class Gateway:
 
     def _read_table_dump(self) -> None:
         self._update_clock()
-        datagrams_max = 1 if self._roles.has_event_backlog else constants.DUMP_DATAGRAMS_MAX
-        if not self._scanner.read(datagrams_max, is_delayed=self._was_paused):
+        if not self._scanner.read(is_delayed=self._was_paused):
             return
         if self._scanner.dump.is_complete:
             self._events.backlog.note_complete_scan()

@@ -242,7 +242,14 @@ class FlowInstaller:
                 yield key, value
 
     def _iter_required_changes(self) -> Iterator[EntryChange]:
+        get_flow = self._local_flows.get
         for key, value in self._remote_flows.items():
+            # Nearly every record has closed before it was installed, or equals its copy.
+            if (local_flow := get_flow(key)) is None:
+                if value[STATE_OFFSET] in CLOSED_STATES:
+                    continue
+            elif local_flow.value == value and local_flow.written_ms != ENDED_REMOTELY:
+                continue
             if (local_flow := self._get_current_flow(key, value)) is None:
                 change = self._plan_entry_creation(key, value)
             elif _is_stale_end_record(value, local_flow) or (

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence, Set
+from collections.abc import Collection, Iterable, Sequence, Set
 from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
+from rocinante.agents.conntrack.dump_decoder import ClosedEntries
 from rocinante.agents.conntrack.entry import ConntrackEntry
 
 Route = tuple[int, bytes, int, bytes, int]
@@ -20,6 +21,16 @@ class EndingRoutes(NamedTuple):
     all: Set[Route] = frozenset()
     commanded: Set[Route] = frozenset()
     """Those that end because of an operator's command. The balancer has only inferred the others."""
+
+
+class ScanObserver(Protocol):
+    """Gets the entries of one table scan, so that the balancer needs no dump of its own."""
+
+    @property
+    def closed(self) -> ClosedEntries | None:
+        """Counts the entries that the scan skips, if the observer needs that."""
+
+    def add(self, entries: Iterable[ConntrackEntry]) -> None: ...
 
 
 class LocalBalancer(Protocol):
@@ -42,6 +53,12 @@ class LocalBalancer(Protocol):
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         """Returns the original tuples of the connections whose clients have confirmed a reset since the last call."""
 
+    def observe_scan(self) -> ScanObserver | None:
+        """Returns the observer for a scan that begins now."""
+
+    def finish_scan(self, observer: ScanObserver) -> None:
+        """Notes that an observer has had all entries."""
+
 
 class NoBalancer:
     """The `LocalBalancer` of a gateway without services."""
@@ -57,6 +74,12 @@ class NoBalancer:
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         return ()
+
+    def observe_scan(self) -> ScanObserver | None:
+        return None
+
+    def finish_scan(self, observer: ScanObserver) -> None:
+        """Is never called, because there is no observer."""
 
 
 NO_BALANCER: Final = NoBalancer()

@@ -84,6 +84,8 @@ class LocalFlows(FlowRemovals):
     ) -> None:
         super().__init__(scope, remote_flows, half_open=half_open, default_timeouts_s=default_timeouts_s)
         self._is_active_active = is_active_active
+        self.is_flooded = False
+        """Whether new flows are ignored until they are assured (flood.py)."""
         self.flows_to_set_liberal: list[LocalFlow] = []
         """Connections for which the caller must disable TCP window checks."""
         self.timeouts_to_extend: list[tuple[ConntrackEntry, int]] = []
@@ -130,6 +132,14 @@ class LocalFlows(FlowRemovals):
             self.remove(flow)  # the end of the previous connection with this tuple was not reported
             flow = None
         if flow is None:
+            is_assured = entry.status & _ASSURED != 0
+            if from_event:
+                self.counters.unanswered += (not entry.status & _SEEN_REPLY) - is_assured
+            if self.is_flooded and not is_assured and self._get_remote(key) is None:
+                return
+            is_closed = entry.tcp_state in CLOSED_STATES
+            if is_closed and self.delay_ms and self._remote_flows.is_synced and self._get_remote(key) is None:
+                return  # it has not outlived the delay
             if self._scope.is_replicated(entry) and self._scope.matches_filters(key):
                 self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
@@ -142,6 +152,10 @@ class LocalFlows(FlowRemovals):
             self.observe_entry(flow, entry)
             if entry.tcp_state == _CLOSE and self._reset_unaware_client(flow, entry):
                 return
+            if key in self.delayed:
+                if not self.has_outlived_delay(flow):
+                    return
+                self.end_delay(flow)
         if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:
@@ -356,6 +370,7 @@ class LocalFlows(FlowRemovals):
                 self.mark_dirty(flow)
         else:
             has_lost_state = self._has_lost_state(value, flow)
+            self.delayed.pop(key, None)
             flow.value, flow.last_scan = inherit_omitted_fields(value, flow.value), self._scan_number
             flow.written_ms, flow.earlier_writes_ms = -1 if self._get_remote(key) is not None else ENDED_REMOTELY, ()
             if has_lost_state:

@@ -59,6 +59,7 @@ class ConntrackMetrics(AgentMetrics):
     active_active: Annotated[bool, Gauge("1 if all gateways forward at the same time, so that none is a standby")] = (
         False
     )
+    delayed: Annotated[int, Gauge("Local flows that are not shared because they have not outlived --sync-delay")] = 0
 
     @property
     def rate_counters(self) -> tuple[int, ...]:

@@ -15,9 +15,11 @@ from itertools import filterfalse, takewhile
 from typing import Final
 
 from rocinante.agents.conntrack.backend_field import lacks_backend, strip_backend
+from rocinante.agents.conntrack.record_conversion import make_end_record
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
-from rocinante.flows.value import WIDE_BYTES, times_ms
+from rocinante.flows.record import CLOSED_STATES
+from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
 _RETAINED_ORIGIN: Final = ""
@@ -184,6 +186,8 @@ class RemoteFlows:
                     remote_keys[key] = None
                 continue
             records.pop(key, None)
+            if updated_ms < deadline_ms <= now_ms and value[STATE_OFFSET] in CLOSED_STATES:  # no end record may follow
+                value, deadline_ms = make_end_record(value, updated_ms), updated_ms
             # A deadline that is not after the update time marks an end, regardless of the local clock.
             if deadline_ms > updated_ms:
                 if deadline_ms <= now_ms:  # already expired; local entries time out by themselves

@@ -1,17 +1,29 @@
 """Schedules the scans of the conntrack table, and passes their entries to `LocalFlows`.
 
-A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended."""
+A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. After the
+first one, it skips the closed connections (dump_decoder.py)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
+from typing import Final
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
+from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow_poller import FlowPoller
+from rocinante.agents.conntrack.local_balancer import ScanObserver
 from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET, record_to_entry
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
+from rocinante.flows import FlowFlag, TcpState
+from rocinante.flows.value import STATE_OFFSET
+
+_NO_CONNECTION_STATES: Final = int(TcpState.NONE), int(TcpState.TIME_WAIT)
+_ASSURED: Final = int(FlowFlag.ASSURED)
 
 
 class TableScanner:
@@ -20,6 +32,7 @@ class TableScanner:
     def __init__(
         self,
         dump: ConntrackTableDumper,
+        ctnetlink: CtnetlinkClient,
         local_flows: LocalFlows,
         timeouts: KernelTimeouts,
         timeout_refresher: TimeoutRefresher,
@@ -28,13 +41,16 @@ class TableScanner:
         cpu_time: Callable[[], float],
     ) -> None:
         self.dump = dump
+        self.poller = FlowPoller(ctnetlink, local_flows)
+        self._ctnetlink = ctnetlink
+        self._observer: ScanObserver | None = None
         self._local_flows = local_flows
         self._timeouts = timeouts
         self._timeout_refresher = timeout_refresher
         self._install_mode = install_mode
         self._monotonic = monotonic
         self._cpu_time = cpu_time
-        self._cpu_s = 0.0
+        self._cpu_s = self._started_s = 0.0
         self.due_s = 0.0
         """The time at which the next scan should start."""
         self.has_scanned = False
@@ -43,34 +59,71 @@ class TableScanner:
         """The result of `LocalFlows.finish_scan` for the last scan."""
 
     def start(self) -> None:
-        self._cpu_s = 0.0
+        self._cpu_s, self._started_s = 0.0, self._monotonic()
+        self.due_s = inf
         self.lost_count = 0
         self._local_flows.start_scan()
-        self.dump.start()
+        self._observer = observer = self._local_flows.balancer.observe_scan()
+        self.dump.start(skips_closed=self.has_scanned, closed=None if observer is None else observer.closed)
 
-    def read(self, datagrams_max: int, *, is_delayed: bool) -> bool:
+    def request_scan(self, delay_s: float) -> None:
+        """Makes a scan start within this time, or after the current one. It never postpones one, because a flood causes
+        an overrun many times per second."""
+        self.due_s = min(self.due_s, self._monotonic() + delay_s)
+
+    def read(self, *, is_delayed: bool) -> bool:
         """Reads the next part of the table, and returns whether the scan has ended. `is_delayed` means that this part
         may date from before a pause."""
         local_flows = self._local_flows
         cpu_start_s = self._cpu_time()
+        entries: list[ConntrackEntry] = []
+        self.dump.read(entries.append)
         local_flows.is_input_delayed = is_delayed
-        self.dump.read(local_flows.on_scanned_entry, datagrams_max)
+        for entry in entries:
+            local_flows.on_entry(entry, from_event=False)
         local_flows.is_input_delayed = False
+        if self._observer is not None:
+            self._observer.add(entries)
         if not self.dump.running and self.dump.is_complete:
-            self.lost_count = local_flows.finish_scan()
-            self._timeout_refresher.sync_tracked_entries(local_flows.flows(), local_flows.now_ms)
+            self._finish()
         self._cpu_s += self._cpu_time() - cpu_start_s
         if self.dump.running:
             return False
         interval_s = self._compute_interval_s()
         local_flows.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
-        self.due_s = self._monotonic() + interval_s
+        if self.dump.is_complete:  # a record lasts until the next scan, but a copy does not
+            has_copies = self._install_mode is InstallMode.ALWAYS
+            self.poller.note_scan(self._started_s, self._shortest_interval_s if has_copies else interval_s)
+        self.due_s = max(min(self.due_s, self._monotonic() + interval_s), self._monotonic() + self._cpu_s)
         return True
+
+    def _finish(self) -> None:
+        """Completes a scan. It first looks up the connections that it may have skipped because they have closed
+        without an event. Otherwise they would count as evicted or cut."""
+        local_flows = self._local_flows
+        unseen = local_flows.list_unseen_flows()
+        established = (flow for flow in unseen if _is_established(flow.value))
+        entries = [entry for flow in established if (entry := record_to_entry(flow.key, flow.value, 0)) is not None]
+        for entry in self._ctnetlink.look_up(entries).values():
+            local_flows.on_scanned_entry(entry)
+        self.lost_count = local_flows.finish_scan(unseen)
+        self._timeout_refresher.sync_tracked_entries(local_flows.flows(), local_flows.now_ms)
+        if self._observer is not None:
+            local_flows.balancer.finish_scan(self._observer)
+
+    @property
+    def _shortest_interval_s(self) -> float:
+        if self._install_mode is not InstallMode.ALWAYS:
+            return constants.SCAN_INTERVAL_S
+        share = max(self._timeouts.shortest_udp_s, 1) / constants.DEFAULT_UDP_TIMEOUT_S
+        return constants.SCAN_INTERVAL_S * min(share, 1)
 
     def _compute_interval_s(self) -> float:
         if not self.dump.is_complete:
             return constants.RESCAN_DELAY_S
-        interval_s = constants.SCAN_INTERVAL_S
-        if self._install_mode is InstallMode.ALWAYS:
-            interval_s *= min(max(self._timeouts.shortest_udp_s, 1) / constants.DEFAULT_UDP_TIMEOUT_S, 1)
-        return max(interval_s, constants.SCAN_INTERVAL_FACTOR * self._cpu_s)
+        return max(self._shortest_interval_s, constants.SCAN_INTERVAL_FACTOR * self._cpu_s)
+
+
+def _is_established(value: bytes) -> bool:
+    """Returns whether a record has a TCP connection that has completed its handshake, and is not in TIME_WAIT."""
+    return value[STATE_OFFSET] not in _NO_CONNECTION_STATES and value[STICKY_FLAGS_OFFSET] & _ASSURED != 0

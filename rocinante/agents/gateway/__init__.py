@@ -4,6 +4,7 @@
 | --- | --- |
 | agent, prerequisites | the agent with `--services`; what the host must provide for it |
 | data_plane, entry_filter, tcp_reset | applying the balancer's plans; counting and cutting flows; resetting both ends |
+| entry_tally | the counts of one dump |
 | buckets, ruleset | which client gets which backend; the rules for that |
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |

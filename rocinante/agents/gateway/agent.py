@@ -84,6 +84,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             control=options.control,
             return_addresses=tuple(sorted(map(format_address, own))),
             list_used_return_addresses=self._upkeep.list_used_addresses,
+            take_scanned_counts=self._plane.take_scanned_counts,
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 

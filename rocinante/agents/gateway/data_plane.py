@@ -2,8 +2,10 @@
 the conntrack table.
 
 Counts come from a dump, not from the agent's mirror of the table, which lacks the connections that are not replicated
-and can miss events. A cut deletes this gateway's entries, and the replication logic decides whether other gateways
-learn of that (agents/conntrack/flow_removals.py)."""
+and can miss events. Unless a drain waits for the count of a large table, the replication's scan serves as that dump.
+
+A cut deletes this gateway's entries, and the replication logic decides whether other gateways learn of that
+(agents/conntrack/flow_removals.py)."""
 
 from __future__ import annotations
 
@@ -11,14 +13,16 @@ import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, Protocol
+from itertools import islice
+from typing import Final, NamedTuple, Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.local_balancer import EndingRoutes, Route, get_route
+from rocinante.agents.conntrack.local_balancer import EndingRoutes, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.entry_tally import EntryTally, PortUse
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
@@ -55,6 +59,15 @@ class GatewayView(Protocol):
     def carries_entry(self, entry: ConntrackEntry, *, needs_current_packet: bool) -> bool: ...
 
 
+_Served = Mapping[EntryFilter, tuple[str, Frontend]]
+"""The frontends whose traffic this gateway may carry, with the names of their services."""
+
+
+class _Scan(NamedTuple):
+    tally: EntryTally
+    served: _Served
+
+
 class NftablesDataPlane:
     """Implements `DataPlane` for the balancer, and `LocalBalancer` for replication."""
 
@@ -68,6 +81,9 @@ class NftablesDataPlane:
         self._swept: frozenset[EntryFilter] = frozenset()
         """The frontends that have had rules since their unbalanced entries were deleted."""
         self._table_lock = threading.Lock()
+        self._scan: _Scan | None = None
+        """The replication's last scan, unless an operation has made it outdated."""
+        self._finished_scan: _Scan | None = None
         self.plan: Plan | None = None
         """The last applied plan. Any thread may read it and the following attributes."""
         self.ending_routes = EndingRoutes()
@@ -131,25 +147,52 @@ class NftablesDataPlane:
         self._frontends = frontends
         self._delete_unbalanced_entries(frontends - self._swept)
         self._swept = frontends
+        self._scan = None
 
     def count_connections(self, plan: Plan) -> ConnectionCounts:
+        served = self._list_served(plan)
+        if served and self._gateway.is_taking_over:
+            raise DataPlaneError("the flows of other gateways are not installed yet")
+        tally = EntryTally(served, counts_ports=bool(self.return_paths.own))
+        entries = iter(self._entries.list_entries(served, skips_closed=True, closed=tally.closed))
+        while batch := list(islice(entries, CARRIED_SAMPLE_SIZE)):
+            tally.add(batch)
+        self._scan = None
+        return self._evaluate(tally, plan, served)
+
+    def observe_scan(self) -> EntryTally | None:
+        plan = self.plan
+        if plan is None or self._gateway.is_taking_over or not (served := self._list_served(plan)):
+            return None
+        self._scan = scan = _Scan(EntryTally(served, counts_ports=bool(self.return_paths.own)), served)
+        return scan.tally
+
+    def finish_scan(self, observer: ScanObserver) -> None:
+        if (scan := self._scan) is not None and scan.tally is observer:
+            self._finished_scan = scan
+
+    def take_scanned_counts(self, plan: Plan) -> ConnectionCounts | None:
+        """Returns the counts of a scan that began after the last `apply`, `cut` and count, if there is one."""
+        scan, self._finished_scan = self._finished_scan, None
+        if scan is None or scan is not self._scan or scan.served != self._list_served(plan):
+            return None
+        return None if self._gateway.is_taking_over else self._evaluate(scan.tally, plan, scan.served)
+
+    def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
-        served = {
+        return {
             _make_filter(frontend): (name, frontend)
             for name, service in plan.items()
             for frontend in service.counted_frontends
             if self._gateway.carries_traffic(frontend.address.address)
         }
-        if served and self._gateway.is_taking_over:
-            raise DataPlaneError("the flows of other gateways are not installed yet")
-        entries: Iterable[ConntrackEntry] = self._entries.list_entries(served)
-        if self.return_paths.own and plan == self.plan:
-            entries = self._count_return_ports(entries, is_complete=bool(served))
-        sample = _EntrySample(entry for entry in entries if entry.tcp_state not in CLOSED_STATES)
-        totals = Counter(map(get_route, sample))
+
+    def _evaluate(self, tally: EntryTally, plan: Plan, served: _Served) -> ConnectionCounts:
         if plan == self.plan:
-            self.carried_counts = _group_by_backend(self._estimate_carried(sample.entries, totals), plan, served)
-        return _group_by_backend(totals, plan, served)
+            self.carried_counts = _group_by_backend(self._estimate_carried(tally.sample, tally.totals), plan, served)
+            if tally.closed is not None:
+                self._record_return_ports(tally.count_ports(), is_complete=bool(served))
+        return _group_by_backend(tally.totals, plan, served)
 
     def _estimate_carried(self, sample: Sequence[ConntrackEntry], totals: Counter[Route]) -> Counter[Route]:
         """A routed gateway carries the responses to its own return address, and any flow that has had a packet here
@@ -163,14 +206,8 @@ class NftablesDataPlane:
         )
         return Counter({route: round(totals[route] * count / sampled[route]) for route, count in carried.items()})
 
-    def _count_return_ports(self, entries: Iterable[ConntrackEntry], *, is_complete: bool) -> Iterator[ConntrackEntry]:
-        """Passes the entries on, and counts the ports that they use. A closed connection keeps its port for a while."""
+    def _record_return_ports(self, ports: Counter[PortUse], *, is_complete: bool) -> None:
         paths = self.return_paths
-        ports = Counter[tuple[bytes, int, bytes, int]]()
-        for entry in entries:
-            if entry.reply_destination != entry.source:
-                ports[entry.reply_destination, entry.protocol, entry.reply_source, entry.reply_source_port] += 1
-            yield entry
         self.used_return_addresses = frozenset(key[0] for key in ports) if is_complete else None
         self.exhausted_backends = tuple(
             Backend(host, port)
@@ -180,11 +217,12 @@ class NftablesDataPlane:
 
     def cut(self, plan: Plan) -> int:
         spared = set(list_ending_filters(plan, are_spared=True))
-        entries = self._entries.list_entries(spared)
+        entries = self._entries.list_entries(spared, skips_closed=True)
         deleted = [entry for entry in entries if _is_unanswered(entry) and get_route(entry) in spared]
         self._entries.delete(deleted)
         deleted += self._entries.delete_matching(set(list_ending_filters(plan)))
         self._resets.submit(self._select_open(deleted))
+        self._scan = None
         return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
 
     def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
@@ -225,33 +263,13 @@ class NftablesDataPlane:
         )
 
 
-class _EntrySample:
-    """Passes entries on, and keeps evenly spaced ones: all of a small table, and a bounded number of a large one."""
-
-    def __init__(self, source: Iterable[ConntrackEntry]) -> None:
-        self._source = source
-        self.entries: list[ConntrackEntry] = []
-
-    def __iter__(self) -> Iterator[ConntrackEntry]:
-        spacing = 1
-        for number, entry in enumerate(self._source):
-            if not number % spacing:
-                self.entries.append(entry)
-                if len(self.entries) >= CARRIED_SAMPLE_SIZE:
-                    del self.entries[1::2]
-                    spacing *= 2
-            yield entry
-
-
 def _is_unanswered(entry: ConntrackEntry) -> bool:
     """The copy of an unanswered handshake is in the SYN_RECV state."""
     is_copy = entry.tcp_state == TcpState.SYN_RECV and not entry.status & _SEEN_REPLY
     return is_copy or entry.tcp_state == TcpState.SYN_SENT
 
 
-def _group_by_backend(
-    totals: Counter[Route], plan: Plan, served: Mapping[EntryFilter, tuple[str, Frontend]]
-) -> ConnectionCounts:
+def _group_by_backend(totals: Counter[Route], plan: Plan, served: _Served) -> ConnectionCounts:
     counts = {name: Counter[Backend]() for name in plan}
     for (protocol, address, port, target_address, target_port), count in totals.items():
         target = Backend(target_address, target_port)

@@ -16,7 +16,8 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
-from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, CT_NEW, ConntrackEntry, EntryDecoder
+from rocinante.agents.conntrack.dump_decoder import ClosedEntries, DumpDecoder
+from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, ConntrackEntry
 from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested
 from rocinante.agents.errors import AgentError
@@ -48,11 +49,14 @@ class FilteredTable:
         self._socket = open_netfilter_socket()
         self.port: int = self._socket.getsockname()[0]
         """The netlink port ID in the events of this object's deletions."""
-        self._decoder = EntryDecoder()
+        self._decoder = DumpDecoder()
 
-    def list_entries(self, filters: Collection[EntryFilter]) -> Iterator[ConntrackEntry]:
-        """Returns every entry that matches one of the filters, and possibly others."""
-        return self._decode(self._dump(filters))
+    def list_entries(
+        self, filters: Collection[EntryFilter], *, skips_closed: bool = False, closed: ClosedEntries | None = None
+    ) -> Iterator[ConntrackEntry]:
+        """Returns every entry that matches one of the filters, and possibly others. `DumpDecoder.decode` describes the
+        other arguments."""
+        return self._decode(self._dump(filters), skips_closed=skips_closed, closed=closed)
 
     def delete_matching(self, filters: Collection[EntryFilter]) -> list[ConntrackEntry]:
         """Deletes and returns the entries that match one of the filters, which must have all fields.
@@ -116,16 +120,19 @@ class FilteredTable:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None
         return datagrams
 
-    def _decode(self, datagrams: Iterable[bytes]) -> Iterator[ConntrackEntry]:
+    def _decode(
+        self, datagrams: Iterable[bytes], *, skips_closed: bool = False, closed: ClosedEntries | None = None
+    ) -> Iterator[ConntrackEntry]:
         try:
             for datagram in datagrams:
-                for kind, flags, _, data in netlink.split_messages(datagram):
-                    if flags & netlink.DUMP_INTERRUPTED:
-                        raise DataPlaneError("the conntrack table was resized while it was read")
-                    if kind == CT_NEW:
-                        yield self._decoder.decode(data)
+                yield from self._decoder.decode(datagram, _check_interruption, skips_closed=skips_closed, closed=closed)
         except netlink.MalformedMessage as error:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None
+
+
+def _check_interruption(message: netlink.NetlinkMessage) -> None:
+    if message.flags & netlink.DUMP_INTERRUPTED:
+        raise DataPlaneError("the conntrack table was resized while it was read")
 
 
 def _check_dump_end(datagram: bytes) -> None:

@@ -44,6 +44,9 @@ class ReplicationView(Protocol):
     @property
     def is_replicated(self) -> bool: ...
 
+    @property
+    def sync_delay_ms(self) -> int: ...
+
     def find_takeover_problem(self) -> str: ...
 
     def verify_all_connections(self) -> None: ...
@@ -150,6 +153,7 @@ class GatewayHost:
             self.has_vrrp_daemon,
             self.down_interface,
             self._zone,
+            self._gateway.sync_delay_ms,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -3,12 +3,13 @@ subcommands query or control the running agent."""
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from rocinante.agents.conntrack.constants import TAKEOVER_TIMEOUT_S
+from rocinante.agents.conntrack.constants import SYNC_DELAY_S_MAX, TAKEOVER_TIMEOUT_S
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.control_client import default_socket_path
 from rocinante.agents.errors import AgentError
@@ -28,7 +29,7 @@ from rocinante.cli.agent.control import (
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
-from rocinante.cli.param_types import parse_ports
+from rocinante.cli.param_types import duration_parser, parse_ports
 from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
@@ -106,6 +107,15 @@ ReturnAddressesOption = Annotated[
         "gateway or its VRRP pair. Repeat it for IPv6.",
     ),
 ]
+SyncDelayOption = Annotated[
+    float | None,
+    option(
+        "--sync-delay DURATION",
+        "Share only the flows that last this long, such as 1s. That saves most of the CPU time of a busy gateway, but "
+        "a failure ends the younger flows.",
+        parser=duration_parser(max_s=SYNC_DELAY_S_MAX),
+    ),
+]
 StateOption = Annotated[
     Path | None,
     option(
@@ -136,6 +146,7 @@ def conntrack(
     state_dir: StateOption = None,
     use_last_valid: LastValidOption = False,
     return_address: ReturnAddressesOption = None,
+    sync_delay: SyncDelayOption = None,
 ) -> None:
     """Share this gateway's connections so that other gateways can take them over if it fails.
 
@@ -160,12 +171,22 @@ def conntrack(
         raise InvalidArgument("--state-dir", "requires --services")
     if return_address and (services is None or install is not InstallMode.ALWAYS):
         raise InvalidArgument("--return-address", "requires --services, and cannot be used with --install on-takeover")
+    if sync_delay and hold is not None:
+        raise InvalidArgument("--sync-delay", "cannot be used with --hold, which waits until each flow is shared")
+    if sync_delay and install is InstallMode.ALWAYS and not (virtual_address or return_address):
+        raise InvalidArgument(
+            "--sync-delay",
+            "requires --virtual-address or --return-address when all gateways forward traffic, because a response "
+            "could reach another gateway before its flow",
+        )
     scope.return_addresses = conntrack_run.parse_return_addresses(return_address or [])
     control = control or default_socket_path("conntrack")
     if services is not None:
         state_dir = ctx.with_resource(claim_state_directory(state_dir, [str(control)]))
         require_state_directory(state_dir, uses_last_valid=use_last_valid)
-    options = ConntrackOptions(scope, install, control, metrics, hold, services, state_dir, use_last_valid)
+    options = ConntrackOptions(
+        scope, install, control, metrics, hold, services, state_dir, use_last_valid, sync_delay or 0.0
+    )
     conntrack_run.run_conntrack_agent(get_settings(ctx), options, group, quiet=quiet)
 
 
@@ -217,6 +238,16 @@ def release(control: ControlSocketOption = None) -> None:
     """Notify the agent that another gateway is now active. Intended for keepalived's notify_backup, and not needed with
     --virtual-address."""
     call_agent("conntrack", "POST", "/release", control, TAKEOVER_TIMEOUT_S)
+
+
+@subcommand(app, "share", "rocinante agent conntrack share", cls=OfflineCliCommand)
+def share(ctx: typer.Context, control: ControlSocketOption = None) -> None:
+    """Share the flows that --sync-delay holds back, and delay no others for ten minutes. Run it before you move the
+    traffic to another gateway. It returns when the cluster has the flows."""
+    status, result = call_agent("conntrack", "POST", "/share", control, TAKEOVER_TIMEOUT_S)
+    if status != HTTPStatus.OK:
+        raise report_agent_error("conntrack", AgentError(str(result).strip()))
+    print_result(ctx, {"shared": True}, "the cluster has all flows; new ones are shared at once for ten minutes")
 
 
 add_status_commands(app, "conntrack")

@@ -386,7 +386,7 @@ class BalancerReport(_message.Message):
         carried_flows: int
         def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ..., flows: _Optional[int] = ..., carried_flows: _Optional[int] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -397,6 +397,7 @@ class BalancerReport(_message.Message):
         LISTEN_HOSTS_FIELD_NUMBER: _ClassVar[int]
         HAS_VRRP_DAEMON_FIELD_NUMBER: _ClassVar[int]
         IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
+        SYNC_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
         state: str
         reason: str
         is_replicated: bool
@@ -407,7 +408,8 @@ class BalancerReport(_message.Message):
         listen_hosts: int
         has_vrrp_daemon: bool
         is_local: bool
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ...) -> None: ...
+        sync_delay_ms: int
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

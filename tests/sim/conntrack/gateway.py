@@ -118,6 +118,7 @@ class AgentOptions:
     """Whether agents receive flows before they are committed."""
     extra_virtual_addresses: frozenset[bytes] = frozenset()
     """Additional virtual addresses, which may be on a different gateway."""
+    sync_delay_s: float = 0.0
 
 
 class AgentProcess:
@@ -178,6 +179,7 @@ class AgentProcess:
             read_default_timeouts=lambda: get_default_timeouts(host.settings),
             state_store=host.state_store,
             read_free_entries=lambda: host.netlink.kernel.settings.max - len(host.netlink.kernel.entries),
+            sync_delay_s=self._options.sync_delay_s,
         )
 
     def _start_loop(self) -> None:
@@ -211,6 +213,12 @@ class AgentProcess:
         self.gateway, self.paused, self.deferred_events = None, False, []
         self.generation += 1
         self.host.netlink.sockets.clear()
+
+    def suspend_sync_delay(self) -> None:
+        """Begins the `share` command."""
+        assert self.gateway is not None
+        self._scheduler.call_on_host(self, self.gateway.suspend_sync_delay)
+        self.wake()
 
     def heal(self) -> None:
         """Cancels a fault that is waiting for the agent's next write."""

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.agents.conntrack.constants import CUT_HOLD_MS, ENDED_FLOW_TIMEOUT_S, WITHHELD_RECORD_RETENTION_MS
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.local_balancer import EndingRoutes
+from rocinante.agents.conntrack.local_balancer import EndingRoutes, NoBalancer
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.client import EventKind
@@ -34,7 +34,7 @@ SETTLE_S = 90
 """Longer than any hold, any wait for an orphan and the timeout of an ended entry together."""
 
 
-class RecordingBalancer:
+class RecordingBalancer(NoBalancer):
     deleter_port = 998
 
     def __init__(self):

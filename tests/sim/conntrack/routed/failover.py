@@ -84,11 +84,15 @@ class FailoverOracle:
         return poll
 
     def check_liveness(self) -> None:
-        """Call it after the recovery. The operator has forgotten the gateways that were replaced."""
+        """Call it after the recovery. The operator has forgotten the gateways that were replaced, and has run `share`
+        on those with `--sync-delay`."""
         world = self._world
+        for gateway in world.gateways if world.plan.agent_options.sync_delay_s else ():
+            gateway.agent.suspend_sync_delay()
         names = {gateway.name for gateway in world.gateways}
         deadline = world.changed_at + STOPPABLE_S
-        if retired := {host for item in world.datacenters for host in item.status.list_hosts() - names}:
+        retired = {host for item in world.datacenters for host in item.status.list_hosts() - names}
+        if retired or world.plan.agent_options.sync_delay_s:
             deadline = world.scheduler.now + STOPPABLE_S
         while waiting := [
             f"{datacenter} does not allow the stop of {place}: {poll.summary}"

@@ -145,7 +145,7 @@ class FakeFilteredTable:
         self._kernel = host.kernel
         self.port = host.netlink.open().port
 
-    def list_entries(self, filters: Collection[EntryFilter]) -> Iterator[ConntrackEntry]:
+    def list_entries(self, filters: Collection[EntryFilter], **_: object) -> Iterator[ConntrackEntry]:
         now, protocols = self._kernel.now(), {item.protocol for item in filters}
         entries = self._kernel.entries.values()
         return iter(

@@ -56,6 +56,8 @@ UDP_COPY_S: Final = 15.0
 """Times for which a UDP flow's entry and its copies outlive its last datagram."""
 SCAN_S: Final = 12.0
 """Precision with which an agent knows the time of a flow's last packet."""
+_TIMEOUT_STEP_S: Final = 1.5
+"""The kernel reports timeouts in whole seconds, and an agent reads an event a little later."""
 
 
 @dataclass
@@ -98,6 +100,8 @@ class FlowFacts:
     origin: RoutedGateway | None = None
     """The gateway at which the flow began, while that has its entry."""
     started_at: float = 0.0
+    """The time from which its first gateway must replicate it. `--sync-delay` postpones that."""
+    began_at: float = 0.0
     owed_until: dict[RoutedGateway, float] = field(default_factory=dict)
     last_packet_at: dict[RoutedGateway, float] = field(default_factory=dict)
     stored: dict[str, Period] = field(default_factory=lambda: defaultdict(Period))
@@ -215,7 +219,7 @@ class Invariants:
         """Checks how a gateway has handled a packet, and updates the flow's mapping."""
         facts, now = self._flows[flow], self._scheduler.now
         is_forwarded = result is not None and result.destination != packet.source
-        mapping = flow.mapping
+        mapping, delay_s = flow.mapping, self._world.plan.agent_options.sync_delay_s
         if packet.destination != SERVICE_ADDRESS:
             if mapping is None or mapping[1:] != (packet.destination, packet.destination_port):
                 return
@@ -236,7 +240,11 @@ class Invariants:
                 return
             self._scheduler.record_trace(f"{flow} begins at {gateway}, to {mapping}")
             flow.mapping = mapping
-            facts = self._flows[flow] = FlowFacts(gateway, now, is_cut=facts.is_cut or mapping.server.is_disabled)
+            started_at = now + delay_s if flow.protocol == TCP or not delay_s else inf
+            is_cut = facts.is_cut or mapping.server.is_disabled
+            facts = self._flows[flow] = FlowFacts(gateway, started_at, now, is_cut=is_cut)
+        if facts.started_at == inf and gateway is facts.origin and now - facts.began_at >= delay_s + _TIMEOUT_STEP_S:
+            facts.started_at = now + SCAN_S
         if gateway not in facts.last_packet_at and gateway is not facts.origin:
             self._scheduler.count("flows that moved to a copy")
         facts.last_packet_at[gateway] = now

@@ -35,11 +35,15 @@ class Plan:
     kernel_settings: KernelSettings = field(default_factory=lambda: KernelSettings(liberal=True, events=1, acct=False))
 
     def __str__(self) -> str:
-        flags = "failover" * self.has_failover, "anycast" * self.is_anycast
+        flags = (
+            "failover" * self.has_failover,
+            "anycast" * self.is_anycast,
+            "--sync-delay" * bool(self.agent_options.sync_delay_s),
+        )
         return ", ".join([*(layout.value for layout in self.layouts), *filter(None, flags)])
 
 
-def draw_plan(random: Random) -> Plan:
+def draw_plan(random: Random, sync_delay_s: float = 0.0) -> Plan:
     choice = random.choice
     others = [choice((Layout.SINGLE,) * 6 + (Layout.ECMP, Layout.VRRP))] + [Layout.SINGLE] * (random.random() < 0.1)
     return Plan(
@@ -50,7 +54,12 @@ def draw_plan(random: Random) -> Plan:
         polling_s=0.5 if random.random() < 0.04 else 2.0,
         link_latency_s=choice((0.02, 0.05, 0.5)),
         agent_options=AgentOptions(
-            InstallMode.ALWAYS, choice((0.0, 0.005, 0.1)), choice((0.002, 0.02)), (0,), random.random() < 0.5
+            InstallMode.ALWAYS,
+            choice((0.0, 0.005, 0.1)),
+            choice((0.002, 0.02)),
+            (0,),
+            random.random() < 0.5,
+            sync_delay_s=sync_delay_s,
         ),
         kernel_settings=KernelSettings(liberal=True, events=1, acct=random.random() < 0.3),
     )

@@ -20,6 +20,8 @@ DRAIN_PROBABILITY: Final = 0.1
 FIRST_FLOWS: Final = 5
 FLOW_INTERVAL_S: Final = 10.0
 """Mean time between new flows, and between closes."""
+SYNC_DELAYS_S: Final = (0.0, 0.0, 1.0)
+"""The value of `--sync-delay`, by seed."""
 TCP_INTERVALS_S: Final = (2.0, 5.0, 20.0, 1000.0)
 UDP_INTERVALS_S: Final = (2.0, 5.0, 8.0)
 
@@ -29,7 +31,7 @@ class RoutedSimulation(runner.Simulation):
 
     def simulate(self) -> None:
         scheduler, choice = self.scheduler, self.scheduler.random.choice
-        with open_world(scheduler, draw_plan(scheduler.random)) as world:
+        with open_world(scheduler, draw_plan(scheduler.random, SYNC_DELAYS_S[self.seed % len(SYNC_DELAYS_S)])) as world:
             injector = FaultInjector(world)
             world.run_for(WARMUP_S)
             for _ in range(FIRST_FLOWS):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from rocinante.agents.conntrack import constants, ctnetlink
@@ -9,11 +11,12 @@ from rocinante.formats.failover import StopConfirmation
 from tests.sim.conntrack.kernel.packet import TCP, UDP
 
 from .failover import STOPPABLE_S
-from .plan import Layout
-from .scripted import BUSY_S, TWO_GATEWAYS, list_broken, open_flows, start
+from .plan import Layout, Plan
+from .scripted import BUSY_S, IDLE_S, TWO_GATEWAYS, list_broken, open_flows, start
 from .world import Fault
 
 pytestmark = pytest.mark.slow
+DELAYING = replace(Plan().agent_options, sync_delay_s=1.0)
 
 
 def wait_until_stoppable(world, place, timeout_s=STOPPABLE_S):
@@ -99,3 +102,30 @@ def test_agent_that_is_behind_says_so_until_it_has_caught_up(monkeypatch, slow):
         world.end(Fault.AGENT_LAGGING, world.gateways[slow])
         assert wait_until_stoppable(world, "gateway1")
         assert gateway.collect_metrics().lag_s < 1
+
+
+def test_gateway_with_a_sync_delay_can_be_stopped_only_after_share():
+    with start(TCP, UDP, layouts=TWO_GATEWAYS, agent_options=DELAYING) as world:
+        gateway = world.gateways[0]
+        assert not wait_until_stoppable(world, gateway.name)
+        assert "agent conntrack share" in world.failover.query(world.datacenters[0], gateway.name).summary
+        (scenario, *_) = world.failover.query(world.datacenters[0]).services[0].scenarios
+        assert scenario.outcome == "safe"
+        assert scenario.result.endswith("except those younger than 1 s")
+        flows = open_flows(world, 1)  # the UDP flow has had a single exchange
+        gateway.agent.suspend_sync_delay()
+        assert wait_until_stoppable(world, gateway.name)
+        flows += [world.traffic.open_flow(protocol, IDLE_S) for protocol in (TCP, UDP)]
+        world.run_for(0.3)
+        world.begin(Fault.POWER, gateway)
+        world.run_for(3.0)
+        assert not list_broken(world, flows)
+
+
+def test_withdrawn_gateway_shares_its_delayed_flows():
+    with start(UDP, layouts=TWO_GATEWAYS, agent_options=DELAYING) as world:
+        (flow,) = open_flows(world, 1)
+        assert not world.gateways[1].kernel.find(flow.ct_tuple)
+        world.begin(Fault.BIRD_STOPPED, world.gateways[0])
+        world.run_for(12)
+        assert world.gateways[1].kernel.find(flow.ct_tuple)

@@ -37,6 +37,7 @@ class Gateway(Surroundings):
         self.follower.view = ServiceView(is_loaded=True, is_current=True)
         self.database = database
         self.plane = FakePlane()
+        self.scanned_counts = None
         self.now_s = time.monotonic()
         monkeypatch.setattr(service_constants, "LISTING_INTERVAL_S", 3600)
         monkeypatch.setattr(shared_status, "time", SimpleNamespace(monotonic=lambda: self.now_s, time=time.time))
@@ -48,7 +49,8 @@ class Gateway(Surroundings):
         rules = ServiceRules(ServiceConfig("web", ()), "test agent", list)
         async with self.run(A, B, rules=rules, **settings) as monitor:
             self.monitor = monitor
-            with closing(DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s)) as self.sync:
+            sync = DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts)
+            with closing(sync) as self.sync:
                 self.sync.set_services({"web": BalancedService(monitor, rules)})
                 await self.step()
                 yield
@@ -368,3 +370,17 @@ async def test_start_during_an_outage_keeps_rules_that_may_use_standbys(gateway)
     gateway.store.client.backends.list = lambda *_, **_options: []
     async with gateway.start(has_failover=True):
         assert gateway.plane.plan is previous
+
+
+@on_event_loop
+async def test_counts_of_a_scan_replace_the_routine_count(gateway):
+    async with gateway.start():
+        await gateway.step(10)
+        await gateway.step(10)
+        own_counts = []
+        gateway.plane.hooks["count"] = lambda: own_counts.append(gateway.now_s)
+        gateway.scanned_counts = {"web": {A: 7}}
+        for _ in range(5):
+            await gateway.step(0.75 * constants.ROUTINE_COUNT_PAUSE_S)
+        assert gateway.sync.counts == {"web": {A: 7}}
+        assert not own_counts

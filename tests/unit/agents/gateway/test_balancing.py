@@ -49,7 +49,7 @@ class FakeKernel:
     def update(self, _chains: object) -> bool:
         return self.was_lost
 
-    def list_entries(self, _filters: object) -> list[ConntrackEntry]:
+    def list_entries(self, _filters: object, **_: object) -> list[ConntrackEntry]:
         return self.entries
 
     def delete_matching(self, filters: Collection[EntryFilter]) -> list[ConntrackEntry]:
@@ -233,3 +233,38 @@ def test_service_must_fit_the_return_address(address: bytes, cause: str) -> None
     plane = FakeKernel().plane
     plane.set_return_paths(ReturnPaths(frozenset({address})))
     assert cause in plane.explain_unsupported(PLAN["db"].config)
+
+
+def scan(kernel: FakeKernel, meanwhile=lambda: None) -> None:
+    tally = kernel.plane.observe_scan()
+    tally.add(kernel.entries)
+    meanwhile()
+    kernel.plane.finish_scan(tally)
+
+
+def test_scan_of_the_replication_serves_as_one_count() -> None:
+    kernel = FakeKernel(flow(SECOND), flow(SECOND, tcp_state=TcpState.CLOSE), flow(SECOND, "192.0.2.1:81"))
+    kernel.plane.apply(PLAN)
+    scan(kernel, lambda: kernel.plane.take_scanned_counts(PLAN) and pytest.fail("the scan is incomplete"))
+    assert kernel.plane.take_scanned_counts(PLAN) == {"db": {SECOND: 1}}
+    assert kernel.plane.take_scanned_counts(PLAN) is None
+
+
+@pytest.mark.parametrize("operation", ["apply", "cut", "count_connections"])
+def test_scan_that_began_before_an_operation_is_not_counted(operation) -> None:
+    kernel = FakeKernel(flow(FIRST))
+    kernel.plane.apply(PLAN)
+    scan(kernel, lambda: getattr(kernel.plane, operation)(PLAN))
+    assert kernel.plane.take_scanned_counts(PLAN) is None
+    scan(kernel)
+    getattr(kernel.plane, operation)(PLAN)
+    assert kernel.plane.take_scanned_counts(PLAN) is None
+
+
+def test_scan_is_not_counted_during_a_takeover() -> None:
+    kernel = FakeKernel(flow(SECOND))
+    kernel.plane.apply(PLAN)
+    scan(kernel)
+    kernel.gateway.is_taking_over = True
+    assert kernel.plane.take_scanned_counts(PLAN) is None
+    assert kernel.plane.observe_scan() is None

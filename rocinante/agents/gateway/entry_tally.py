@@ -1,0 +1,58 @@
+"""Counts the conntrack entries of a gateway's frontends, from a dump of its own or from the replication's scan.
+Performs no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import Final
+
+from rocinante.agents.conntrack.dump_decoder import ClosedEntries
+from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.local_balancer import Route, get_route
+from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
+from rocinante.agents.gateway.entry_filter import EntryFilter
+from rocinante.flows.record import CLOSED_STATES
+
+PortUse = tuple[bytes, int, bytes, int]
+"""A translated source address, the protocol, and a backend's address and port."""
+_get_port_use: Final = attrgetter("reply_destination", "protocol", "reply_source", "reply_source_port")
+_get_frontend: Final = attrgetter("protocol", "destination", "destination_port")
+_TCP: Final = 6
+
+
+class EntryTally:
+    """Implements `ScanObserver`."""
+
+    def __init__(self, frontends: Iterable[EntryFilter], *, counts_ports: bool) -> None:
+        self._frontends = {frontend[:3] for frontend in frontends}
+        self.totals = Counter[Route]()
+        """The open connections."""
+        self.sample: list[ConntrackEntry] = []
+        """Evenly spaced open connections: all of a small table, and a bounded number of a large one."""
+        self.closed = ClosedEntries() if counts_ports else None
+        self._ports = Counter[PortUse]()
+        self._spacing = 1
+        self._open_count = 0
+
+    def add(self, entries: Iterable[ConntrackEntry]) -> None:
+        frontends = self._frontends
+        served = [entry for entry in entries if _get_frontend(entry) in frontends]
+        if self.closed is not None:
+            self._ports.update(_get_port_use(entry) for entry in served if entry.reply_destination != entry.source)
+        opened = [entry for entry in served if entry.tcp_state not in CLOSED_STATES]
+        self.totals.update(map(get_route, opened))
+        self.sample += opened[-self._open_count % self._spacing :: self._spacing]
+        self._open_count += len(opened)
+        while len(self.sample) >= CARRIED_SAMPLE_SIZE:
+            del self.sample[1::2]
+            self._spacing *= 2
+
+    def count_ports(self) -> Counter[PortUse]:
+        """Returns the source ports in use. A closed connection keeps its port for a while."""
+        ports = self._ports.copy()
+        for (backend, source, port, status), count in (self.closed or {}).items():
+            if int.from_bytes(status) & ConntrackStatus.SRC_NAT:
+                ports[source, _TCP, backend, int.from_bytes(port)] += count
+        return ports

@@ -1,0 +1,217 @@
+"""Tests a gateway with many closed connections, a large table, or a flood of new flows."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.flood import FLOODED
+from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.flows import TcpState
+from rocinante.flows.value import STATE_OFFSET
+
+from .busy_pair import BusyPair
+from .gateway import INSIDE_VIP
+from .gateway_pair import get_metrics
+from .kernel.packet import SYN, TCP, UDP
+
+
+def lose_events(host):
+    next(item for item in host.netlink.sockets.values() if item.groups).overflow()
+
+
+def test_closed_connection_costs_one_record_and_no_scan(monkeypatch):
+    pair = BusyPair()
+    flows = [pair.open() for _ in range(20)]
+    for flow in flows:
+        pair.close(flow)
+    pair.wait(1)
+    assert {pair.get_record(flow)[STATE_OFFSET] for flow in flows} == {TcpState.TIME_WAIT}
+    converted = []
+    monkeypatch.setattr(
+        "rocinante.agents.conntrack.local_flows.entry_to_record",
+        lambda *arguments: converted.append(arguments) or entry_to_record(*arguments),
+    )
+    pair.wait(100)
+    assert len(converted) <= 2, "the decoder learns the layout"
+    assert get_metrics(pair.active).flows == len(flows)
+    pair.wait(50)
+    metrics = get_metrics(pair.active)
+    assert (metrics.records, metrics.flows, metrics.missed) == (len(flows), 0, 0)
+    assert not any(map(pair.get_record, flows))
+
+
+def test_closed_connection_whose_expiry_was_not_reported_is_forgotten():
+    pair = BusyPair()
+    flow = pair.open()
+    pair.close(flow)
+    pair.active.netlink.kernel.find(flow.ct_tuple)[0].has_events = False
+    pair.wait(160)
+    assert not get_metrics(pair.active).flows
+
+
+def test_scan_finds_a_close_whose_events_were_lost():
+    pair = BusyPair()
+    for _ in range(3):
+        pair.close(pair.open())
+    flow = pair.open()
+    pair.wait(2 * constants.SCAN_INTERVAL_S)
+    pair.close(flow)
+    lose_events(pair.active)
+    pair.wait(constants.RESCAN_DELAY_S + 0.5)
+    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.TIME_WAIT
+
+
+def test_paused_standby_ends_the_copy_of_a_connection_whose_record_has_expired():
+    pair = BusyPair()
+    flow = pair.open()
+    pair.wait(1)
+    pair.standby.agent.pause()
+    pair.close(flow)
+    pair.wait(140)
+    pair.standby.agent.resume()
+    pair.wait(constants.ENDED_FLOW_TIMEOUT_S + 2)
+    assert not pair.has_copy(flow)
+
+
+def test_repeated_overruns_do_not_postpone_the_scan():
+    pair = BusyPair()
+    flow = pair.open()
+    for _ in range(10):
+        lose_events(pair.active)
+        pair.wait(constants.RESCAN_DELAY_S / 2)
+    assert pair.has_copy(flow)
+
+
+@pytest.mark.parametrize("has_responses", [True, False])
+def test_copy_of_a_udp_flow_outlasts_the_scan_interval_of_a_million_entries(has_responses):
+    pair = BusyPair()
+    for host in (pair.active, pair.standby):
+        host.agent.gateway._scanner._cpu_time = count(step=20.0).__next__  # each scan takes at least this long
+    flow = pair.create(UDP)
+    for second in range(500):
+        if not second % 5:
+            pair.exchange(flow) if has_responses else pair.active.netlink.kernel.forward(flow.user.send(100))
+        pair.wait(1)
+        assert pair.has_copy(flow), second
+
+
+def test_renewal_overtakes_a_queue_of_unanswered_flows(monkeypatch):
+    monkeypatch.setattr(constants, "BATCH_RECORDS_MAX", 2)
+    pair = BusyPair()
+    for _ in range(200):
+        pair.active.netlink.kernel.forward(pair.create(UDP).user.send(100))
+    flow = pair.open()
+    pair.wait(0.05)
+    assert pair.has_copy(flow)
+    assert get_metrics(pair.active).waiting > 100
+
+
+class TestFlood:
+    @pytest.fixture(autouse=True)
+    def _small_floods(self, monkeypatch):
+        monkeypatch.setattr(constants, "FLOOD_START_FLOWS_PER_S", 20)
+        monkeypatch.setattr(constants, "FLOOD_FLOWS_PER_S", 40)
+
+    @staticmethod
+    def flood(pair, seconds, per_s=50):
+        for _ in range(seconds):
+            for _ in range(per_s):
+                pair.active.netlink.kernel.forward(pair.create(UDP).user.send(100))
+            pair.wait(1)
+
+    def test_standby_keeps_room_for_established_flows(self):
+        pair = BusyPair(max=200)
+        self.flood(pair, 60)
+        assert get_metrics(pair.active).records <= 300
+        assert get_metrics(pair.standby).healthy
+        stream, connection = pair.open(UDP), pair.open()
+        self.flood(pair, 3)
+        assert pair.exchange(stream)
+        self.flood(pair, 1)
+        assert pair.has_copy(stream)
+        assert pair.has_copy(connection)
+
+    def test_flood_is_reported_until_all_flows_are_shared_again(self):
+        pair = BusyPair(max=200)
+        self.flood(pair, 6)
+        pair.active.netlink.kernel.settings.max = 10_000
+        self.flood(pair, int(constants.FLOOD_HOLD_S) + 10)
+        assert get_metrics(pair.active).problem == FLOODED
+        pair.wait(constants.FLOOD_HOLD_S + 2)
+        flow = pair.open(UDP)
+        pair.wait(0.1)
+        assert get_metrics(pair.active).healthy
+        assert pair.has_copy(flow)
+
+    def test_flood_begins_when_the_agent_is_behind(self):
+        pair = BusyPair()
+        self.flood(pair, 3)
+        assert get_metrics(pair.active).healthy, "a gateway that keeps up shares everything"
+        lose_events(pair.active)
+        pair.active.agent.gateway._scanner.request_scan = lambda _delay_s: None  # the backlog lasts until the next scan
+        self.flood(pair, 3)
+        pair.wait(constants.SCAN_INTERVAL_S)
+        assert get_metrics(pair.active).problem == FLOODED
+
+    def test_handshakes_that_complete_do_not_prolong_a_flood(self):
+        pair = BusyPair(max=200)
+        self.flood(pair, 6)
+        pair.active.netlink.kernel.settings.max = 10_000
+        for _ in range(5 * int(constants.FLOOD_HOLD_S + 3)):
+            flows = [pair.create(TCP) for _ in range(10)]
+            packets = [pair.active.netlink.kernel.forward(flow.user.send(0, SYN)) for flow in flows]
+            pair.wait(0.1)
+            for flow, packet in zip(flows, packets, strict=True):
+                assert pair.deliver(flow.server.receive(packet), [flow.user, flow.server])
+            pair.wait(0.1)
+        assert get_metrics(pair.active).healthy
+
+
+def test_events_wait_only_under_load_and_where_responses_return():
+    pair = BusyPair()
+    gateway = pair.active.agent.gateway
+    pair.open()
+    pair.wait(0.1)
+    assert gateway.event_pause_s == 0
+    for _ in range(10):
+        for _ in range(50):
+            pair.open()
+        pair.wait(0.05)
+    assert 0.01 < gateway.event_pause_s <= constants.EVENT_PAUSE_S_MAX
+    batches = get_metrics(pair.active).batches
+    for _ in range(20):
+        pair.open()
+        pair.wait(0.005)
+    assert get_metrics(pair.active).batches - batches < 10
+    pair.active.set_addresses(False, [INSIDE_VIP])
+    pair.wait(0.01)
+    assert gateway.event_pause_s == 0
+
+
+def send_syn(pair):
+    """Returns a connection's SYN-ACK, and the connection."""
+    flow = pair.create(TCP)
+    response = flow.server.receive(pair.active.netlink.kernel.forward(flow.user.send(0, SYN)))
+    pair.wait(1)
+    return response, flow
+
+
+def test_copy_of_a_syn_is_not_written_back():
+    pair = BusyPair()
+    _, flow = send_syn(pair)
+    pair.active.set_active(False)
+    pair.standby.set_active(True)
+    pair.wait(2 * constants.SCAN_INTERVAL_S)
+    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.SYN_SENT
+
+
+def test_response_at_the_copy_of_a_syn_is_written():
+    """A gateway of 0.9.0 accepts the client's ACK only in the SYN_RECV state."""
+    pair = BusyPair()
+    response, flow = send_syn(pair)
+    assert pair.standby.netlink.kernel.forward(response)
+    pair.wait(0.1)
+    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.SYN_RECV

@@ -1,0 +1,60 @@
+"""Tests that skipping the closed entries of a dump loses nothing else."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from rocinante.agents.conntrack.dump_decoder import DumpDecoder
+from rocinante.agents.conntrack.entry import ConntrackStatus
+from rocinante.agents.gateway.entry_filter import EntryFilter
+from rocinante.agents.gateway.entry_tally import EntryTally
+from tests.sim.conntrack.kernel.messages import NetlinkHeader, encode_entry
+from tests.sim.conntrack.kernel.packet import TCP, UDP
+from tests.sim.conntrack.kernel.table import KernelEntry
+from tests.sim.conntrack.kernel.tcp_state import CLOSE, ESTABLISHED, TIME_WAIT, TcpTrackingState
+
+SERVICES = bytes((192, 0, 2, 1)), bytes(range(16))
+
+
+def build_dump(counters=None):
+    random, messages = Random(1), []
+    for number in range(400):
+        service, protocol = random.choice(SERVICES), random.choice((TCP, TCP, TCP, UDP))
+        client = random.randbytes(len(service))
+        backend, translated = (bytes([random.choice(b"\n.")]) * len(service) for _ in range(2))
+        source = random.choice((client, translated))
+        entry = KernelEntry(
+            number,
+            (protocol, client, service, number, 80),
+            (protocol, backend, source, random.choice((8000, 8001)), number),
+            ConntrackStatus.SRC_NAT * (source != client),
+            zone=random.choice((0, 0, 7)),
+            tcp=TcpTrackingState(random.choice((TIME_WAIT,) * 4 + (ESTABLISHED, CLOSE))) if protocol == TCP else None,
+            counters=counters,
+        )
+        messages.append(encode_entry(entry, NetlinkHeader(0, 0, 0, 0), 1, 0, multipart=True))
+    return b"".join(messages)
+
+
+def count(datagram, *, skips_closed):
+    tally = EntryTally([EntryFilter(kind, item, 80) for item in SERVICES for kind in (TCP, UDP)], counts_ports=True)
+    entries = list(DumpDecoder().decode(datagram, pytest.fail, skips_closed=skips_closed, closed=tally.closed))
+    tally.add(entries)
+    return entries, tally
+
+
+def test_skipping_gives_the_same_open_entries_and_ports():
+    (all_entries, expected), (entries, tally) = (count(build_dump(), skips_closed=skips) for skips in (False, True))
+    assert [item for item in entries if item.tcp_state != TIME_WAIT] == [
+        item for item in all_entries if item.tcp_state != TIME_WAIT
+    ]
+    assert Counter(item.tcp_state for item in entries)[TIME_WAIT] <= 8, "two of each layout"
+    assert tally.totals == expected.totals
+    assert tally.count_ports() == expected.count_ports() != {}
+
+
+def test_entries_with_counters_are_not_skipped():
+    assert len(count(build_dump([1, 60, 1, 60]), skips_closed=True)[0]) == 400
