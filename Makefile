@@ -316,11 +316,12 @@ bench-connections: setup-dev ## Measure the cost of counting 50,000 open connect
 	@$(BOOTSTRAP) apt wrk
 	$(PY) -m tests.benchmarks.connections $(ARGS)
 
-bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure table scans, route moves and reloads (root; 40 minutes)
+bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure scans, floods, route moves and reloads (root; 45 minutes)
 	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2
 	$(PY) -m tests.benchmarks.gateway $(ARGS)
 ifeq ($(ARGS),)
 	$(PY) -m tests.benchmarks.gateway_scans
+	$(PY) -m tests.benchmarks.gateway_overload
 	$(PY) -m tests.benchmarks.gateway_outages
 endif
 

@@ -91,7 +91,10 @@ class PairLab(BalancerLab, ABC):
 
     def activate(self, gateway: LabGateway) -> None:
         gateway.host.run_ip_batch(
-            f"address add {SERVICE}/24 dev lan0", f"address add {VIRTUAL_ADDRESSES[1]}/24 dev wan0"
+            f"address add {SERVICE}/24 dev lan0",
+            f"address add {VIRTUAL_ADDRESSES[1]}/24 dev wan0",
+            f"address add {VIRTUAL_ADDRESSES[2]}/64 dev lan0 nodad",
+            f"address add {VIRTUAL_ADDRESSES[3]}/64 dev wan0 nodad",
         )
         for host in (self._user, *self._backends):
             host.run_ip_batch("neighbour flush all")

@@ -37,7 +37,14 @@ def read_results(module, *options):
 
 
 @pytest.mark.parametrize(
-    "case", ["pair short agent", "pair short conntrackd", "pair short conntrackd-cached", "routed short agent"]
+    "case",
+    [
+        "pair short agent",
+        "pair short agent-delayed",
+        "pair short conntrackd",
+        "pair short conntrackd-cached",
+        "routed short agent",
+    ],
 )
 def test_steady_run_reports_copies_and_survivors(case):
     topology, workload, system = case.split()
