@@ -84,15 +84,15 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a flood is shared",
         "agents/conntrack/local_flows",
-        "if self.is_flooded and not",
-        "if False and not",
+        "is_shed = self.is_flooded and",
+        "is_shed = False and",
         f"{_FLOOD}standby_keeps_room_for_established_flows",
     ),
     _mutant(
         "a flood hides established flows",
         "agents/conntrack/local_flows",
-        "self.is_flooded and not is_assured and",
-        "self.is_flooded and",
+        "self.is_flooded and not is_assured",
+        "self.is_flooded",
         f"{_FLOOD}standby_keeps_room_for_established_flows",
     ),
     _mutant(
@@ -111,7 +111,7 @@ BUSY_GATEWAYS: Final = (
     ),
     _mutant(
         "a backlog begins no flood",
-        "agents/conntrack/gateway",
+        "agents/conntrack/sharing_policy",
         "is_strained = is_behind or",
         "is_strained =",
         f"{_FLOOD}flood_begins_when_the_agent_is_behind",
@@ -125,9 +125,9 @@ BUSY_GATEWAYS: Final = (
     ),
     _mutant(
         "events wait although responses go elsewhere",
-        "agents/conntrack/gateway",
-        "(self.is_standby or self._gets_responses) and",
-        "True and",
+        "agents/conntrack/sharing_policy",
+        "may_wait = self._gets_responses or",
+        "may_wait = True or",
         f"{_BUSY}events_wait_only_under_load_and_where_responses_return",
     ),
     _mutant(
@@ -154,8 +154,8 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a scan shares closed connections despite the delay",
         "agents/conntrack/local_flows",
-        "if is_closed and self.delay_ms and",
-        "if False and",
+        "is_short = self.delay_ms > 0 and",
+        "is_short = False and",
         f"{_DELAY}restarted_agent_does_not_share_closed_connections",
     ),
     _mutant(
@@ -174,7 +174,7 @@ BUSY_GATEWAYS: Final = (
     ),
     _mutant(
         "a handover keeps the delay",
-        "agents/conntrack/gateway",
+        "agents/conntrack/sharing_policy",
         "is_delaying = self._gets_responses and",
         "is_delaying =",
         f"{_DELAY}handover_shares_the_delayed_flows",
@@ -195,8 +195,8 @@ BUSY_GATEWAYS: Final = (
     ),
     _mutant(
         "a withdrawn gateway keeps the delay",
-        "agents/conntrack/gateway",
-        " and not self.is_withdrawn",
+        "agents/conntrack/sharing_policy",
+        " and not self._local_flows.is_withdrawn",
         "",
         f"{_ROUTED}withdrawn_gateway_shares_its_delayed_flows",
     ),

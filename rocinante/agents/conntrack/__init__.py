@@ -6,7 +6,7 @@
 | role_switch, table_scanner, cluster_sync | its three jobs: takeovers, scans, and the exchange with the cluster |
 | roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
 | local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
-| sync_delay, flood | which new flows are not shared yet; when only the assured ones are |
+| sharing_policy, sync_delay, flood | how promptly new flows are shared; delaying them; sharing only the assured ones |
 | flow_removals | what the removal of an entry means for the other gateways; their cuts |
 | packet_times | when a connection last had a packet here, which decides who may end it |
 | local_balancer, withheld_flows | the interface to agents/gateway; the flows that it keeps from being installed |

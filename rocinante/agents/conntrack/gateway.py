@@ -24,8 +24,7 @@ from rocinante.agents.conntrack.ctnetlink import (
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
-from rocinante.agents.conntrack.event_pacing import EventPacer
-from rocinante.agents.conntrack.flood import FLOODED, FloodDetector
+from rocinante.agents.conntrack.flood import FLOODED
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
@@ -44,6 +43,7 @@ from rocinante.agents.conntrack.saved_state import (
     collect_cut_record_ids,
     collect_recent_record_ids,
 )
+from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
@@ -75,7 +75,7 @@ class Gateway:
 
     _was_active_at_start = False
     _free_entries = inf
-    _save_at = _delay_resumes_s = 0.0
+    _save_at = 0.0
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
 
@@ -98,28 +98,22 @@ class Gateway:
         read_free_entries: Callable[[], float] = lambda: inf,
         sync_delay_s: float = 0.0,
     ) -> None:
-        self._scope = scope
-        self._sync_delay_ms = round(1000 * sync_delay_s)
-        self._pacer = EventPacer()
-        self._flood = FloodDetector()
-        self._install_mode = install_mode
+        self._scope, self._install_mode = scope, install_mode
         self._log_line = log_line
         self._addresses = addresses
         self._clock, self._monotonic = clock, monotonic
         self._timeouts = KernelTimeouts(read_default_timeouts)
-        default_timeouts_s, longest_timeouts_s = self._timeouts.defaults_s, self._timeouts.longest_s
-        self._state_store = state_store
-        self._read_free_entries = read_free_entries
+        default_timeouts_s, longest_s = self._timeouts.defaults_s, self._timeouts.longest_s
+        self._state_store, self._read_free_entries = state_store, read_free_entries
         saved_state = state_store.load() if state_store is not None else None
         self._ctnetlink, self._deleter = CtnetlinkClient(open_socket, default_timeouts_s), CtnetlinkClient(open_socket)
         # Only active-active gateways share half-open connections, because each may see half of a handshake.
         is_active_active = install_mode is InstallMode.ALWAYS
-        port = self._ctnetlink.port
         self._events = ConntrackEventReader(
-            port, half_open=is_active_active, open_socket=open_socket, default_timeouts_s=longest_timeouts_s
+            self._ctnetlink.port, half_open=is_active_active, open_socket=open_socket, default_timeouts_s=longest_s
         )
         self._timeout_refresher = TimeoutRefresher(self._ctnetlink, default_timeouts_s)
-        dump = ConntrackTableDumper(open_socket, longest_timeouts_s)
+        dump = ConntrackTableDumper(open_socket, longest_s)
         self._remote_flows = remote_flows = RemoteFlows()
         self._local_flows = local_flows = LocalFlows(
             scope,
@@ -136,7 +130,8 @@ class Gateway:
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._cluster = ClusterSync(writer, watcher, probe, local_flows, remote_flows, self._flow_installer, monotonic)
-        self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_timeouts_s)
+        self._sharing = SharingPolicy(scope, local_flows, self._cluster.delay, sync_delay_s, log_line)
+        self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_s)
         self._scanner = TableScanner(
             dump, self._lookups, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time
         )
@@ -193,7 +188,7 @@ class Gateway:
             self._remote_flows.local_datacenter = saved_state.home
         self._roles.start(self._update_clock())
         self._was_active_at_start = self._roles.is_active
-        self._update_sync_delay()
+        self._sharing.update_delay(self._monotonic())
 
     @property
     def event_source(self) -> Pollable:
@@ -203,32 +198,16 @@ class Gateway:
     def event_pause_s(self) -> float:
         """The time for which events may wait. If it is not 0, the caller need not wake up for `event_source`, but must
         read it first in each iteration."""
-        may_wait = (self.is_standby or self._gets_responses) and not self._roles.has_event_backlog
-        return self._pacer.get_pause_s(self._local_flows.delay_ms / 1000) if may_wait else 0.0
-
-    @property
-    def _gets_responses(self) -> bool:
-        """Whether the responses of the flows that begin here come back here, and so need no other gateway's copy."""
-        role = self._local_flows.role
-        if role is GatewayRole.ACTIVE_ACTIVE:
-            return bool(self._scope.return_addresses) and not self.is_withdrawn
-        return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
+        return 0.0 if self._roles.has_event_backlog else self._sharing.event_pause_s
 
     @property
     def sync_delay_ms(self) -> int:
         """The delay that is in effect. Thread-safe."""
         return self._local_flows.delay_ms
 
-    def _update_sync_delay(self) -> None:
-        """Delays flows only while this gateway keeps their traffic."""
-        is_delaying = self._gets_responses and self._monotonic() >= self._delay_resumes_s
-        self._cluster.delay.set_delay(self._sync_delay_ms if is_delaying else 0)
-
     def suspend_sync_delay(self) -> None:
         """Queues the delayed flows, and delays no others for a while."""
-        self._delay_resumes_s = self._monotonic() + constants.SYNC_DELAY_SUSPENSION_S
-        self._update_clock()
-        self._update_sync_delay()
+        self._sharing.suspend_delay(self._update_clock())
 
     def share_all_flows(self, should_abort: Callable[[], bool] = lambda: False) -> bool:
         """Suspends the delay, and blocks until the cluster has all flows. Returns whether that happened within the time
@@ -255,9 +234,7 @@ class Gateway:
         self._helper_monitor.check_due_entries(now)
         self._withheld_flows.update()
         self._local_flows.release_held_cuts()
-        if self._sync_delay_ms:
-            self._update_sync_delay()
-            self._cluster.delay.share_due_flows()
+        self._sharing.update_delay(now)
         if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
             self._cluster.flush(now, self.event_pause_s)
         self._scanner.poller.run_step(now)
@@ -290,16 +267,7 @@ class Gateway:
             self._save_at = now + constants.STATE_SAVE_INTERVAL_S
             self._save_state()
             self._free_entries = self._read_free_entries()
-            self._detect_flood(now)
-
-    def _detect_flood(self, now: float) -> None:
-        local_flows = self._local_flows
-        is_behind = self._events.backlog.get_age_s(now) > constants.FLOOD_BACKLOG_S
-        is_strained = is_behind or self._free_entries < constants.FLOOD_FREE_SHARE * len(local_flows)
-        is_flooded = self._flood.update(local_flows.counters.unanswered, now, is_strained=is_strained)
-        if is_flooded != local_flows.is_flooded:
-            local_flows.is_flooded = is_flooded
-            self._log_line(FLOODED if is_flooded else "the flood has ended, and all flows are shared again")
+            self._sharing.detect_flood(now, self._events.backlog.get_age_s(now), self._free_entries)
 
     def get_poll_timeout_s(self) -> float:
         """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
@@ -570,7 +538,7 @@ class Gateway:
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
         self._local_flows.is_input_delayed = False
         self._local_flows.counters.events += event_count
-        self._pacer.note_read(event_count, started_s)
+        self._sharing.pacer.note_read(event_count, started_s)
         self._roles.has_event_backlog = event_count == constants.READ_EVENTS_MAX
         self._events.backlog.note_read(started_s, has_more=self._roles.has_event_backlog, has_lost=self._events.overrun)
         if not self._roles.has_event_backlog:

@@ -111,13 +111,10 @@ class LocalFlows(FlowRemovals):
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
 
         This is a hot path, so it avoids calls that would have no effect."""
-        if entry.tcp_state in HALF_OPEN_STATES:
-            if not self._half_open:
-                return
-            if entry.tcp_state == _SYN_RECV and not entry.status & _SEEN_REPLY:  # the agent has promoted it
-                entry = entry._replace(tcp_state=_SYN_SENT)
-        if not is_replicable(entry):
+        if (not self._half_open and entry.tcp_state in HALF_OPEN_STATES) or not is_replicable(entry):
             return
+        if entry.tcp_state == _SYN_RECV and not entry.status & _SEEN_REPLY:  # the agent has promoted it
+            entry = entry._replace(tcp_state=_SYN_SENT)
         key, value = entry_to_record(entry, self.now_ms, self.grace_ms)
         if self._pending_deletes and key in self._pending_deletes:
             self.entries_to_recheck.append(entry)
@@ -132,15 +129,8 @@ class LocalFlows(FlowRemovals):
             self.remove(flow)  # the end of the previous connection with this tuple was not reported
             flow = None
         if flow is None:
-            is_assured = entry.status & _ASSURED != 0
-            if from_event:
-                self.counters.unanswered += (not entry.status & _SEEN_REPLY) - is_assured
-            if self.is_flooded and not is_assured and self._get_remote(key) is None:
-                return
-            is_closed = entry.tcp_state in CLOSED_STATES
-            if is_closed and self.delay_ms and self._remote_flows.is_synced and self._get_remote(key) is None:
-                return  # it has not outlived the delay
-            if self._scope.is_replicated(entry) and self._scope.matches_filters(key):
+            is_ignored = self._is_ignored(key, entry, from_event=from_event)
+            if not is_ignored and self._scope.is_replicated(entry) and self._scope.matches_filters(key):
                 self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
         flow.last_scan = self._scan_number
@@ -185,6 +175,15 @@ class LocalFlows(FlowRemovals):
             # would make two gateways keep extending each other's record of a dead connection.
             value = flow.value[:8] + value[8:]
         self._update_flow(flow, key, value, entry, from_event)
+
+    def _is_ignored(self, key: bytes, entry: ConntrackEntry, *, from_event: bool) -> bool:
+        """Returns whether an unknown entry stays untracked: it is part of a flood, or has closed within the delay."""
+        is_assured = entry.status & _ASSURED != 0
+        if from_event:
+            self.counters.unanswered += (not entry.status & _SEEN_REPLY) - is_assured
+        is_shed = self.is_flooded and not is_assured
+        is_short = self.delay_ms > 0 and entry.tcp_state in CLOSED_STATES and self._remote_flows.is_synced
+        return (is_shed or is_short) and self._get_remote(key) is None
 
     def _extend_timeout(self, flow: LocalFlow, entry: ConntrackEntry, timeout_s: int) -> None:
         self.timeouts_to_extend.append((entry, timeout_s))

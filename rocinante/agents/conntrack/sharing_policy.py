@@ -1,0 +1,67 @@
+"""Decides how promptly a gateway shares its new flows: in batches (event_pacing.py), after `--sync-delay`
+(sync_delay.py), or only once they are assured (flood.py). Performs no I/O, and takes the time as an argument."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.event_pacing import EventPacer
+from rocinante.agents.conntrack.flood import FLOODED, FloodDetector
+from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import GatewayRole
+from rocinante.agents.conntrack.sync_delay import SyncDelay
+
+
+class SharingPolicy:
+    def __init__(
+        self,
+        scope: ReplicationScope,
+        local_flows: LocalFlows,
+        delay: SyncDelay,
+        delay_s: float,
+        log_line: Callable[[str], None],
+    ) -> None:
+        self._scope = scope
+        self._local_flows = local_flows
+        self._delay = delay
+        self._delay_ms = round(1000 * delay_s)
+        self._log_line = log_line
+        self._delay_resumes_s = -inf
+        self._flood = FloodDetector()
+        self.pacer = EventPacer()
+
+    @property
+    def _gets_responses(self) -> bool:
+        """Whether the responses of the flows that begin here come back here, and so need no other gateway's copy."""
+        role = self._local_flows.role
+        if role is GatewayRole.ACTIVE_ACTIVE:
+            return bool(self._scope.return_addresses) and not self._local_flows.is_withdrawn
+        return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
+
+    @property
+    def event_pause_s(self) -> float:
+        may_wait = self._gets_responses or not self._local_flows.role.ends_flows
+        return self.pacer.get_pause_s(self._local_flows.delay_ms / 1000) if may_wait else 0.0
+
+    def update_delay(self, now_s: float) -> None:
+        """Queues the delayed flows that are due. All are, unless this gateway keeps their traffic."""
+        if self._delay_ms:
+            is_delaying = self._gets_responses and now_s >= self._delay_resumes_s
+            self._delay.set_delay(self._delay_ms if is_delaying else 0)
+            self._delay.share_due_flows()
+
+    def suspend_delay(self, now_s: float) -> None:
+        self._delay_resumes_s = now_s + constants.SYNC_DELAY_SUSPENSION_S
+        self.update_delay(now_s)
+
+    def detect_flood(self, now_s: float, backlog_s: float, free_entries: float) -> None:
+        local_flows = self._local_flows
+        is_behind = backlog_s > constants.FLOOD_BACKLOG_S
+        is_strained = is_behind or free_entries < constants.FLOOD_FREE_SHARE * len(local_flows)
+        is_flooded = self._flood.update(local_flows.counters.unanswered, now_s, is_strained=is_strained)
+        if is_flooded != local_flows.is_flooded:
+            local_flows.is_flooded = is_flooded
+            self._log_line(FLOODED if is_flooded else "the flood has ended, and all flows are shared again")
