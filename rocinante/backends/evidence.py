@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from rocinante.backends import constants
 from rocinante.backends.index import BackendTally, Balancer, ServiceIndex, Statement, make_statement
 from rocinante.backends.records import (
+    AFFINITY_AGENT,
     CONNTRACK_AGENT,
     HAPROXY_AGENT,
     IPVS_AGENT,
@@ -144,14 +145,27 @@ class ServiceEvidence:
             name = link.datacenter
             if self._is_excluded(name) or (name in self._node.known_datacenters and not service.has_run_in(name)):
                 continue
-            if link.state is not LinkState.LIVE:
+            has_sessions = self._has_sessions_of_partly_live(link)
+            if link.state is not LinkState.LIVE and not has_sessions:
                 yield name, f"datacenter {name}: its link is {link.state}"
-            elif link.lag_ms > constants.BACKEND_LINK_LAG_MS_MAX:
+            elif not has_sessions and link.lag_ms > constants.BACKEND_LINK_LAG_MS_MAX:
                 yield name, f"datacenter {name}: its link lags by {link.lag_ms // 1000} s"
             elif name in service.datacenters and name not in reporting:
                 yield name, f"datacenter {name}: it lists backends, but none of its agents follows drains"
 
+    def _has_sessions_of_partly_live(self, link: LinkView) -> bool:
+        """Returns whether a link that is out of capacity has all sessions of the service. Only those of affinity agents
+        are known to belong to it."""
+        return (
+            link.partly_live
+            and self._service.stored_name not in link.skipped_services
+            and all(balancer.report.kind == AFFINITY_AGENT for balancer in self._service.balancers.values())
+        )
+
     def list_warnings(self) -> Iterator[str]:
+        for link in self._node.links:
+            if self._has_sessions_of_partly_live(link) and not self._is_excluded(link.datacenter):
+                yield f"datacenter {link.datacenter}: its link is out of capacity, so gateways' flows may be missing"
         for balancer in self._balancers:
             if balancer.is_live and not (balancer.report.counts_connections or balancer.report.problem):
                 yield f"{balancer}: does not count open connections"

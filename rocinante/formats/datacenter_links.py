@@ -100,8 +100,16 @@ class LinkView:
     out_of_capacity: Annotated[
         bool, "Whether the link is `down` because this datacenter or the hub lacks space, although the source responds"
     ] = False
+    partly_live: Annotated[
+        bool, "Whether the link is out of capacity, but has the current sessions of all but the skipped services"
+    ] = False
+    skipped_services: Annotated[
+        tuple[str, ...],
+        "The services whose sessions a partly live link may have skipped; long names are abbreviated",
+    ] = ()
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "skipped_services", tuple(self.skipped_services))  # JSON has a list
         if infer_out_of_capacity(self.problem):
             object.__setattr__(self, "out_of_capacity", True)
 

@@ -35,6 +35,8 @@ STATUS_RESERVE_RECORDS: Final = 32_768
 """Number of intents, and separately of other status records, up to which a full table accepts them
 (`status_records.py`). Each takes at most 1.6 KB. It affects how commands are applied, so a change needs a cluster
 version."""
+SERVICE_SAMPLE_ROWS: Final = 8192
+"""Approximate number of a store's rows from which the sizes of the services are estimated (about 2 ms)."""
 
 # --- tombstones
 TOMBSTONES_MIN: Final = 65_536

@@ -37,6 +37,7 @@ from rocinante.tables.flow_lookup import BulkFlowLookup, BulkLookupResult, parse
 from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length, parse_batch
 from rocinante.tables.flows import FlowTables, encode_cursor_after
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
+from rocinante.tables.service_sizes import count_new_by_label, estimate_service_sizes
 from rocinante.tables.status_records import count_status_records, split_at_status_rows
 
 P = ParamSpec("P")
@@ -301,6 +302,16 @@ class FlowReadMixin:
         parsed = parse_batch(batch)
         with self.lock:
             return self._tables.get_status_reserve(origin).admit_batches([parsed])
+
+    def count_new_flows_by_label(self, key_arrays: Iterable[RawArray]) -> Counter[bytes]:
+        """Returns the number of sessions and listings that writing these keys would add (`service_sizes.py`)."""
+        with self.lock:
+            return count_new_by_label(self._tables.get_stores(), key_arrays)
+
+    def estimate_service_sizes(self) -> Counter[bytes]:
+        """Returns the approximate number of each service's sessions, and of all listings (`service_sizes.py`)."""
+        with self.lock:
+            return estimate_service_sizes(self._tables.get_stores())
 
     def get_flow_usage(self) -> tuple[int, int]:
         """Returns the flow count and size that count toward `flows.max` and `flows.maxBytes`. Excludes superseded and

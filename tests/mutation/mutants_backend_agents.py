@@ -192,7 +192,7 @@ _MONITOR_RULES: Final = _define(
     "tests/unit/agents/affinity/test_monitor.py",
     (
         "queued claims do not block a drain",
-        *(_MONITOR, "if self._has_sessions and self._store.affinity.problem is not None:", "if False:"),
+        *(_MONITOR, "(problem := self._store.affinity.problem) is not None:", "(problem := None):"),
         "queued_claims_block_a_drain",
     ),
     (

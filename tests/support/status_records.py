@@ -17,6 +17,16 @@ def make_session(number: int, **fields: object) -> FlowRecord:
     return FlowRecord(session_flow("web", f"user{number}"), backend=BACKEND, updated_ms=1, **fields)
 
 
+def make_sessions(service: str, count: int, first: int = 0, **fields: object) -> list[FlowRecord]:
+    flows = (session_flow(service, f"user{number}") for number in range(first, first + count))
+    return [FlowRecord(flow, backend=BACKEND, updated_ms=1, **fields) for flow in flows]
+
+
+def make_listing(number: int, service: str = "web") -> FlowRecord:
+    backend = Backend(bytes((10, 0, 1, number)), 80)
+    return FlowRecord(listing_flow(service, backend), backend=backend, updated_ms=1)
+
+
 def make_status(number: int, kind: int = StatusKind.REPORT, data: bytes = b"report", **fields: object) -> FlowRecord:
     """Returns a status record. `kind` may be one of a later release."""
     flow = status_flow("web", StatusKind.REPORT, str(number))._replace(source_port=int(kind))

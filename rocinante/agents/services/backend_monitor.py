@@ -30,7 +30,7 @@ from rocinante.backends.readiness import Readiness, describe_proxy
 from rocinante.backends.records import BalancerIdentity, parse_backend_address
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.client.aio.bridge import run_in_greenlet
-from rocinante.errors import RocinanteError
+from rocinante.errors import Reason, RocinanteError
 from rocinante.flows import Backend, FlowError
 from rocinante.formats.backends import BackendState
 from rocinante.net.resolver import HostResolver
@@ -204,8 +204,9 @@ class BackendMonitor:
     async def _update_listings(self) -> None:
         now_s = time.monotonic()
         self.status.connect(self._store.client)
-        if self._has_sessions and self._store.affinity.problem is not None:  # claims may be queued
-            for backend in self.pool.records:
+        if self._has_sessions and (problem := self._store.affinity.problem) is not None:  # claims may be queued
+            is_table_full = problem.reason == Reason.FLOW_QUOTA  # renewals still work, so only those are missing
+            for backend in self._store.affinity.list_pending_backends() if is_table_full else self.pool.records:
                 self.pool.await_session(backend, now_s + constants.UNSTORED_SESSION_S)
         if self._has_sessions:
             self.status.readiness = self._describe_readiness()

@@ -21,6 +21,7 @@ from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.client.flow_messages import FLOW_GET, FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl
 from rocinante.flows import Backend, FlowTuple
+from rocinante.flows.session import is_status_key
 from rocinante.pb.v1.flow_pb2 import GetFlowsRequest
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 
@@ -176,6 +177,12 @@ class AgentAffinity(FlowAffinity):
             for stored in records:
                 if not (stored.key in self._table.assignments or self._table.is_closed):
                     self._table.insert_record(On.RECALL, stored, 0, self._now_s())
+
+    def list_pending_backends(self) -> set[Backend]:
+        """Returns the backends of the sessions whose writes the cluster has not confirmed."""
+        sessions = (item for item in self._table.list_pending() if not is_status_key(item.key, with_listings=True))
+        # A backend is much slower to hash than its fields.
+        return set({backend[:]: backend for item in sessions if (backend := item.state.backend)}.values())
 
     @property
     def session_counts(self) -> Mapping[Backend, int] | None:

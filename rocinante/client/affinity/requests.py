@@ -52,6 +52,8 @@ class WriteKind(NamedTuple):
     key_bytes: int
     backend_bytes: int
     awaits_space: bool
+    is_listing: bool = False
+    """A full table accepts listings even if it rejects the sessions of their service."""
 
 
 class PreparedUpdate(NamedTuple):

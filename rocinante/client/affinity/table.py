@@ -52,6 +52,7 @@ from rocinante.client.affinity.transitions import can_occur, step
 from rocinante.client.affinity.write_queue import WriteQueue
 from rocinante.client.blocking_primitives import TaskAwareCondition, WorkerCondition
 from rocinante.flows import Backend, FlowTuple
+from rocinante.flows.session import is_status_key
 from rocinante.runtime_env import RuntimeEnv
 
 T = TypeVar("T")
@@ -79,8 +80,8 @@ class AssignmentTable:
         self.assignments: OrderedDict[bytes, FlowAssignment] = OrderedDict()
         self._queue = WriteQueue()
         self.recent_releases = RecentReleases()
-        self._in_flight = 0
-        """The size of the one batch that is being sent, by the write loop or by a caller."""
+        self._in_flight: Sequence[FlowAssignment] = ()
+        """The one batch that is being sent, by the write loop or by a caller."""
         self._handed_over: list[FlowAssignment] = []
         """A caller's write that the write loop must finish."""
         self._awaited_assignments: dict[FlowAssignment, None] = {}
@@ -116,7 +117,7 @@ class AssignmentTable:
     @property
     def is_writing(self) -> bool:
         """Whether a batch is in flight."""
-        return self._in_flight > 0
+        return bool(self._in_flight)
 
     @property
     def awaits_space(self) -> bool:
@@ -133,7 +134,7 @@ class AssignmentTable:
     def stats(self, hits: int) -> AffinityStats:
         with self.lock:
             values = {field.name: self.counters[field.name] for field in fields(AffinityStats)}
-            values.update(hits=hits, flows=len(self.assignments), pending=len(self._queue) + self._in_flight)
+            values.update(hits=hits, flows=len(self.assignments), pending=len(self._queue) + len(self._in_flight))
         return AffinityStats(**values)
 
     def count_error(self) -> None:
@@ -150,7 +151,7 @@ class AssignmentTable:
             queued = list(self._queue)
             assert len(set(queued)) == len(queued), "a write is in two queues"
             assert pending.issuperset(queued), "a queued flow has no pending write"
-            assert len(pending) - len(queued) <= self._in_flight, "a pending write is neither queued nor in flight"
+            assert len(pending) - len(queued) <= len(self._in_flight), "a pending write is neither queued nor in flight"
             assert entries.issuperset(self.ahead_of_mirror.values()), "a removed flow waits for the mirror"
             assert entries.issuperset(self._urgent_assignments.values()), "a removed flow is urgent"
             awaited = {entry for entry in entries if entry.write_future is not None}
@@ -218,7 +219,7 @@ class AssignmentTable:
                 self.counters["reassignments"] += 1
             elif self._queue.awaits_space and key not in self.assignments:
                 # Only a mirror shows that the flow is new. Without one, it may belong to an established client.
-                assignment.awaits_space = self.has_mirror
+                assignment.awaits_space = self.has_mirror and not is_status_key(key, with_listings=True)
             elif self.store is None and key not in self.assignments:
                 # Most claims end here, so the step from Unknown by CLAIM is inlined.
                 assignment.state = Claiming(choice, now_s)
@@ -243,7 +244,7 @@ class AssignmentTable:
         with self.lock:
             if not (self._in_flight or self.is_degraded) and self._queue.pop_if_alone(assignment):
                 batch.append(assignment)
-                self._in_flight = 1
+                self._in_flight = (assignment,)
                 self.probe_target = assignment
 
     def hand_over(self, batch: list[FlowAssignment]) -> None:
@@ -284,7 +285,7 @@ class AssignmentTable:
     def close(self) -> int:
         """Stops the workers and frees the table's memory. Returns the number of unconfirmed writes."""
         with self.lock:
-            unconfirmed = len(self._queue) + self._in_flight
+            unconfirmed = len(self._queue) + len(self._in_flight)
             self.is_closed = True
             self._queue = WriteQueue()
             self.mirror_lookup = None
@@ -308,7 +309,7 @@ class AssignmentTable:
                 self._write_queued.wait(timeout_s)
                 batch = self._pop_live_writes()
             if batch:
-                self._in_flight = len(batch)
+                self._in_flight = tuple(batch)
                 self.probe_target = batch[-1]
             return batch
 
@@ -330,7 +331,7 @@ class AssignmentTable:
     def finish_writes(self, batch: Sequence[FlowAssignment]) -> None:
         """Marks a batch as no longer in flight and requeues its writes that are still pending."""
         with self.lock:
-            self._in_flight = 0
+            self._in_flight = ()
             for assignment in batch:
                 if isinstance(assignment.state, Pending) and self.is_current(assignment):
                     self._queue.add(assignment)
@@ -424,6 +425,11 @@ class AssignmentTable:
     def list_assignments(self) -> list[FlowAssignment]:
         with self.lock:
             return list(dict.values(self.assignments))  # much faster than iterating in OrderedDict order
+
+    def list_pending(self) -> list[FlowAssignment]:
+        """Returns the assignments with a write that is queued or in flight."""
+        with self.lock:
+            return [*self._queue, *self._in_flight]
 
     # --- predicates
 

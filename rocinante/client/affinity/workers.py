@@ -39,6 +39,7 @@ from rocinante.client.flow_write_stream import FlowWrite
 from rocinante.client.retry import ClientCallContext
 from rocinante.client.shared_loop import SharedLoops
 from rocinante.errors import Internal, OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.flows.session import is_status_key
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 
 logger = logging.getLogger(__name__)
@@ -342,7 +343,7 @@ class AffinityWorkers:
         )
 
     def _prepare_writes(self, kind: WriteKind, group: list[QueuedWrite]) -> _PreparedRequest:
-        create = kind.awaits_space or self._table_full_error is None
+        create = kind.awaits_space or kind.is_listing or self._table_full_error is None
         update = self._requests.prepare_write(group, kind, create=create)
         return _PreparedRequest(update.write, partial(self._finish_writes, update, group, kind, create=create))
 
@@ -376,6 +377,7 @@ class AffinityWorkers:
                     key_bytes=len(assignment.key),
                     backend_bytes=len(state.backend.address),
                     awaits_space=assignment.awaits_space,
+                    is_listing=is_status_key(assignment.key, with_listings=True),
                 )
                 groups[kind].append((assignment, state))
         return groups

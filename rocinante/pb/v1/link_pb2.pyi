@@ -242,7 +242,7 @@ class ListLinksResponse(_message.Message):
     def __init__(self, links: _Optional[_Iterable[_Union[LinkStatus, _Mapping]]] = ...) -> None: ...
 
 class LinkStatus(_message.Message):
-    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total", "clock_skew_ms", "verifications_total", "mismatches_total", "diverged", "out_ahead", "duplicated", "out_of_capacity")
+    __slots__ = ("datacenter", "via", "state", "problem", "endpoint", "lag_ms", "lag_records", "flows", "records_total", "bytes_total", "full_syncs_total", "refused_total", "records_per_second", "bytes_per_second", "since_ms", "out_state", "out_lag_ms", "out_lag_records", "version", "arrived", "keys_apart", "conflicts_total", "clock_skew_ms", "verifications_total", "mismatches_total", "diverged", "out_ahead", "duplicated", "out_of_capacity", "partly_live", "skipped_services")
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     VIA_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -272,6 +272,8 @@ class LinkStatus(_message.Message):
     OUT_AHEAD_FIELD_NUMBER: _ClassVar[int]
     DUPLICATED_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_CAPACITY_FIELD_NUMBER: _ClassVar[int]
+    PARTLY_LIVE_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_SERVICES_FIELD_NUMBER: _ClassVar[int]
     datacenter: str
     via: str
     state: str
@@ -301,7 +303,9 @@ class LinkStatus(_message.Message):
     out_ahead: bool
     duplicated: bool
     out_of_capacity: bool
-    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ..., clock_skew_ms: _Optional[int] = ..., verifications_total: _Optional[int] = ..., mismatches_total: _Optional[int] = ..., diverged: _Optional[bool] = ..., out_ahead: _Optional[bool] = ..., duplicated: _Optional[bool] = ..., out_of_capacity: _Optional[bool] = ...) -> None: ...
+    partly_live: bool
+    skipped_services: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, datacenter: _Optional[str] = ..., via: _Optional[str] = ..., state: _Optional[str] = ..., problem: _Optional[str] = ..., endpoint: _Optional[str] = ..., lag_ms: _Optional[int] = ..., lag_records: _Optional[int] = ..., flows: _Optional[int] = ..., records_total: _Optional[int] = ..., bytes_total: _Optional[int] = ..., full_syncs_total: _Optional[int] = ..., refused_total: _Optional[int] = ..., records_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., since_ms: _Optional[int] = ..., out_state: _Optional[str] = ..., out_lag_ms: _Optional[int] = ..., out_lag_records: _Optional[int] = ..., version: _Optional[str] = ..., arrived: _Optional[bool] = ..., keys_apart: _Optional[str] = ..., conflicts_total: _Optional[int] = ..., clock_skew_ms: _Optional[int] = ..., verifications_total: _Optional[int] = ..., mismatches_total: _Optional[int] = ..., diverged: _Optional[bool] = ..., out_ahead: _Optional[bool] = ..., duplicated: _Optional[bool] = ..., out_of_capacity: _Optional[bool] = ..., partly_live: _Optional[bool] = ..., skipped_services: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class KeyConflictsRequest(_message.Message):
     __slots__ = ()

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from rocinante.errors import RocinanteError
+from rocinante.limits import MIB
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.datacenter_links.progress import (
     InboundLinkMetrics,
@@ -20,6 +23,8 @@ from rocinante.tables.datacenter_links import LinkPosition
 
 IN_FLIGHT_COMMANDS_MAX: Final = 8
 """Maximum number of import commands in flight."""
+_SHARED_ENTRY_BYTES_MAX: Final = 3 * MIB
+"""A leader accepts several forwarded commands only up to the size of a log entry."""
 
 
 class StreamRestartNeeded(Exception):
@@ -55,6 +60,10 @@ class ImportPipeline:
         return not self._in_flight
 
     @property
+    def records_in_flight(self) -> int:
+        return sum(command.records for command in self._in_flight)
+
+    @property
     def sync_step(self) -> pb.LinkStep | None:
         """The step at which the sync that was interrupted at `position` resumes, if it is known."""
         return self._sync_progress.get(self.position)
@@ -62,9 +71,15 @@ class ImportPipeline:
     def forget_sync_progress(self) -> None:
         self._sync_progress.clear()
 
-    def propose(self, body: bytes, next_position: LinkPosition, response: pb.PullResponse) -> None:
-        """Proposes the command `body`, which imports `response` and moves the link to `next_position`."""
-        future = asyncio.wrap_future(self._node.propose(CommandKind.LINK_IMPORT, body))
+    def propose(self, bodies: Sequence[bytes], next_position: LinkPosition, response: pb.PullResponse) -> None:
+        """Proposes the commands that import `response` and move the link to `next_position`. They share a log entry if
+        they fit, so that no reader takes the position between them for an interrupted sync."""
+        if len(bodies) > 1 and sum(map(len, bodies)) <= _SHARED_ENTRY_BYTES_MAX:
+            future = asyncio.wrap_future(self._node.propose_batch(CommandKind.LINK_IMPORT, bodies))
+        else:
+            for body in bodies[:-1]:
+                self._in_flight.append(_InFlightImport(self._propose_alone(body), 0, 0, completes_full_sync=False))
+            future = self._propose_alone(bodies[-1])
         index = 0 if next_position.is_syncing else next_position.index
         self._in_flight.append(_InFlightImport(future, index, response.records, response.mode == pb.PullResponse.WHOLE))
         self.position = next_position
@@ -74,6 +89,9 @@ class ImportPipeline:
             if len(self._sync_progress) > 2 * IN_FLIGHT_COMMANDS_MAX:
                 del self._sync_progress[next(iter(self._sync_progress))]
 
+    def _propose_alone(self, body: bytes) -> asyncio.Future[ProposalOutcome]:
+        return asyncio.wrap_future(self._node.propose(CommandKind.LINK_IMPORT, body))
+
     async def drain(self, in_flight_max: int) -> None:
         """Waits until at most `in_flight_max` commands are in flight. Raises `StreamRestartNeeded` or
         RocinanteError."""
@@ -81,8 +99,11 @@ class ImportPipeline:
             oldest = self._in_flight[0]
             outcome = await oldest.future
             self._in_flight.popleft()
-            if outcome.result != 1:
-                raise StreamRestartNeeded
+            for result in outcome.result if isinstance(outcome.result, list) else [outcome.result]:
+                if isinstance(result, RocinanteError):
+                    raise result
+                if result != 1:
+                    raise StreamRestartNeeded
             self._metrics.records += oldest.records
             self._metrics.full_syncs += oldest.completes_full_sync
             self._metrics.index = oldest.source_index or self._metrics.index

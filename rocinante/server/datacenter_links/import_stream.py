@@ -29,6 +29,7 @@ from rocinante.server.datacenter_links.progress import (
     InboundLinkMetrics,
     source_watermark_ms,
 )
+from rocinante.server.datacenter_links.reserved_flows import ReservedFlowSelector
 from rocinante.server.interfaces import NodeInterface
 from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.state.constants import LINK_CAPACITY_PERCENT
@@ -117,6 +118,7 @@ class ImportStream(ABC):
         self._rng = dialer.env.rng
         self._endpoints = self._rng.sample(source.endpoints, len(source.endpoints))
         self._pipeline = ImportPipeline(node, metrics)
+        self._reserved_flows = ReservedFlowSelector(node.state, self._monotonic)
         self._prefixes_changed_index = 0
         """Local log index of the last change to the replicated key prefixes before the stream started."""
         self._incarnation = 0
@@ -298,19 +300,22 @@ class ImportStream(ABC):
     def _import_sync_message(self, response: pb.PullResponse) -> None:
         """Imports a message of any mode but `LIVE`. An empty one starts a full sync, or is a keepalive."""
         self.metrics.set_state(LinkState.SYNCING)
-        position = self._pipeline.position
         if response.mode == pb.PullResponse.WHOLE:
             next_position = LinkPosition.synced(response.place.incarnation, response.place.index)
             self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_DONE)
         elif response.changes:
-            is_full_sync = response.mode == pb.PullResponse.TABLE or position.is_full_sync
-            part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1)
-            next_position = position.with_full_sync_part(part) if is_full_sync else position.with_incremental_part(part)
-            self._propose_import(next_position, response, LinkImportFlags.NONE)
+            self._propose_import(self._choose_part_position(response), response, LinkImportFlags.NONE)
         elif response.mode == pb.PullResponse.TABLE:
             logger.info("starting full sync of %s from %s", self._origin, self.metrics.endpoint)
             next_position = LinkPosition.full_sync_start(self._prefixes_changed_index, self._rng.getrandbits(63) + 1)
             self._propose_import(next_position, response, LinkImportFlags.FULL_SYNC_START)
+
+    def _choose_part_position(self, response: pb.PullResponse) -> LinkPosition:
+        """Returns the position after changes that do not bring the replica to an index of the source's log."""
+        position = self._pipeline.position
+        is_full_sync = response.mode == pb.PullResponse.TABLE or position.is_full_sync
+        part = self._rng.randint(1, FULL_SYNC_PART_MAX - 1)
+        return position.with_full_sync_part(part) if is_full_sync else position.with_incremental_part(part)
 
     @property
     def _imported_flows_max(self) -> int:
@@ -321,7 +326,28 @@ class ImportStream(ABC):
         return int(self.config.flows.max_bytes * _IMPORT_CAPACITY_FRACTION)
 
     def _propose_import(self, next_position: LinkPosition, response: pb.PullResponse, flags: LinkImportFlags) -> None:
+        state = self._describe_source(response)
+        position = self._pipeline.position
+        reserved, changes = self._reserved_flows.split(sanitize_changes(response.changes), self.config.flows)
+        bodies = []
+        if reserved:
+            middle = self._choose_part_position(response)
+            unlimited = state._replace(flows_max=0)
+            bodies.append(self._encode_import((position, middle), response, LinkImportFlags.NONE, reserved, unlimited))
+            position = middle
+        bodies.append(self._encode_import((position, next_position), response, flags, changes, state))
+        self._pipeline.propose(bodies, next_position, response)
+
+    def _encode_import(
+        self,
+        positions: tuple[LinkPosition, LinkPosition],
+        response: pb.PullResponse,
+        flags: LinkImportFlags,
+        changes: bytes,
+        source_state: LinkSourceState,
+    ) -> bytes:
         node = self._node
+        position, next_position = positions
         local_ms = node.now_ms()  # the lifetimes of stick table entries are relative to this time
         source_ms = source_watermark_ms(response) if self.source.name == self._requested_origin else response.now_ms
         if next_position.is_syncing and not self._is_new_origin:
@@ -330,19 +356,17 @@ class ImportStream(ABC):
             # flows.
             stored_ms = node.state.imports[self._origin].source_ms
             source_ms = source_ms if 0 < source_ms < stored_ms - SOURCE_TIME_LAG_MS_MAX else stored_ms
-        source_state = self._describe_source(response)
-        body = encode_link_import(
+        return encode_link_import(
             self._origin,
             self.source.name,
-            self._pipeline.position,
+            position,
             next_position,
             source_ms=source_ms,
             local_ms=local_ms,
             flags=flags,
-            changes=sanitize_changes(response.changes),
+            changes=changes,
             source_state=source_state if node.state.cluster_version.causal_links else None,
         )
-        self._pipeline.propose(body, next_position, response)
 
     def _check_capacity(self, response: pb.PullResponse) -> None:
         """Raises ResourceExhausted if only the capacity reserved for local writers remains. From cluster version 5 on,

@@ -41,6 +41,7 @@ from rocinante.server.datacenter_links.subscriber_registry import (
 from rocinante.server.interfaces import NodeInterface, ObservedPeerStatus, ReadPoint, RemoteLogPosition
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep
+from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import is_recovery_origin
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,8 @@ _RECOVERY_BACKOFF_S_MAX: Final = 3.0
 _UPGRADE_WAIT_S: Final = 5.0
 """How long a new leader waits for the cluster version upgrade before it falls back to the recovery of older versions,
 which cannot compare replicas."""
+_PARTLY_LIVE_LAG_MS_MAX: Final = 5_000
+"""The lag that a drain allows for a live link."""
 _RATE_WINDOW_S: Final = 2.0
 """Length of the window over which link throughput is averaged."""
 
@@ -139,7 +142,7 @@ class LinkManager:
         import_state = self._node.state.imports.get(view.datacenter)
         if import_state is None or not import_state.paused or view.state is LinkState.PAUSED:
             return view
-        return replace(view, state=LinkState.PAUSED, problem="", out_of_capacity=False, since_ms=0)
+        return replace(view, state=LinkState.PAUSED, problem="", out_of_capacity=False, partly_live=False, since_ms=0)
 
     def _default_link_view(self, datacenter: DatacenterConfig) -> LinkView:
         return LinkView(datacenter.name, self._get_source_datacenter(datacenter).name)
@@ -377,6 +380,8 @@ class LinkManager:
             diverged=metrics.diverged,
             problem=metrics.problem,
             out_of_capacity=metrics.out_of_capacity,
+            partly_live=not is_recovering and self._is_partly_live(metrics, now),
+            skipped_services=metrics.skipped_services or (),
             endpoint=metrics.endpoint,
             version=metrics.version,
             keys_apart=metrics.prefix_mismatch,
@@ -389,6 +394,15 @@ class LinkManager:
             records_per_second=records,
             bytes_per_second=size,
             since_ms=int((now - metrics.state_since_s) * 1000),
+        )
+
+    def _is_partly_live(self, metrics: InboundLinkMetrics, now_s: float) -> bool:
+        """Returns whether a link that skips flows still has the current status records, listings and sessions, except
+        for those of its `skipped_services`."""
+        return (
+            metrics.skipped_services is not None
+            and metrics.lag_ms(now_s) <= _PARTLY_LIVE_LAG_MS_MAX
+            and self._node.state.count_status_records() < table_constants.STATUS_RESERVE_RECORDS
         )
 
     # --- leader-only background tasks

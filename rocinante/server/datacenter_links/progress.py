@@ -34,6 +34,8 @@ class InboundLinkMetrics:
         self.state_since_s = self._monotonic()
         self.problem = ""
         self.out_of_capacity = False
+        self.skipped_services: tuple[str, ...] | None = None
+        """If the link is down only because it skips flows, the services that may lack sessions. None if unknown."""
         self.endpoint = self.version = self.prefix_mismatch = ""
         self.records = self.bytes = self.full_syncs = 0
         self.verifications = self.mismatches = 0
@@ -83,6 +85,7 @@ class InboundLinkMetrics:
         self.state = state
         self.problem = problem
         self.out_of_capacity = out_of_capacity
+        self.skipped_services = None
         if state is not old_state:
             self.state_since_s = self._monotonic()
             self._on_state_change()

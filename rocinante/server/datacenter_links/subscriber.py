@@ -202,18 +202,35 @@ class LinkSubscriber(ImportStream):
             await self._handle_first_response(response)
         await self._pipeline.drain(IN_FLIGHT_COMMANDS_MAX)
         self._check_capacity(response)
+        await self._prepare_reserve(response)
         if self._get_mode(response) is SubscriberMode.LIVE:
             await self._handle_live_response(response)
             return
         if metrics.state is not LinkState.SYNCING:
             self._log_start_of_sync(response)
         self._import_sync_message(response)
+        if self._reserved_flows.is_active and response.mode == pb.PullResponse.TABLE and not response.changes:
+            await self._restart_reserve()  # a full sync has begun, and sends the skipped sessions again
         if response.unlisted and self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING:
             # A source without any links stays in this mode, and has not activated its key prefixes.
             metrics.prefix_mismatch = ""
             metrics.problem = (
                 f"{self.source.name} does not list {self.config.datacenter} under datacenters: add it there and reload"
             )
+
+    async def _prepare_reserve(self, response: pb.PullResponse) -> None:
+        state = self._node.state
+        link = state.imports.get(self._origin, LinkImportState())
+        pending_records = self._pipeline.records_in_flight + response.records
+        selector = self._reserved_flows
+        if not (state.cluster_version.causal_links and selector.is_needed(link, pending_records, self.config.flows)):
+            selector.deactivate()
+        elif not selector.is_active:
+            await self._restart_reserve()
+
+    async def _restart_reserve(self) -> None:
+        await self._pipeline.drain(0)
+        self._reserved_flows.activate(self._node.state.imports.get(self._origin, LinkImportState()))
 
     def _log_start_of_sync(self, response: pb.PullResponse) -> None:
         mode = self._get_mode(response)
@@ -306,6 +323,7 @@ class LinkSubscriber(ImportStream):
                 "updates and deletions are still replicated"
             )
             self._report_failure(LinkState.DOWN, metrics.endpoint, problem, out_of_capacity=True)
+            metrics.skipped_services = None if response.relay_incomplete else self._reserved_flows.skipped_services
             return
         if import_state.has_skipped_shared_data:
             self._report_failure(

@@ -101,7 +101,7 @@ class Node:
             restored=is_restored,
         )
         self._timeouts = build_flow_timeouts(config.flows)
-        self._quotas = QuotaManager(self.admission, startup_state.engine, startup_state.state)
+        self._quotas = QuotaManager(self.admission, startup_state.engine, startup_state.state, env)
         self.agents = AgentRegistry(env.monotonic)
         dial = partial(deps.dial, tls=tls)
         dialer = LinkDialer(self.policy_store, dial, env)

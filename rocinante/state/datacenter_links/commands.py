@@ -36,7 +36,7 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
-from rocinante.flows.batch import HEADER, Mask, RawArray
+from rocinante.flows.batch import HEADER, Buffer, Mask, RawArray
 from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
@@ -255,13 +255,18 @@ def insert_expiry_notes(changes: bytes, mask_expiries: Callable[[RawArray, RawAr
 def encode_key_changes(frames: Iterable[ReplicatedKeyFrame], *, with_leases: bool = True) -> bytes:
     """Encodes writes to replicated keys for the replication stream between datacenters."""
     contents = (encode_key_frame(frame, with_leases=with_leases) for frame in frames)
-    return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
+    return b"".join([encode_link_change(KEYS_KIND, content) for content in contents])
 
 
 def encode_stick_changes(changes: Iterable[StickTableChange]) -> bytes:
     """Encodes stick table writes for the replication stream between datacenters."""
     contents = map(encode_change, changes)
-    return b"".join([_CHANGE_HEADER.pack(STICKS_KIND, len(content)) + content for content in contents])
+    return b"".join([encode_link_change(STICKS_KIND, content) for content in contents])
+
+
+def encode_link_change(kind: int, content: Buffer) -> bytes:
+    """Encodes one change from its kind and payload."""
+    return _CHANGE_HEADER.pack(kind, len(content)) + content
 
 
 def _encode_deletions(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:

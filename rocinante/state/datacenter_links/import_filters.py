@@ -112,6 +112,11 @@ def without_older_records(tables: FlowTables, origin: str, batch: ParsedFlowBatc
     return _filter_batch(batch, mask_current_records)
 
 
+def select_records(batch: ParsedFlowBatch, mask_keys: Callable[[RawArray], RawArray]) -> ParsedFlowBatch | None:
+    """Returns a batch of the records whose keys `mask_keys` selects, or None if it selects none."""
+    return _filter_batch(batch, lambda records: mask_keys(records.keys))
+
+
 def _filter_batch(batch: ParsedFlowBatch, select: Callable[[_RecordColumns], RawArray]) -> ParsedFlowBatch | None:
     """Returns a batch of the records that `select` chooses, or None if it chooses none."""
     if batch.pairs is not None:

@@ -9,14 +9,15 @@ import httpx
 import pytest
 
 from rocinante.client import Client
+from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.flows.batch import encode_single_batch
-from rocinante.flows.session import SESSION_ZONE, StatusKind, is_status_key, status_flow
+from rocinante.flows.session import SESSION_ZONE, StatusKind, is_status_key, service_address, status_flow
 from tests.integration.cli.runner import RunCli, cli
 from tests.integration.links.sites import linked_sites, wait_equal, wait_in_sync
 from tests.integration.rest.event_stream import parse_events
 from tests.support.datacenters import Datacenters
 from tests.support.polling import TIMEOUT_S, wait_until
-from tests.support.status_records import BACKEND, LISTING, STATUS_RECORDS, make_session
+from tests.support.status_records import BACKEND, LISTING, STATUS_RECORDS, make_listing, make_session, make_sessions
 
 __all__ = ["cli"]
 pytestmark = pytest.mark.slow
@@ -143,6 +144,22 @@ def test_full_tables_accept_and_replicate_states(sites: Datacenters) -> None:
     wait_equal(
         lambda: len(list(second.flows.list(zone=SESSION_ZONE))), FLOWS_MAX + 1 + len(STATUS_RECORDS), "dc2's records"
     )
+
+
+def test_full_tables_accept_and_replicate_listings_and_small_services(sites: Datacenters) -> None:
+    first, second = (sites.clients(name) for name in sites)
+    for name in sites:
+        sites.clients(name).flows.put(list(map(make_session, range(FLOWS_MAX))), ttl=600)
+    first.flows.put(make_sessions("api", 5), ttl=600)
+    listing = make_listing(1)
+    options = {"name": "web", "ttl": 600, "timeout_s": TIMEOUT_S, "program": "test", "get_problem": str}
+    with AgentAffinity(first, address=service_address("web"), **options) as affinity:
+        for session in make_sessions("web", 200, FLOWS_MAX):
+            affinity.get_or_assign(session.original, lambda: BACKEND)
+        affinity.get_or_assign(listing.original, lambda: listing.backend)
+        assert affinity.list_pending_backends() == {BACKEND}
+        wait_until(lambda: second.flows.get(listing.original))
+    assert len(list(second.flows.list(address=service_address("api")))) == 5
 
 
 def test_deadline_and_owner_apply_in_other_datacenter(sites: Datacenters) -> None:

@@ -24,6 +24,7 @@ from rocinante.flows.batch import peek_header
 from rocinante.flows.matching import may_contain_status_records
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.types import Impairment
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import constants
 from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state import command
@@ -35,7 +36,9 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.constants import ENTRIES_MAX as STICK_ENTRIES_MAX
 from rocinante.storage import NodeStorage
 from rocinante.tables.flow_commands import decode_put
+from rocinante.tables.flow_rows import iter_batch_keys, parse_batch
 from rocinante.tables.rows import OVERFLOW_OVERHEAD_BYTES, ROW_OVERHEAD_BYTES
+from rocinante.tables.session_reserve import SessionReserve
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +83,10 @@ class QuotaManager:
     """Tracks disk, key and flow usage, raises alarms, and rejects commands that exceed a quota. `refresh_usage`
     runs about once per second. Only the limits on flows are checked against the current usage."""
 
-    def __init__(self, admission: AdmissionControl, engine: NodeStorage, state: StateMachine) -> None:
+    def __init__(
+        self, admission: AdmissionControl, engine: NodeStorage, state: StateMachine, env: RuntimeEnv = SYSTEM_ENV
+    ) -> None:
+        self._session_reserve = SessionReserve(state, env.monotonic)
         self._admission = admission
         self._engine = engine
         self._state = state
@@ -175,8 +181,8 @@ class QuotaManager:
         """Returns the reason why a flow batch exceeds the quota, or "" if it fits.
 
         Near the limits it counts how many of the flows are new, because a full table still accepts updates. It also
-        accepts the status records of backends, up to their own limit. In-flight batches are not counted, so a limit may
-        be exceeded by their size."""
+        accepts status records, listings and the sessions of small services, within their reserves. In-flight batches
+        are not counted, so a limit may be exceeded by their size."""
         may_create = True
         if command_kind is CommandKind.FLOW_UPDATE:
             update, body = decode_flow_update(body)
@@ -198,6 +204,8 @@ class QuotaManager:
         try:
             if may_contain_status_records(bytes(unpacked(batch))) and state.fits_status_reserve(origin, bytes(batch)):
                 return ""
+            if kind != BatchKind.V4 and self._fits_session_reserve(bytes(batch), added_bytes):
+                return ""
             new_flows = state.count_new_flows(bytes(batch)) if may_create else 0
         except FlowError:
             return ""
@@ -207,6 +215,12 @@ class QuotaManager:
         if growth_bytes and size + growth_bytes > options.max_bytes:
             return _format_flow_quota_error(f"{size} of {options.max_bytes} bytes (flows.maxBytes)")
         return ""
+
+    def _fits_session_reserve(self, batch: bytes, added_bytes: int) -> bool:
+        """Returns whether a batch has only sessions and listings, all of which fit. Raises FlowError."""
+        new_flows = self._state.count_new_flows_by_label(iter_batch_keys(parse_batch(batch)))
+        options = self._admission.config.flows
+        return new_flows.keys() == self._session_reserve.select_admitted(new_flows, added_bytes, options)
 
     def refresh_usage(self) -> None:
         alarms: list[str] = []

@@ -16,7 +16,7 @@ from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.backends.policy import choose_backend
 from rocinante.backends.verdicts import CheckGroup, ServiceVerdict
 from rocinante.backends.votes import Vote
-from rocinante.errors import Unavailable
+from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
@@ -45,6 +45,15 @@ async def test_queued_claims_block_a_drain(world):
     world.store.affinity.problem = Unavailable("the cluster is slow")
     async with world.run(A, B):
         assert world.get_entry(B).awaits_sessions
+
+
+@pytest.mark.parametrize("pending", [A, B], ids=["other backend", "drained backend"])
+@on_event_loop
+async def test_full_table_blocks_only_drains_of_backends_with_queued_claims(world, pending):
+    world.store.affinity.problem = ResourceExhausted("the flow table is full")
+    world.store.affinity.list_pending_backends = lambda: {pending}
+    async with world.run(A, B):
+        assert world.get_entry(B).awaits_sessions == (pending == B)
 
 
 @pytest.mark.parametrize("backends", [(A, B), (A,)], ids=["listed", "guest"])

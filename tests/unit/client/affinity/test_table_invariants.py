@@ -37,6 +37,12 @@ def test_event_without_effect_passes_check(table):
     assert table.stats(0).pending == 1
 
 
+def test_write_is_pending_while_queued_and_in_flight(table):
+    (claim,) = table.list_pending()
+    assert table.dequeue_writes(0) == [claim]
+    assert table.list_pending() == [claim]
+
+
 def test_lost_write_fails_check(table):
     assert table.dequeue_writes(0)
     table.check_invariants()

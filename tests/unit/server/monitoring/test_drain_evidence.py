@@ -242,6 +242,25 @@ def test_datacenter_that_was_never_reached_counts(fleet):
     assert fleet.describe("dc2").excluded == ("dc2",)
 
 
+def make_partly_live_link(*skipped_services):
+    capacity = {"out_of_capacity": True, "partly_live": True, "skipped_services": skipped_services}
+    return LinkView("dc2", "dc2", LinkState.DOWN, lag_ms=60_000, **capacity)
+
+
+def test_link_out_of_capacity_blocks_only_drains_of_skipped_services(fleet):
+    fleet.link_views = [make_partly_live_link("crawled")]
+    assert fleet.is_safe()
+    assert "its link is out of capacity" in fleet.describe().warnings[0]
+    fleet.link_views = [make_partly_live_link("crawled", "web")]
+    assert fleet.get_unconfirmed() == ("datacenter dc2: its link is down",)
+
+
+def test_link_out_of_capacity_blocks_drains_of_other_balancers_than_affinity_agents(fleet):
+    fleet.link_views = [make_partly_live_link()]
+    fleet.confirm(3, kind=PYTHON_BALANCER)
+    assert fleet.get_unconfirmed() == ("datacenter dc2: its link is down",)
+
+
 def test_datacenter_counts_after_its_listings_have_expired(linked):
     linked.list_backend(C, "dc2")
     (record,) = [item for item in linked.publish().puts if item.application_data == b"dc2"]
