@@ -23,14 +23,16 @@ EVENT_PAUSE_S_MAX: Final = 0.05
 maximum."""
 EVENT_PAUSE_DELAY_SHARE: Final = 0.1
 """With `--sync-delay`, that maximum is at least this share of the delay."""
+ASYMMETRIC_FLOW_MEMORY_MS: Final = 600_000
+"""Time for which events do not wait after a flow whose responses may reach another gateway."""
 SYNC_DELAY_S_MAX: Final = 10.0
 """A longer delay would come close to the shortest timeout of a UDP entry."""
 SYNC_DELAY_SUSPENSION_S: Final = 600.0
 """Time after the `share` command in which new flows are not delayed."""
 FLOOD_START_FLOWS_PER_S: Final = 2_000
 FLOOD_FLOWS_PER_S: Final = 5_000
-"""The rates of unanswered flows at which a flood begins and continues. The first is lower, because an agent that is
-behind sees only some of them."""
+"""The rates of flows that do not become assured, at which a flood begins and continues. The first is lower, because
+an agent that is behind sees only some of them."""
 FLOOD_HOLD_S: Final = 30.0
 """Time for which a gateway counts as flooded afterward, so that no scan shares the flood's UDP entries."""
 FLOOD_BACKLOG_S: Final = 0.5

@@ -62,6 +62,8 @@ class DirtyFlows:
         self.delayed: dict[bytes, LocalFlow] = {}
         """New flows whose first write waits until they have outlived `delay_ms` (sync_delay.py)."""
         self.delay_ms = 0
+        self._never_delayed: set[bytes] = set()
+        """New flows that others need at once: for their responses, or to replace a record of an earlier connection."""
         self._ended: dict[bytes, LocalFlow] = {}
         """Flows that were removed from the kernel and whose final record has not been written yet."""
         self._orphans: dict[bytes, OrphanedFlow] = {}
@@ -145,9 +147,11 @@ class DirtyFlows:
         has_packets = flow.packet_ms != NO_PACKET and not self._is_standby
         return has_packets or self.is_forwarding(flow) or self.is_routed_here(flow)
 
-    def _contests_cut(self, cut_record: bytes, packet_ms: int) -> bool:
+    def _contests_cut(self, cut_record: bytes, packet_ms: int, entry: ConntrackEntry | None) -> bool:
         """Returns whether the gateway that has cut a flow did not carry it, because this one had a later packet at
-        `packet_ms`. A takeover after the cut does not undo it."""
+        `packet_ms`. A takeover after the cut does not undo it, and neither does the holder of another address."""
+        if entry is not None and self._scope.is_routed_elsewhere(entry):
+            return False
         last_packet_ms = read_last_packet_ms(cut_record)
         if last_packet_ms is None or self._is_standby or self.active_since_ms > (read_cut_time_ms(cut_record) or 0):
             return False
@@ -313,11 +317,12 @@ class DirtyFlows:
         return flow.key in self._dirty or flow.key in self.delayed or flow.is_in_flight
 
     def list_unshared_flows(self) -> list[LocalFlow]:
-        """Returns the queued flows that began here, and of which the cluster has no record."""
+        """Returns the queued flows that began here, and that neither the cluster nor another gateway needs yet."""
         return [
             flow
             for flow in self._dirty.values()
-            if flow.written_ms == -1 and flow.is_created_after(0) and self._get_remote(flow.key) is None
+            if flow.written_ms == -1 and flow.is_created_after(0) and flow.key not in self._never_delayed
+            if self._get_remote(flow.key) is None
         ]
 
     def has_outlived_delay(self, flow: LocalFlow) -> bool:
@@ -415,6 +420,7 @@ class DirtyFlows:
             after_ms = flow.written_ms
             if self._dirty.pop(flow.key, None):
                 self.delayed.pop(flow.key, None)
+                self._never_delayed.discard(flow.key)
                 remote_value = self._remote_flows.get_live(flow.key)
                 if remote_value is not None:
                     flow.value = merge_remote_record(flow.value, remote_value)
@@ -441,6 +447,9 @@ class DirtyFlows:
                 self._ended.setdefault(flow.key, flow)
             # The entry was since installed from this record.
             elif current.is_replica and has_newer_seqadj(flow.value, b""):
+                self.mark_dirty(current)
+            elif self.delay_ms and current.written_ms == -1 and not current.is_replica:
+                self._never_delayed.add(current.key)
                 self.mark_dirty(current)
 
     def keys(self) -> Iterable[bytes]:

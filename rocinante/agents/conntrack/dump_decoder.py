@@ -36,6 +36,7 @@ class DumpDecoder:
         self._decode = EntryDecoder(default_timeouts_s).decode
         self._headers: dict[bytes, tuple[int, _ClosedLayout | None]] = {}
         """The length that each known header states, and the layout of the closed entries with that header."""
+        self._examined: set[bytes] = set()
 
     def decode(
         self,
@@ -73,7 +74,8 @@ class DumpDecoder:
                 offset = run.end()
                 continue
             entry = self._decode(data := datagram[offset : offset + length])
-            if layout is None and entry.tcp_state == _TIME_WAIT and not (entry.packets_original or entry.packets_reply):
+            if entry.tcp_state == _TIME_WAIT and header not in self._examined:
+                self._examined.add(header)
                 self._headers[header] = length, _derive_closed_layout(data)
             offset += length
             yield entry
@@ -84,7 +86,7 @@ class DumpDecoder:
 def _derive_closed_layout(message: bytes) -> _ClosedLayout | None:
     """Returns the patterns for the messages that have this header, address family and TCP state."""
     fields = locate_fields(message)
-    if not fields.keys() >= set(_COUNTED_FIELDS):
+    if "packets_original" in fields or not fields.keys() >= set(_COUNTED_FIELDS):
         return None
     state = fields["tcp_state"]
     literals = (

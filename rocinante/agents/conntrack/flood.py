@@ -19,11 +19,11 @@ class FloodDetector:
         self._count = 0
         self._counted_s = self._flooded_until_s = -math.inf
 
-    def update(self, unanswered_count: int, now_s: float, *, is_strained: bool) -> bool:
-        """Returns whether the gateway is flooded. `unanswered_count` is the number of new flows so far that have not
+    def update(self, unassured_count: int, now_s: float, *, is_strained: bool) -> bool:
+        """Returns whether the gateway is flooded. `unassured_count` is the number of new flows so far that have not
         become assured. `is_strained` means that the agent is behind, or that the table is nearly full."""
-        per_s = (unanswered_count - self._count) / (now_s - self._counted_s)
-        self._count, self._counted_s = unanswered_count, now_s
+        per_s = (unassured_count - self._count) / (now_s - self._counted_s)
+        self._count, self._counted_s = unassured_count, now_s
         begins = is_strained and per_s >= constants.FLOOD_START_FLOWS_PER_S
         continues = now_s < self._flooded_until_s and per_s >= constants.FLOOD_FLOWS_PER_S
         if begins or continues:

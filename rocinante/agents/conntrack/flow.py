@@ -157,8 +157,8 @@ class ConntrackCounters:
     events: int = 0
     missed: int = 0
     """Number of changes that a table scan found but no event reported."""
-    unanswered: int = 0
-    """Number of new flows without a response, less those that were assured when they were first tracked."""
+    unassured: int = 0
+    """An estimate of the number of new flows that have not become assured."""
     cut: int = 0
     """Number of connections that this gateway deleted because a record in the cluster marked them as cut."""
 

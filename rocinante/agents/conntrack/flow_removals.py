@@ -101,6 +101,10 @@ class FlowRemovals(DirtyFlows):
         """Open connections with a NAT helper, which the caller must look up in turns (helper_monitor.py)."""
         self._deleted_before_scan: dict[bytes, LocalFlow] | None = {}
         """Deleted entries whose flows may still be in the cluster. Used only until the first scan ends."""
+        self._unreported_closes: set[bytes] = set()
+        """Flows that a scan has found in TIME_WAIT without an event, so that their removal may cause none either."""
+        self.skips_closed = False
+        """Whether the current scan may skip the entries in TIME_WAIT."""
         self._scan_started_ms = self.last_full_scan_ms = 0
         """A scanned entry for which there was no event was created after this time."""
         self.had_cut_record: Callable[[bytes, bytes], bool] | None = None
@@ -313,6 +317,8 @@ class FlowRemovals(DirtyFlows):
             self.helper_flows.pop(flow.key, None)
         self._dirty.pop(flow.key, None)
         self.delayed.pop(flow.key, None)
+        self._never_delayed.discard(flow.key)
+        self._unreported_closes.discard(flow.key)
 
     def handle_missing_flow(self, key: bytes, value: bytes) -> None:
         """Handles a flow whose conntrack entry was removed while no agent was running. `value` is its current record.
@@ -338,12 +344,13 @@ class FlowRemovals(DirtyFlows):
         if flow is None or cut_ms is None:
             return
         packet_ms = max(flow.packet_ms, self.active_since_ms if self.is_routed_here(flow) else NO_PACKET)
-        if flow.is_created_after(cut_ms) or self._contests_cut(value, packet_ms):
+        entry = record_to_entry(key, flow.value, 0)
+        if flow.is_created_after(cut_ms) or self._contests_cut(value, packet_ms, entry):
             if flow.written_ms < times_ms(value)[1]:
                 self.mark_dirty(flow)
             return
         self.remove(flow)
-        self._queue_entry_deletion(key, record_to_entry(key, flow.value, 0))
+        self._queue_entry_deletion(key, entry)
         if flow.is_in_flight or flow.written_ms >= times_ms(value)[1]:  # our own record would revive the connection
             self._queue_cut_record(flow, self.now_ms, flow.written_ms, read_last_packet_ms(value))
 
@@ -358,7 +365,7 @@ class FlowRemovals(DirtyFlows):
         later packets, or if it was created after the cut, which would have removed any older entry."""
         # The timeout of a copy can exceed that of the original by the grace time.
         packet_ms = estimate_packet_ms(entry, self.now_ms, self._default_timeouts_s) - self.grace_ms
-        if self._contests_cut(cut_record, packet_ms):
+        if self._contests_cut(cut_record, packet_ms, entry):
             return True
         return (
             times_ms(cut_record)[1] <= self.last_full_scan_ms
@@ -371,15 +378,17 @@ class FlowRemovals(DirtyFlows):
     def start_scan(self) -> None:
         """Starts a table scan, during which the caller passes every conntrack entry to `on_scanned_entry`."""
         self._scan_number, self._scan_started_ms = self._scan_number + 1, self.now_ms
+        self.skips_closed = self.last_full_scan_ms > 0 and not self._unreported_closes
 
     def list_unseen_flows(self) -> list[LocalFlow]:
-        """Returns the flows that the current scan has not found. It skips entries in TIME_WAIT, so such a flow is
-        included only once its record has expired."""
+        """Returns the flows that the current scan has not found. If it skips the entries in TIME_WAIT, such a flow
+        is included only once its record has expired."""
         now, scan_number = self.now_ms.to_bytes(8), self._scan_number
+        skipped_state = _TIME_WAIT if self.skips_closed else None
         return [
             flow
             for flow in self._flows.values()
-            if flow.last_scan < scan_number and (flow.value[STATE_OFFSET] != _TIME_WAIT or flow.value < now)
+            if flow.last_scan < scan_number and (flow.value[STATE_OFFSET] != skipped_state or flow.value < now)
         ]
 
     def finish_scan(self, unseen: Iterable[LocalFlow] | None = None) -> int:

@@ -130,7 +130,9 @@ class Gateway:
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._cluster = ClusterSync(writer, watcher, probe, local_flows, remote_flows, self._flow_installer, monotonic)
-        self._sharing = SharingPolicy(scope, local_flows, self._cluster.delay, sync_delay_s, log_line)
+        self._sharing = SharingPolicy(
+            scope, local_flows, self._cluster, sync_delay_s, log_line, holds_replies=bool(queue)
+        )
         self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_s)
         self._scanner = TableScanner(
             dump, self._lookups, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time
@@ -212,14 +214,17 @@ class Gateway:
     def share_all_flows(self, should_abort: Callable[[], bool] = lambda: False) -> bool:
         """Suspends the delay, and blocks until the cluster has all flows. Returns whether that happened within the time
         limit, and before `should_abort()` returned True."""
-        self._read_conntrack_events()
         self.suspend_sync_delay()
+        self._read_conntrack_events()
         deadline = self._monotonic() + constants.FINAL_FLUSH_S
         while (now := self._monotonic()) < deadline and not should_abort():
             self._cluster.flush(now)
-            if not self._cluster.waiting_count:
+            if self._roles.has_event_backlog:
+                self._read_conntrack_events()
+            elif self._cluster.waiting_count:
+                self._cluster.writer.wait(constants.FLUSH_INTERVAL_S_MAX)
+            else:
                 return True
-            self._cluster.writer.wait(constants.FLUSH_INTERVAL_S_MAX)
         return False
 
     def run_due_work(self) -> None:

@@ -283,7 +283,7 @@ class FlowInstaller:
             return None
         if key in self._local_flows.withheld and get_route(entry) in self._local_flows.balancer.ending_routes.all:
             return None
-        return key, value, _promote_half_open(entry)
+        return key, value, self._promote_half_open(entry)
 
     def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
@@ -308,8 +308,21 @@ class FlowInstaller:
         return (
             key,
             value,
-            _promote_half_open(entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)),
+            self._promote_half_open(
+                entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)
+            ),
         )
+
+    def _promote_half_open(self, entry: ConntrackEntry) -> ConntrackEntry:
+        """Returns the entry with an unanswered SYN state promoted to SYN_RECV, in which conntrack accepts the rest of
+        the handshake as well as the packets of the open connection.
+
+        Another gateway may have forwarded the SYN-ACK, and its record may never arrive. That is so after a takeover,
+        and with return addresses. Otherwise the SYN-ACK may be expected here."""
+        may_be_open = self._local_flows.role.is_active or self._scope.return_addresses
+        if may_be_open and entry.tcp_state in _UNREPLIED_STATES:
+            return entry._replace(tcp_state=TcpState.SYN_RECV)
+        return entry
 
     def _apply_changes(self, changes: list[EntryChange]) -> None:
         """Applies changes to the kernel by creating, updating or replacing entries, depending on which already
@@ -408,7 +421,7 @@ class FlowInstaller:
             for flow in flows
             if not (flow.created_ms and self._local_flows.is_forwarding(flow))
         ]
-        self._ctnetlink.change([_promote_half_open(entry) for entry in entries if entry is not None])
+        self._ctnetlink.change([self._promote_half_open(entry) for entry in entries if entry is not None])
 
     def _record_install_results(
         self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True
@@ -419,14 +432,6 @@ class FlowInstaller:
         for index, (key, value, entry) in enumerate(changes):
             if index not in rejected:
                 self._local_flows.mark_installed(key, value, created=created, timeout_s=entry.timeout_s)
-
-
-def _promote_half_open(entry: ConntrackEntry) -> ConntrackEntry:
-    """Returns the entry with an unanswered SYN state promoted to SYN_RECV.
-
-    Another gateway may have forwarded the SYN-ACK, and its record may never arrive. In SYN_RECV, conntrack accepts the
-    rest of the handshake as well as the packets of the open connection."""
-    return entry._replace(tcp_state=TcpState.SYN_RECV) if entry.tcp_state in _UNREPLIED_STATES else entry
 
 
 def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:

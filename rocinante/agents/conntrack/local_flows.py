@@ -26,6 +26,7 @@ from rocinante.agents.conntrack.packet_times import estimate_packet_ms
 from rocinante.agents.conntrack.record_conversion import (
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
+    STICKY_FLAGS_OFFSET,
     add_base_counters,
     compute_installed_deadline_ms,
     counters_differ,
@@ -46,6 +47,7 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.record import CLOSED_STATES
@@ -56,7 +58,11 @@ _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 _ASSURED = int(ConntrackStatus.ASSURED)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
-_CLOSE = int(TcpState.CLOSE)
+_CLOSE, _TIME_WAIT = int(TcpState.CLOSE), int(TcpState.TIME_WAIT)
+_OPEN_STATES = range(_ESTABLISHED, _TIME_WAIT)
+"""The states after the handshake in which at least one side can still send."""
+_HANDSHAKE_EVENTS = 2
+"""The number of events that an untracked connection can cause before it is assured."""
 _SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
 _SEEN_REPLY = int(ConntrackStatus.SEEN_REPLY)
 _TCP: Final = 6
@@ -84,6 +90,8 @@ class LocalFlows(FlowRemovals):
     ) -> None:
         super().__init__(scope, remote_flows, half_open=half_open, default_timeouts_s=default_timeouts_s)
         self._is_active_active = is_active_active
+        self.asymmetric_flow_ms = 0
+        """The last time at which a flow began here whose responses may reach another gateway."""
         self.is_flooded = False
         """Whether new flows are ignored until they are assured (flood.py)."""
         self.flows_to_set_liberal: list[LocalFlow] = []
@@ -120,25 +128,20 @@ class LocalFlows(FlowRemovals):
             self.entries_to_recheck.append(entry)
             return
         flow = self._flows.get(key)
-        if (
-            flow is not None
-            and from_event
-            and flow.value[STATE_OFFSET] in CLOSED_STATES
-            and is_tuple_reused(value, flow.value)
-        ):
-            self.remove(flow)  # the end of the previous connection with this tuple was not reported
-            flow = None
-        if flow is None:
-            is_ignored = self._is_ignored(key, entry, from_event=from_event)
-            if not is_ignored and self._scope.is_replicated(entry) and self._scope.matches_filters(key):
-                self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
+        if flow is None or (from_event and is_tuple_reused(value, flow.value)):
+            self._handle_new_entry(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
         flow.last_scan = self._scan_number
         if not from_event and entry.timeout_s >= SHORT_TIMEOUT_S and self._is_unchanged_since_write(flow, value):
             return
         if from_event:
             flow.packet_ms, flow.quiet_deadline_ms = self.now_ms, 0
+            self._unreported_closes.discard(key)
+            if entry.status & _ASSURED and not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
+                self.counters.unassured -= 1
         else:
+            if entry.tcp_state == _TIME_WAIT != flow.value[STATE_OFFSET]:
+                self._unreported_closes.add(key)
             self.observe_entry(flow, entry)
             if entry.tcp_state == _CLOSE and self._reset_unaware_client(flow, entry):
                 return
@@ -176,14 +179,29 @@ class LocalFlows(FlowRemovals):
             value = flow.value[:8] + value[8:]
         self._update_flow(flow, key, value, entry, from_event)
 
-    def _is_ignored(self, key: bytes, entry: ConntrackEntry, *, from_event: bool) -> bool:
-        """Returns whether an unknown entry stays untracked: it is part of a flood, or has closed within the delay."""
+    def _handle_new_entry(
+        self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool
+    ) -> None:
+        """Tracks the entry of a new flow, unless it is part of a flood, or has closed within the delay."""
+        if (previous := self._flows.get(key)) is not None:
+            self.remove(previous)  # the end of the previous connection with this tuple was not reported
+        if not (self._scope.is_replicated(entry) and self._scope.matches_filters(key)):
+            return
         is_assured = entry.status & _ASSURED != 0
         if from_event:
-            self.counters.unanswered += (not entry.status & _SEEN_REPLY) - is_assured
+            self.counters.unassured += -_HANDSHAKE_EVENTS if is_assured else 1
+        is_urgent = previous is not None or key in self._ended or self._get_remote(key) is not None
+        if self.role is GatewayRole.ACTIVE_ACTIVE and entry.reply_destination not in self._scope.return_addresses:
+            is_urgent, self.asymmetric_flow_ms = True, self.now_ms if from_event else self.asymmetric_flow_ms
         is_shed = self.is_flooded and not is_assured
         is_short = self.delay_ms > 0 and entry.tcp_state in CLOSED_STATES and self._remote_flows.is_synced
-        return (is_shed or is_short) and self._get_remote(key) is None
+        if (is_shed or is_short) and not is_urgent:
+            return
+        self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
+        if is_urgent and self.delay_ms and key in self._dirty:
+            self._never_delayed.add(key)
+        if not from_event and entry.tcp_state == _TIME_WAIT and key in self._flows:
+            self._unreported_closes.add(key)
 
     def _extend_timeout(self, flow: LocalFlow, entry: ConntrackEntry, timeout_s: int) -> None:
         self.timeouts_to_extend.append((entry, timeout_s))
@@ -221,7 +239,7 @@ class LocalFlows(FlowRemovals):
             self._dirty[key] = flow
             if len(value) > WIDE_BYTES:
                 self._track_helper(flow)
-            if is_established and self._is_active_active:
+            if self._is_active_active:
                 self._queue_window_check_disable(flow)
 
     def _has_too_short_timeout(self, flow: LocalFlow, value: bytes) -> bool:
@@ -340,7 +358,7 @@ class LocalFlows(FlowRemovals):
     def _queue_window_check_disable(self, flow: LocalFlow) -> None:
         """Queues an established connection for disabling TCP window checks, because each active-active gateway may see
         only some of its packets."""
-        if not flow.is_liberal and flow.value[STATE_OFFSET] == _ESTABLISHED:
+        if not flow.is_liberal and flow.value[STATE_OFFSET] in _OPEN_STATES:
             self.flows_to_set_liberal.append(flow)
 
     def on_queued_packet(self, entry: ConntrackEntry) -> bytes | None:

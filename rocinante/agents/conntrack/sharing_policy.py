@@ -7,12 +7,12 @@ from collections.abc import Callable
 from math import inf
 
 from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.cluster_sync import ClusterSync
 from rocinante.agents.conntrack.event_pacing import EventPacer
 from rocinante.agents.conntrack.flood import FLOODED, FloodDetector
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.agents.conntrack.sync_delay import SyncDelay
 
 
 class SharingPolicy:
@@ -20,13 +20,16 @@ class SharingPolicy:
         self,
         scope: ReplicationScope,
         local_flows: LocalFlows,
-        delay: SyncDelay,
+        cluster: ClusterSync,
         delay_s: float,
         log_line: Callable[[str], None],
+        *,
+        holds_replies: bool,
     ) -> None:
+        self._holds_replies = holds_replies
         self._scope = scope
         self._local_flows = local_flows
-        self._delay = delay
+        self._cluster = cluster
         self._delay_ms = round(1000 * delay_s)
         self._log_line = log_line
         self._delay_resumes_s = -inf
@@ -42,16 +45,24 @@ class SharingPolicy:
         return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
 
     @property
+    def _may_wait(self) -> bool:
+        """Whether a new flow works before it is shared."""
+        return not self._holds_replies and (self._gets_responses or not self._local_flows.role.ends_flows)
+
+    @property
     def event_pause_s(self) -> float:
-        may_wait = self._gets_responses or not self._local_flows.role.ends_flows
-        return self.pacer.get_pause_s(self._local_flows.delay_ms / 1000) if may_wait else 0.0
+        local_flows = self._local_flows
+        is_asymmetric = local_flows.now_ms - local_flows.asymmetric_flow_ms < constants.ASYMMETRIC_FLOW_MEMORY_MS
+        return self.pacer.get_pause_s(local_flows.delay_ms / 1000) if self._may_wait and not is_asymmetric else 0.0
 
     def update_delay(self, now_s: float) -> None:
         """Queues the delayed flows that are due. All are, unless this gateway keeps their traffic."""
         if self._delay_ms:
             is_delaying = self._gets_responses and now_s >= self._delay_resumes_s
-            self._delay.set_delay(self._delay_ms if is_delaying else 0)
-            self._delay.share_due_flows()
+            if self._local_flows.delay_ms and not is_delaying:
+                self._cluster.flush_due_s = now_s
+            self._cluster.delay.set_delay(self._delay_ms if is_delaying else 0)
+            self._cluster.delay.share_due_flows()
 
     def suspend_delay(self, now_s: float) -> None:
         self._delay_resumes_s = now_s + constants.SYNC_DELAY_SUSPENSION_S
@@ -61,7 +72,9 @@ class SharingPolicy:
         local_flows = self._local_flows
         is_behind = backlog_s > constants.FLOOD_BACKLOG_S
         is_strained = is_behind or free_entries < constants.FLOOD_FREE_SHARE * len(local_flows)
-        is_flooded = self._flood.update(local_flows.counters.unanswered, now_s, is_strained=is_strained)
+        is_flooded = (
+            self._flood.update(local_flows.counters.unassured, now_s, is_strained=is_strained) and self._may_wait
+        )
         if is_flooded != local_flows.is_flooded:
             local_flows.is_flooded = is_flooded
             self._log_line(FLOODED if is_flooded else "the flood has ended, and all flows are shared again")

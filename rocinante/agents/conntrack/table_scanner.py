@@ -1,7 +1,7 @@
 """Schedules the scans of the conntrack table, and passes their entries to `LocalFlows`.
 
-A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. After the
-first one, it skips the closed connections (dump_decoder.py)."""
+A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. While
+events report every close, it skips the closed connections (dump_decoder.py)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ class TableScanner:
         self.lost_count = 0
         self._local_flows.start_scan()
         self._observer = observer = self._local_flows.balancer.observe_scan()
-        self.dump.start(skips_closed=self.has_scanned, closed=None if observer is None else observer.closed)
+        self.dump.start(
+            skips_closed=self._local_flows.skips_closed, closed=None if observer is None else observer.closed
+        )
 
     def request_scan(self, delay_s: float) -> None:
         """Makes a scan start within this time, or after the current one. It never postpones one, because a flood causes

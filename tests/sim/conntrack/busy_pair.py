@@ -38,8 +38,13 @@ class BusyPair:
     def wait(self, seconds: float) -> None:
         self.scheduler.run_until(self.scheduler.now + seconds)
 
-    def create(self, protocol: int) -> EndpointPair:
-        return EndpointPair(protocol, (bytes((10, 1, 0, 2)), next(self._ports)), (SERVER, 80))
+    def make_busy(self) -> None:
+        """Lets the active agent believe that it has just read many events."""
+        gateway = self.active.agent.gateway
+        gateway._sharing.pacer.note_read(4_000, gateway._monotonic())
+
+    def create(self, protocol: int, port: int = 0) -> EndpointPair:
+        return EndpointPair(protocol, (bytes((10, 1, 0, 2)), port or next(self._ports)), (SERVER, 80))
 
     def open(self, protocol: int = TCP) -> EndpointPair:
         """Performs a handshake, or one exchange of datagrams."""

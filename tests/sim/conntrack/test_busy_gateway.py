@@ -15,7 +15,8 @@ from rocinante.flows.value import STATE_OFFSET
 from .busy_pair import BusyPair
 from .gateway import INSIDE_VIP
 from .gateway_pair import get_metrics
-from .kernel.packet import SYN, TCP, UDP
+from .kernel.packet import ACK, FIN, SYN, TCP, UDP
+from .kernel.tcp_state import BE_LIBERAL
 
 
 def lose_events(host):
@@ -156,10 +157,17 @@ class TestFlood:
         pair.wait(constants.SCAN_INTERVAL_S)
         assert get_metrics(pair.active).problem == FLOODED
 
-    def test_handshakes_that_complete_do_not_prolong_a_flood(self):
+    def test_gateway_whose_responses_go_elsewhere_shares_a_flood(self):
+        pair = BusyPair(max=360)
+        pair.active.set_addresses(False, [INSIDE_VIP])
+        self.flood(pair, 7)
+        assert pair.has_copy(send_syn(pair)[1])
+
+    @pytest.mark.parametrize("follows_flood", [False, True])
+    def test_handshakes_that_complete_are_no_flood(self, follows_flood):
         pair = BusyPair(max=200)
-        self.flood(pair, 6)
-        pair.active.netlink.kernel.settings.max = 10_000
+        self.flood(pair, 6 * follows_flood)
+        pair.active.netlink.kernel.settings.max = 1_900
         for _ in range(5 * int(constants.FLOOD_HOLD_S + 3)):
             flows = [pair.create(TCP) for _ in range(10)]
             packets = [pair.active.netlink.kernel.forward(flow.user.send(0, SYN)) for flow in flows]
@@ -212,6 +220,69 @@ def test_response_at_the_copy_of_a_syn_is_written():
     """A gateway of 0.9.0 accepts the client's ACK only in the SYN_RECV state."""
     pair = BusyPair()
     response, flow = send_syn(pair)
+    pair.active.set_active(False)
+    pair.standby.set_active(True)
+    pair.wait(0.1)
     assert pair.standby.netlink.kernel.forward(response)
     pair.wait(0.1)
     assert pair.get_record(flow)[STATE_OFFSET] == TcpState.SYN_RECV
+
+
+def test_entry_without_events_is_followed_until_it_is_removed():
+    pair = BusyPair()
+    for _ in range(3):
+        pair.close(pair.open())
+    flow, kernel = pair.open(), pair.active.netlink.kernel
+    pair.wait(constants.SCAN_INTERVAL_S)
+    (entry, _) = kernel.find(flow.ct_tuple)
+    entry.has_events = False
+    pair.close(flow)
+    pair.wait(constants.SCAN_INTERVAL_S + 1)
+    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.TIME_WAIT
+    kernel.remove(entry)
+    pair.wait(constants.SCAN_INTERVAL_S + 3)
+    assert not pair.get_record(flow)
+
+
+def test_scan_that_overtakes_the_event_of_a_close_still_skips_afterward():
+    pair = BusyPair()
+    flow, gateway = pair.open(), pair.active.agent.gateway
+    pair.wait(1)
+    pair.close(flow)
+    gateway._scan_synchronously()
+    pair.wait(constants.SCAN_INTERVAL_S + 1)
+    assert gateway._local_flows.skips_closed
+
+
+def test_connection_that_is_first_seen_half_closed_gets_no_window_checks():
+    pair = BusyPair(liberal=False)
+    flow = pair.open()
+    assert pair.exchange(flow, FIN | ACK, 0)
+    pair.wait(0.1)
+    assert all(side.flags & BE_LIBERAL for side in pair.active.netlink.kernel.find(flow.ct_tuple)[0].tcp.directions)
+
+
+def test_events_do_not_wait_while_replies_are_held():
+    pair = BusyPair()
+    pair.make_busy()
+    assert pair.active.agent.gateway.event_pause_s
+    pair.active.agent.gateway._sharing._holds_replies = True
+    assert not pair.active.agent.gateway.event_pause_s
+
+
+def test_holder_of_another_address_does_not_undo_a_cut():
+    pair = BusyPair()
+    pair.active.set_addresses(False, [INSIDE_VIP])
+    pair.standby.set_addresses(True, [INSIDE_VIP])
+    flow, kernel = pair.open(), pair.active.netlink.kernel
+    pair.wait(1)
+    for host in (pair.standby, pair.active):  # so that neither knows the time of the last packet
+        host.agent.stop()
+    pair.active.agent.start()
+    pair.wait(3)
+    kernel.remove(kernel.find(flow.ct_tuple)[0], 999)
+    pair.wait(1)
+    pair.standby.agent.start()
+    pair.wait(3)
+    assert not pair.has_copy(flow)
+    assert not kernel.find(flow.ct_tuple)

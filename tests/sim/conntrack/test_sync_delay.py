@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SYNC_DELAY_SUSPENSION_S
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 
+from . import gateway as gateway_module
 from .busy_pair import BusyPair
 from .gateway import INSIDE_VIP
 from .gateway_pair import get_metrics
-from .kernel.packet import TCP, UDP
+from .kernel.packet import SYN, TCP, UDP
 
 
 @pytest.fixture
@@ -117,3 +119,67 @@ def test_deleted_entry_of_a_delayed_flow_writes_nothing(pair):
     kernel.remove(kernel.find(flow.ct_tuple)[0], 999)
     pair.wait(5)
     assert not get_metrics(pair.active).records
+
+
+@pytest.mark.parametrize("has_failed_write", [False, True])
+def test_short_connection_replaces_the_record_of_its_predecessor(pair, has_failed_write):
+    first = pair.open()
+    pair.wait(3)
+    pair.close(first)
+    flows = pair.active.agent.gateway._local_flows
+    unwritten = flows.flows()
+    second = pair.create(TCP, first.user.port)
+    if has_failed_write:  # the end of the first is in flight when the second begins
+        pair.active.netlink.kernel.remove(pair.active.netlink.kernel.find(first.ct_tuple)[0], 999)
+        pair.active.agent.gateway._read_conntrack_events()
+        list(flows.take_batches(9))
+    assert pair.exchange(second, SYN, 0)
+    pair.wait(0.2)
+    flows.requeue(unwritten * has_failed_write)
+    pair.wait(0.2)
+    pair.close(second)
+    pair.wait(200)
+    assert not pair.get_record(first)
+    assert not pair.has_copy(first)
+
+
+def test_short_connection_replaces_the_unwritten_end_of_its_predecessor(pair):
+    first, kernel = pair.open(), pair.active.netlink.kernel
+    pair.wait(3)
+    kernel.find(first.ct_tuple)[0].deadline_s = 0.0
+    kernel.collect_garbage()
+    second = pair.create(TCP, first.user.port)
+    assert pair.exchange(second, SYN, 0)
+    pair.wait(0.2)
+    pair.close(second)
+    pair.wait(200)
+    assert not pair.get_record(first)
+
+
+def test_stop_shares_more_flows_than_one_read_holds(pair):
+    flows = [pair.open(UDP) for _ in range(600)]
+    pair.active.agent.stop()
+    assert all(map(pair.get_record, flows))
+
+
+def test_busy_gateway_shares_at_once_when_its_addresses_leave():
+    pair = BusyPair(sync_delay_s=10.0)
+    pair.make_busy()
+    flow = pair.open()
+    pair.wait(0.02)
+    pair.active.set_active(False)
+    pair.wait(0.02)
+    assert pair.has_copy(flow)
+
+
+def test_flow_without_the_return_address_is_shared_at_once(monkeypatch):
+    return_addresses = frozenset({bytes((10, 255, 0, 1))})
+    monkeypatch.setattr(
+        gateway_module, "ReplicationScope", lambda _: ReplicationScope(return_addresses=return_addresses)
+    )
+    pair = BusyPair(sync_delay_s=1.0)
+    pair.make_busy()
+    for _ in range(2):
+        flow = pair.open()
+        pair.wait(0.02)
+        assert pair.has_copy(flow)

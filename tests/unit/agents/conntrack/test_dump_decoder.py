@@ -56,5 +56,6 @@ def test_skipping_gives_the_same_open_entries_and_ports():
     assert tally.count_ports() == expected.count_ports() != {}
 
 
-def test_entries_with_counters_are_not_skipped():
-    assert len(count(build_dump([1, 60, 1, 60]), skips_closed=True)[0]) == 400
+@pytest.mark.parametrize("counters", [[1, 60, 1, 60], [0] * 4])
+def test_entries_with_counters_are_not_skipped(counters):
+    assert len(count(build_dump(counters), skips_closed=True)[0]) == 400
