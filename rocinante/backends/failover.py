@@ -286,7 +286,7 @@ class _Fleet:
         else:
             text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
         if delay_ms := max((item.sync_delay_ms for item in members), default=0):
-            text += f", except those younger than {delay_ms / 1000:g} s"
+            text += f"; it does not share those younger than {delay_ms / 1000:g} s"
         if not doomed:
             return text
         number = f"{doomed:,} {noun}{'s' * (doomed > 1)}"

@@ -95,7 +95,7 @@ AUTHORITY: Final = (
     _mutant(
         "a starting agent contests no cut",
         "conntrack/flow_removals",
-        "if self._contests_cut(cut_record, packet_ms):",
+        "if self._contests_cut(cut_record, packet_ms, entry):",
         "if False:",
         f"{_SIMULATED}gateway_with_a_later_packet_contests_a_deletion",
     ),

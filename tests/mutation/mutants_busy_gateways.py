@@ -19,6 +19,20 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
 
 BUSY_GATEWAYS: Final = (
     _mutant(
+        "an assured UDP flow waits for a scan",
+        "agents/conntrack/sync_delay",
+        " or flow.value[STICKY_FLAGS_OFFSET] & _ASSURED != 0",
+        "",
+        f"{_DELAY}udp_stream_is_shared_when_a_longer_delay_ends",
+    ),
+    _mutant(
+        "a drain misses a delayed flow of other rules",
+        "agents/conntrack/local_flows",
+        "entry.status & _DST_NAT != 0 and",
+        "False and",
+        f"{_DELAY}flow_that_other_rules_send_to_a_backend_is_shared_at_once",
+    ),
+    _mutant(
         "a reused tuple discards an end",
         "agents/conntrack/local_flows",
         " or key in self._ended",
@@ -91,8 +105,8 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a flood is shared",
         "agents/conntrack/local_flows",
-        "is_shed = self.is_flooded and",
-        "is_shed = False and",
+        "if self.is_flooded and",
+        "if False and",
         f"{_FLOOD}standby_keeps_room_for_established_flows",
     ),
     _mutant(
@@ -161,8 +175,8 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a scan shares closed connections despite the delay",
         "agents/conntrack/local_flows",
-        "is_short = self.delay_ms > 0 and",
-        "is_short = False and",
+        "CLOSED_STATES and self._remote_flows.is_synced",
+        "CLOSED_STATES and False",
         f"{_DELAY}restarted_agent_does_not_share_closed_connections",
     ),
     _mutant(
@@ -329,7 +343,7 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "held replies wait for a batch",
         "agents/conntrack/sharing_policy",
-        "not self._holds_replies and",
+        "not self._has_hold and",
         "True and",
         f"{_BUSY}events_do_not_wait_while_replies_are_held",
     ),

@@ -212,7 +212,7 @@ ROUTED_SIMULATION: Final = (
     _mutant(
         "a standby sends no keepalives",
         "gateway/data_plane",
-        "submit_keepalives(filter(self._is_balanced, entries),",
+        "submit_keepalives(filter(self.is_balanced, entries),",
         "submit_keepalives(self._select_open(entries),",
         "standby_verifies_a_close_that_it_forwarded_without_its_agent",
     ),

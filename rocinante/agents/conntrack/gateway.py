@@ -99,8 +99,7 @@ class Gateway:
         sync_delay_s: float = 0.0,
     ) -> None:
         self._scope, self._install_mode = scope, install_mode
-        self._log_line = log_line
-        self._addresses = addresses
+        self._log_line, self._addresses = log_line, addresses
         self._clock, self._monotonic = clock, monotonic
         self._timeouts = KernelTimeouts(read_default_timeouts)
         default_timeouts_s, longest_s = self._timeouts.defaults_s, self._timeouts.longest_s
@@ -130,9 +129,7 @@ class Gateway:
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
         self._cluster = ClusterSync(writer, watcher, probe, local_flows, remote_flows, self._flow_installer, monotonic)
-        self._sharing = SharingPolicy(
-            scope, local_flows, self._cluster, sync_delay_s, log_line, holds_replies=bool(queue)
-        )
+        self._sharing = SharingPolicy(scope, local_flows, self._cluster, sync_delay_s, log_line, has_hold=bool(queue))
         self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_s)
         self._scanner = TableScanner(
             dump, self._lookups, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time

@@ -53,6 +53,9 @@ class LocalBalancer(Protocol):
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         """Returns the original tuples of the connections whose clients have confirmed a reset since the last call."""
 
+    def is_balanced(self, entry: ConntrackEntry, /) -> bool:
+        """Returns whether an entry belongs to one of its services, so that it counts the entry itself."""
+
     def observe_scan(self) -> ScanObserver | None:
         """Returns the observer for a scan that begins now."""
 
@@ -74,6 +77,9 @@ class NoBalancer:
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         return ()
+
+    def is_balanced(self, _entry: ConntrackEntry, /) -> bool:
+        return False
 
     def observe_scan(self) -> ScanObserver | None:
         return None

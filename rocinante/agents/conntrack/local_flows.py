@@ -56,6 +56,7 @@ from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 _ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 """An established connection has more than this time left, unless it has unacknowledged data."""
 _ASSURED = int(ConntrackStatus.ASSURED)
+_DST_NAT = int(ConntrackStatus.DST_NAT)
 _OFFLOAD = int(ConntrackStatus.OFFLOAD)
 _ESTABLISHED = int(TcpState.ESTABLISHED)
 _CLOSE, _TIME_WAIT = int(TcpState.CLOSE), int(TcpState.TIME_WAIT)
@@ -193,10 +194,13 @@ class LocalFlows(FlowRemovals):
         is_urgent = previous is not None or key in self._ended or self._get_remote(key) is not None
         if self.role is GatewayRole.ACTIVE_ACTIVE and entry.reply_destination not in self._scope.return_addresses:
             is_urgent, self.asymmetric_flow_ms = True, self.now_ms if from_event else self.asymmetric_flow_ms
-        is_shed = self.is_flooded and not is_assured
-        is_short = self.delay_ms > 0 and entry.tcp_state in CLOSED_STATES and self._remote_flows.is_synced
-        if (is_shed or is_short) and not is_urgent:
+        if self.is_flooded and not is_assured and not is_urgent:
             return
+        if self.delay_ms:
+            # Only its record makes a drain wait for a flow that the operator's own rules have sent to a backend.
+            is_urgent = is_urgent or (entry.status & _DST_NAT != 0 and not self.balancer.is_balanced(entry))
+            if entry.tcp_state in CLOSED_STATES and self._remote_flows.is_synced and not is_urgent:
+                return
         self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
         if is_urgent and self.delay_ms and key in self._dirty:
             self._never_delayed.add(key)

@@ -24,9 +24,9 @@ class SharingPolicy:
         delay_s: float,
         log_line: Callable[[str], None],
         *,
-        holds_replies: bool,
+        has_hold: bool,
     ) -> None:
-        self._holds_replies = holds_replies
+        self._has_hold = has_hold
         self._scope = scope
         self._local_flows = local_flows
         self._cluster = cluster
@@ -47,7 +47,7 @@ class SharingPolicy:
     @property
     def _may_wait(self) -> bool:
         """Whether a new flow works before it is shared."""
-        return not self._holds_replies and (self._gets_responses or not self._local_flows.role.ends_flows)
+        return not self._has_hold and (self._gets_responses or not self._local_flows.role.ends_flows)
 
     @property
     def event_pause_s(self) -> float:

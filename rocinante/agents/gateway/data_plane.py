@@ -226,12 +226,12 @@ class NftablesDataPlane:
         return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
 
     def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
-        if entries := self._select_open(filter(self._is_balanced, deleted)):
+        if entries := self._select_open(filter(self.is_balanced, deleted)):
             self._resets.submit(entries, delays_backends=is_contestable)
 
     def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
         """A standby sends keepalives too, because it may be the only gateway that has seen a close."""
-        self._resets.submit_keepalives(filter(self._is_balanced, entries), attempt)
+        self._resets.submit_keepalives(filter(self.is_balanced, entries), attempt)
 
     def take_reset_connections(self) -> Collection[ConntrackEntry]:
         return self._resets.take_confirmations()
@@ -240,8 +240,8 @@ class NftablesDataPlane:
         for resource in (self._resets, self._entries, self._table):
             resource.close()
 
-    def _is_balanced(self, entry: ConntrackEntry) -> bool:
-        return EntryFilter(entry.protocol, entry.destination, entry.destination_port) in self._frontends
+    def is_balanced(self, entry: ConntrackEntry) -> bool:
+        return (entry.protocol, entry.destination, entry.destination_port, b"", 0) in self._frontends
 
     def _select_open(self, entries: Iterable[ConntrackEntry]) -> list[ConntrackEntry]:
         """Returns the open TCP connections whose packets may arrive at this gateway."""

@@ -157,6 +157,16 @@ class TestFlood:
         pair.wait(constants.SCAN_INTERVAL_S)
         assert get_metrics(pair.active).problem == FLOODED
 
+    def test_syn_flood_is_detected_although_the_server_responds(self):
+        pair = BusyPair(max=200)
+        kernel = pair.active.netlink.kernel
+        for _ in range(195):
+            flow = pair.create(TCP)
+            kernel.forward(flow.server.receive(kernel.forward(flow.user.send(0, SYN))))
+            pair.wait(0.02)
+        pair.wait(1)
+        assert get_metrics(pair.active).problem == FLOODED
+
     def test_gateway_whose_responses_go_elsewhere_shares_a_flood(self):
         pair = BusyPair(max=360)
         pair.active.set_addresses(False, [INSIDE_VIP])
@@ -266,7 +276,7 @@ def test_events_do_not_wait_while_replies_are_held():
     pair = BusyPair()
     pair.make_busy()
     assert pair.active.agent.gateway.event_pause_s
-    pair.active.agent.gateway._sharing._holds_replies = True
+    pair.active.agent.gateway._sharing._has_hold = True
     assert not pair.active.agent.gateway.event_pause_s
 
 

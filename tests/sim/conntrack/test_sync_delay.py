@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SYNC_DELAY_SUSPENSION_S
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from tests.support.conntrack_entries import entry
 
 from . import gateway as gateway_module
 from .busy_pair import BusyPair
@@ -183,3 +185,23 @@ def test_flow_without_the_return_address_is_shared_at_once(monkeypatch):
         flow = pair.open()
         pair.wait(0.02)
         assert pair.has_copy(flow)
+
+
+def test_udp_stream_is_shared_when_a_longer_delay_ends():
+    pair = BusyPair(sync_delay_s=4.0)
+    flow = pair.open(UDP)
+    for _ in range(13):
+        pair.wait(0.3)
+        assert pair.exchange(flow)
+        pair.open()
+    assert not pair.has_copy(flow)
+    pair.wait(0.2)
+    assert pair.has_copy(flow)
+
+
+def test_flow_that_other_rules_send_to_a_backend_is_shared_at_once(pair):
+    """A drain counts such a flow only from its record."""
+    translated = entry("10.1.0.9:4000 > 192.0.2.1:80", reply_source=bytes((10, 2, 0, 21)), status=0x2E)
+    assert not CtnetlinkClient(pair.active.netlink.open).create([translated])
+    pair.wait(0.1)
+    assert get_metrics(pair.active).records == 1

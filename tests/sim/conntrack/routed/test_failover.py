@@ -111,7 +111,7 @@ def test_gateway_with_a_sync_delay_can_be_stopped_only_after_share():
         assert "agent conntrack share" in world.failover.query(world.datacenters[0], gateway.name).summary
         (scenario, *_) = world.failover.query(world.datacenters[0]).services[0].scenarios
         assert scenario.outcome == "safe"
-        assert scenario.result.endswith("except those younger than 1 s")
+        assert scenario.result.endswith("does not share those younger than 1 s")
         flows = open_flows(world, 1)  # the UDP flow has had a single exchange
         gateway.agent.suspend_sync_delay()
         assert wait_until_stoppable(world, gateway.name)
