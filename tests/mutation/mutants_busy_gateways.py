@@ -19,6 +19,13 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
 
 BUSY_GATEWAYS: Final = (
     _mutant(
+        "an outdated part of a dump reopens a connection",
+        "agents/conntrack/local_flows",
+        "if flow.packet_ms >= self._scan_started_ms and",
+        "if False and",
+        f"{_BUSY}scan_that_an_event_has_overtaken_does_not_reopen_a_connection",
+    ),
+    _mutant(
         "an assured UDP flow waits for a scan",
         "agents/conntrack/sync_delay",
         " or flow.value[STICKY_FLAGS_OFFSET] & _ASSURED != 0",
@@ -49,15 +56,15 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a skipped entry counts as missing",
         "agents/conntrack/flow_removals",
-        "(flow.value[STATE_OFFSET] != skipped_state or flow.value < now)",
-        "True",
+        "flow.value[STATE_OFFSET] != skipped_state or",
+        "True or",
         f"{_BUSY}closed_connection_costs_one_record_and_no_scan",
     ),
     _mutant(
         "a closed flow is never missing",
         "agents/conntrack/flow_removals",
-        " or flow.value < now)",
-        ")",
+        " or flow.value < now or",
+        " or",
         f"{_BUSY}closed_connection_whose_expiry_was_not_reported_is_forgotten",
     ),
     _mutant(
@@ -182,8 +189,8 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a scan does not end a delay",
         "agents/conntrack/local_flows",
-        "if not self.has_outlived_delay(flow):",
-        "if True:",
+        "and self.has_outlived_delay(flow):",
+        "and False:",
         f"{_DELAY}udp_flow_without_responses_is_shared_by_the_next_scan",
     ),
     _mutant(
@@ -280,7 +287,7 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a close without an event is skipped later",
         "agents/conntrack/flow_removals",
-        " and not self._unreported_closes",
+        " or (unreported and flow.key in unreported)",
         "",
         f"{_BUSY}entry_without_events_is_followed_until_it_is_removed",
     ),

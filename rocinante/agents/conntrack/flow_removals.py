@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
 from rocinante.agents.conntrack.constants import (
+    CLOSED_LOOKUPS_MAX,
     CURRENT_PACKET_AGE_MS,
     CUT_HOLD_MS,
     CUT_PACKET_AGE_MS,
@@ -378,17 +379,19 @@ class FlowRemovals(DirtyFlows):
     def start_scan(self) -> None:
         """Starts a table scan, during which the caller passes every conntrack entry to `on_scanned_entry`."""
         self._scan_number, self._scan_started_ms = self._scan_number + 1, self.now_ms
-        self.skips_closed = self.last_full_scan_ms > 0 and not self._unreported_closes
+        self.skips_closed = self.last_full_scan_ms > 0 and len(self._unreported_closes) <= CLOSED_LOOKUPS_MAX
 
     def list_unseen_flows(self) -> list[LocalFlow]:
         """Returns the flows that the current scan has not found. If it skips the entries in TIME_WAIT, such a flow
-        is included only once its record has expired."""
+        is included only if its record has expired, or if no event has reported its close."""
         now, scan_number = self.now_ms.to_bytes(8), self._scan_number
         skipped_state = _TIME_WAIT if self.skips_closed else None
+        unreported = self._unreported_closes
         return [
             flow
             for flow in self._flows.values()
-            if flow.last_scan < scan_number and (flow.value[STATE_OFFSET] != skipped_state or flow.value < now)
+            if flow.last_scan < scan_number
+            if flow.value[STATE_OFFSET] != skipped_state or flow.value < now or (unreported and flow.key in unreported)
         ]
 
     def finish_scan(self, unseen: Iterable[LocalFlow] | None = None) -> int:

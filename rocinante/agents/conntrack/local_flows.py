@@ -141,15 +141,8 @@ class LocalFlows(FlowRemovals):
             if entry.status & _ASSURED and not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
                 self.counters.unassured -= 1
         else:
-            if entry.tcp_state == _TIME_WAIT != flow.value[STATE_OFFSET]:
-                self._unreported_closes.add(key)
-            self.observe_entry(flow, entry)
-            if entry.tcp_state == _CLOSE and self._reset_unaware_client(flow, entry):
+            if not self._observe_scanned_entry(flow, value, entry):
                 return
-            if key in self.delayed:
-                if not self.has_outlived_delay(flow):
-                    return
-                self.end_delay(flow)
         if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:
@@ -179,6 +172,20 @@ class LocalFlows(FlowRemovals):
             # would make two gateways keep extending each other's record of a dead connection.
             value = flow.value[:8] + value[8:]
         self._update_flow(flow, key, value, entry, from_event)
+
+    def _observe_scanned_entry(self, flow: LocalFlow, value: bytes, entry: ConntrackEntry) -> bool:
+        """Notes what a scan shows of a flow's packets, and returns whether the entry may update the flow."""
+        if value[STATE_OFFSET] != flow.value[STATE_OFFSET]:
+            if flow.packet_ms >= self._scan_started_ms and is_earlier_connection_stage(value, flow.value):
+                return False  # the kernel prepares each part of a dump in advance, and an event has overtaken it
+            if entry.tcp_state == _TIME_WAIT:
+                self._unreported_closes.add(flow.key)
+        self.observe_entry(flow, entry)
+        if entry.tcp_state == _CLOSE and self._reset_unaware_client(flow, entry):
+            return False
+        if flow.key in self.delayed and self.has_outlived_delay(flow):
+            self.end_delay(flow)
+        return flow.key not in self.delayed
 
     def _handle_new_entry(
         self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool

@@ -1,7 +1,7 @@
 """Schedules the scans of the conntrack table, and passes their entries to `LocalFlows`.
 
-A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. While
-events report every close, it skips the closed connections (dump_decoder.py)."""
+A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. It
+normally skips the closed connections (dump_decoder.py)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows import FlowFlag, TcpState
 from rocinante.flows.value import STATE_OFFSET
 
-_NO_CONNECTION_STATES: Final = int(TcpState.NONE), int(TcpState.TIME_WAIT)
+_NO_STATE: Final = int(TcpState.NONE)
 _ASSURED: Final = int(FlowFlag.ASSURED)
 
 
@@ -127,5 +127,5 @@ class TableScanner:
 
 
 def _is_established(value: bytes) -> bool:
-    """Returns whether a record has a TCP connection that has completed its handshake, and is not in TIME_WAIT."""
-    return value[STATE_OFFSET] not in _NO_CONNECTION_STATES and value[STICKY_FLAGS_OFFSET] & _ASSURED != 0
+    """Returns whether a record has a TCP connection that has completed its handshake."""
+    return value[STATE_OFFSET] != _NO_STATE and value[STICKY_FLAGS_OFFSET] & _ASSURED != 0

@@ -63,7 +63,7 @@ class FilteredTable:
 
         A filtered flush removes 100,000 entries about three times as soon as deletions by tuple, which need the decoded
         dump first."""
-        datagrams = self._dump(filters)
+        datagrams = list(self._dump(filters))
         flushed = set()
         if len(filters) <= constants.FILTERED_FLUSHES_MAX:
             flushed = {item for item in filters if len(item.address) == 4 and self._flush(item)}
@@ -106,19 +106,18 @@ class FilteredTable:
                 if error.errno != errno.ENOBUFS:
                     return errors
 
-    def _dump(self, filters: Collection[EntryFilter]) -> list[bytes]:
-        datagrams: list[bytes] = []
+    def _dump(self, filters: Collection[EntryFilter]) -> Iterator[bytes]:
         try:
             with closing(open_netfilter_socket()) as sock:
                 for family, item in merge_filters(filters):
                     sock.send(encode_filter_request(CT_GET, netlink.DUMP, family, item))
+                    datagram = b""
                     with suppress(BlockingIOError):  # each read makes the kernel queue the next datagram
                         while True:
-                            datagrams.append(sock.recv(DATAGRAM_BYTES))
-                    _check_dump_end(datagrams[-1] if datagrams else b"")
+                            yield (datagram := sock.recv(DATAGRAM_BYTES))
+                    _check_dump_end(datagram)
         except (AgentError, OSError, netlink.MalformedMessage) as error:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None
-        return datagrams
 
     def _decode(
         self, datagrams: Iterable[bytes], *, skips_closed: bool = False, closed: ClosedEntries | None = None

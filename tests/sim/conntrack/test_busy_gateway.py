@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from rocinante.agents.conntrack import constants
+from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
 from rocinante.agents.conntrack.flood import FLOODED
 from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.flows import TcpState
@@ -254,7 +255,20 @@ def test_entry_without_events_is_followed_until_it_is_removed():
     assert not pair.get_record(flow)
 
 
-def test_scan_that_overtakes_the_event_of_a_close_still_skips_afterward():
+def test_scan_that_an_event_has_overtaken_does_not_reopen_a_connection():
+    pair = BusyPair()
+    flow, local_flows, prepared = pair.open(), pair.active.agent.gateway._local_flows, []
+    (dump := ConntrackTableDumper(pair.active.netlink.open)).start()
+    dump.read(prepared.append)
+    pair.close(flow)
+    pair.wait(0.1)
+    local_flows.on_scanned_entry(*prepared)
+    pair.wait(1.1)
+    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.TIME_WAIT
+
+
+def test_scan_that_overtakes_the_event_of_a_close_still_skips_afterward(monkeypatch):
+    monkeypatch.setattr("rocinante.agents.conntrack.flow_removals.CLOSED_LOOKUPS_MAX", 0)
     pair = BusyPair()
     flow, gateway = pair.open(), pair.active.agent.gateway
     pair.wait(1)
