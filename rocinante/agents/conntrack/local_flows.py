@@ -175,7 +175,7 @@ class LocalFlows(FlowRemovals):
 
     def _observe_scanned_entry(self, flow: LocalFlow, value: bytes, entry: ConntrackEntry) -> bool:
         """Notes what a scan shows of a flow's packets, and returns whether the entry may update the flow."""
-        if value[STATE_OFFSET] != flow.value[STATE_OFFSET]:
+        if entry.tcp_state not in (NO_STATE, flow.value[STATE_OFFSET]):  # an event from before a pause may lack it
             if flow.packet_ms >= self._scan_started_ms and is_earlier_connection_stage(value, flow.value):
                 return False  # the kernel prepares each part of a dump in advance, and an event has overtaken it
             if entry.tcp_state == _TIME_WAIT:
