@@ -67,6 +67,7 @@ class MixedPair:
             host.boot()
 
             def create(scope, *arguments, gateway_class=gateway_class, **options):
+                assert not options.pop("sync_delay_s"), "0.7.0 has no such option"
                 return gateway_class(scope if has_address else ReplicationScope(), *arguments, **options)
 
             with mock.patch.object(simulated_gateway, "Gateway", create):

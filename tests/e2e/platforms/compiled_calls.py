@@ -9,6 +9,8 @@ from __future__ import annotations
 import gc
 import hashlib
 import json
+import socket
+import struct
 import sys
 import tempfile
 import threading
@@ -257,6 +259,16 @@ def call_stick_functions() -> None:
     record_call(EXTENSION, "has_duplicates", b"", b"", 1)
 
 
+def call_event_functions() -> None:
+    sender, receiver = socket.socketpair(type=socket.SOCK_DGRAM)
+    with sender, receiver:
+        receiver.setblocking(False)
+        for state in (1, 3):
+            sender.send(bytes(24) + struct.pack("=HH12xHHHHB39x", 8, 3, 48, 0x8004, 44, 0x8001, state))
+        events = record_call(EXTENSION, "receive_datagrams", receiver.fileno(), 9)
+    assert record_call(EXTENSION, "drop_obsolete_events", events) == events[1:]
+
+
 def call_all() -> None:
     with tempfile.TemporaryDirectory(prefix="rocinante-calls-") as directory:
         call_flow_functions()
@@ -265,6 +277,7 @@ def call_all() -> None:
         call_data_frame_methods()
         call_log_functions()
         call_stick_functions()
+        call_event_functions()
         call_wal_writer_methods(Path(directory))
         call_key_functions(Path(directory))
 
