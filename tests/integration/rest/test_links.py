@@ -53,7 +53,7 @@ def test_link_fields_are_returned_in_camel_case(rest: RestHarness) -> None:
         first + "".join(map(str.title, other_words)): getattr(DC2, "_".join([first, *other_words]))
         for first, *other_words in names
     }
-    assert body["links"][0] == expected | {"bytesPerSecond": 10.2}
+    assert body["links"][0] == expected | {"bytesPerSecond": 10.2, "skippedServices": []}
 
 
 @pytest.mark.parametrize("action", LinkAction)
