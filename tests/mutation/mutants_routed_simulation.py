@@ -28,6 +28,13 @@ ROUTED_SIMULATION: Final = (
         script=f"{_SCENARIOS}wan_outage_breaks_no_flow_and_allows_a_later_move",
     ),
     _mutant(
+        "an older record replaces the entry of a flow that began during a pause",
+        "conntrack/installer",
+        "if existing_key == key and _is_rival(",
+        "if False and _is_rival(",
+        "udp_flow_that_moved_to_a_paused_agent_keeps_its_new_backend",
+    ),
+    _mutant(
         "a gateway without its agent attracts flows",
         "gateway/announcements",
         "now_s - observed_s > AGENT_ABSENCE_S",

@@ -384,6 +384,10 @@ class FlowInstaller:
                     return True  # an update cannot add the missing sequence number adjustment
                 self._record_install_results([change], self._ctnetlink.change([entry]), created=False)
                 return False
+            if existing_key == key and _is_rival(key, value, existing_value):  # its event may date from a pause
+                self._local_flows.on_scanned_entry(existing)
+                if (flow := self._local_flows.get(key)) and self._local_flows.defend_nat(flow, existing, value):
+                    return False
             local_flow = self._local_flows.get(existing_key)
             if existing_key != key and local_flow is not None and self._local_flows.is_forwarding(local_flow):
                 return False
