@@ -5,7 +5,7 @@ outage, but must not block drains for an agent that has been replaced."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from rocinante.backends import constants
 from rocinante.backends.due_queue import DueQueue
@@ -115,14 +115,28 @@ def _is_same_agent(new: BalancerProcess, old: BalancerReport) -> bool:
     return is_other_release or 0 < new.listeners == old.listeners
 
 
-def list_forgettable(service: ServiceIndex, place: str, down_datacenters: Iterable[str]) -> dict[str, list[bytes]]:
+def list_forgettable(
+    service: ServiceIndex,
+    place: str,
+    down_datacenters: Iterable[str],
+    silent: Container[BalancerProcess] = (),
+    now_ms: int = 0,
+) -> dict[str, list[bytes]]:
     """Returns the keys to delete when a host or datacenter has been retired, under a description of each thing that
-    they record. What is still live stays."""
+    they record. What is still live stays.
+
+    The reports of one process fall silent seconds apart. If it is in `silent` because of another service, an overdue
+    report is deleted too."""
+
+    def has_gone(balancer: Balancer) -> bool:
+        is_overdue = now_ms - balancer.updated_ms >= balancer.report.silent_after_ms // 2
+        return balancer.is_inactive or (is_overdue and balancer.process in silent)
+
     place = place.lower()
     found = {
         str(balancer): service.list_report_keys(instance)
         for instance, balancer in sorted(service.balancers.items())
-        if place in (balancer.report.host.lower(), balancer.datacenter.lower()) and balancer.is_inactive
+        if place in (balancer.report.host.lower(), balancer.datacenter.lower()) and has_gone(balancer)
     }
     for name in down_datacenters:
         if name.lower() == place and service.get_datacenter_deadline_ms(name):

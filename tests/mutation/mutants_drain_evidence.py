@@ -93,8 +93,22 @@ DRAIN_EVIDENCE: Final = (
         "a live balancer is forgotten",
         "test_only_balancers_that_do_not_report_are_forgotten",
         _UPKEEP,
-        " and balancer.is_inactive",
+        " and has_gone(balancer)",
         "",
+    ),
+    _rule(
+        "a host is forgotten only in the services that are already silent",
+        "test_host_is_forgotten_in_all_services_when_the_first_falls_silent",
+        _UPKEEP,
+        "(is_overdue and balancer.process in silent)",
+        "False",
+    ),
+    _rule(
+        "a running host is forgotten because one of its reports is silent",
+        "test_current_report_of_a_partly_silent_host_is_not_forgotten",
+        _UPKEEP,
+        "(is_overdue and balancer",
+        "(balancer",
     ),
     _rule(
         "a node that has just started knows all balancers",

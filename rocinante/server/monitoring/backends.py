@@ -226,11 +226,13 @@ class BackendDirectory:
     def find_forgettable(self, place: str, services: Container[str] | None = None) -> dict[str, list[bytes]]:
         down = [link.datacenter for link in self._node.links.link_statuses() if link.state is not LinkState.LIVE]
         with self.feed.open_index() as index:
+            balancers = (item for service in index.services.values() for item in service.balancers.values())
+            silent, now_ms = {item.process for item in balancers if not item.is_live}, self._node.now_ms()
             return {
                 f"{service.name}: {description}": keys
                 for name, service in sorted(index.services.items())
                 if services is None or name in services
-                for description, keys in list_forgettable(service, place, down).items()
+                for description, keys in list_forgettable(service, place, down, silent, now_ms).items()
             }
 
     def find_backend(self, service: str, address: str) -> dict[str, BackendStatus]:

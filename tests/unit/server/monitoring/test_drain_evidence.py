@@ -209,6 +209,21 @@ def test_only_balancers_that_do_not_report_are_forgotten(fleet):
     assert fleet.is_safe()
 
 
+def test_host_is_forgotten_in_all_services_when_the_first_falls_silent(fleet):
+    fleet.now_s += 8
+    fleet.confirm(2, service="db")
+    fleet.now_s += 18
+    assert fleet.forget("lb2") == []
+    fleet.now_s += 5
+    assert fleet.forget("lb2") == [f"db: {LB2}", f"web: {LB2}"]
+
+
+def test_current_report_of_a_partly_silent_host_is_not_forgotten(fleet):
+    fleet.now_s += 31
+    fleet.confirm(2, service="db")
+    assert fleet.forget("lb2") == [f"web: {LB2}"]
+
+
 def test_node_that_missed_reports_confirms_nothing_for_one_round(fleet):
     fleet.balancers.record_gap()
     assert fleet.get_unconfirmed() == ("datacenter dc1: this node has not heard from all balancers yet",)
