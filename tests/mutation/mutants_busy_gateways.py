@@ -19,6 +19,20 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
 
 BUSY_GATEWAYS: Final = (
     _mutant(
+        "a renewal has an earlier deadline",
+        "agents/conntrack/local_flows",
+        "value[STATE_OFFSET]) and value < previous:",
+        "True):",
+        f"{_BUSY}copy_of_a_udp_flow_is_renewed_after_the_scans_have_become_fast_again",
+    ),
+    _mutant(
+        "a long grace time postpones a renewal",
+        "agents/conntrack/dirty_flows",
+        "if has_later_packet and",
+        "if False and",
+        f"{_BUSY}copy_of_a_udp_flow_is_renewed_after_the_scans_have_become_fast_again",
+    ),
+    _mutant(
         "an outdated part of a dump reopens a connection",
         "agents/conntrack/local_flows",
         "if flow.packet_ms >= self._scan_started_ms and",

@@ -40,6 +40,7 @@ from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, rea
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
+_RENEWALS_PER_TIMEOUT: Final = 3
 _CLOCK_TOLERANCE_MS: Final = 1_000
 """Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
 
@@ -204,6 +205,10 @@ class DirtyFlows:
         (deadline_ms, now_ms), (recorded_deadline_ms, updated_ms) = times_ms(value), times_ms(flow.value)
         advance_ms = deadline_ms - recorded_deadline_ms
         if advance_ms > 500 * timeout_s:
+            return True
+        # A copy lasts for one timeout from its record's update, however long the grace time was then.
+        has_later_packet = not value[STATE_OFFSET] and flow.packet_ms > updated_ms + DEADLINE_TOLERANCE_MS
+        if has_later_packet and now_ms - updated_ms > 1000 * timeout_s // _RENEWALS_PER_TIMEOUT:
             return True
         has_traffic = advance_ms > self.grace_ms // 2
         if has_traffic and (self._expires_soon(flow.value) or self._is_missing_from_cluster(flow)):

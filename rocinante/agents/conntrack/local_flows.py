@@ -246,6 +246,8 @@ class LocalFlows(FlowRemovals):
             # Offloading hides the entry's short timeout.
             if entry.status & _OFFLOAD and flow.written_ms == ENDED_REMOTELY:
                 self.timeouts_to_extend.append((entry, entry.timeout_s))
+            if not (needs_write or value[STATE_OFFSET]) and value < previous:  # only a later deadline renews a copy
+                value = (times_ms(previous)[0] + 1).to_bytes(8) + value[8:]
             flow.value = value
             self._dirty[key] = flow
             if len(value) > WIDE_BYTES:

@@ -100,6 +100,21 @@ def test_copy_of_a_udp_flow_outlasts_the_scan_interval_of_a_million_entries(has_
         assert pair.has_copy(flow), second
 
 
+def test_copy_of_a_udp_flow_is_renewed_after_the_scans_have_become_fast_again():
+    """A record that was written while they were slow lasts much longer than its copy."""
+    pair = BusyPair()
+    scanner, flow = pair.active.agent.gateway._scanner, pair.create(UDP)
+    scanner._cpu_time = count(step=10.0).__next__
+    for second in range(300):
+        if second == 100:
+            scanner._cpu_time = lambda: 0.0
+            scanner.request_scan(0)
+        if not second % 5:
+            pair.active.netlink.kernel.forward(flow.user.send(100))
+        pair.wait(1)
+        assert pair.has_copy(flow), second
+
+
 def test_renewal_overtakes_a_queue_of_unanswered_flows(monkeypatch):
     monkeypatch.setattr(constants, "BATCH_RECORDS_MAX", 2)
     pair = BusyPair()
