@@ -111,7 +111,7 @@ SyncDelayOption = Annotated[
     float | None,
     option(
         "--sync-delay DURATION",
-        "Share only the flows that last this long, such as 1s. That saves most of the CPU time of a busy gateway, but "
+        "Share only the flows that last this long, such as 1s. That saves CPU time on a busy gateway, but "
         "a failure ends the younger flows.",
         parser=duration_parser(max_s=SYNC_DELAY_S_MAX),
     ),
