@@ -128,7 +128,7 @@ def list_forgettable(
     The reports of one process fall silent seconds apart. If it is in `silent` because of another service, an overdue
     report is deleted too."""
 
-    def has_gone(balancer: Balancer) -> bool:
+    def is_forgettable(balancer: Balancer) -> bool:
         is_overdue = now_ms - balancer.updated_ms >= balancer.report.silent_after_ms // 2
         return balancer.is_inactive or (is_overdue and balancer.process in silent)
 
@@ -136,7 +136,7 @@ def list_forgettable(
     found = {
         str(balancer): service.list_report_keys(instance)
         for instance, balancer in sorted(service.balancers.items())
-        if place in (balancer.report.host.lower(), balancer.datacenter.lower()) and has_gone(balancer)
+        if place in (balancer.report.host.lower(), balancer.datacenter.lower()) and is_forgettable(balancer)
     }
     for name in down_datacenters:
         if name.lower() == place and service.get_datacenter_deadline_ms(name):

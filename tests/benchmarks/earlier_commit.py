@@ -1,4 +1,4 @@
-"""Builds the package of an earlier commit, so that a benchmark can run it beside the current one."""
+"""Builds the package of an earlier commit, so that a benchmark can compare it with the current one."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a closed connection gets an end record",
         "agents/conntrack/flow_removals",
-        "(0 if has_news else self.grace_ms)",
+        "(0 if has_changed else self.grace_ms)",
         "0",
         f"{_BUSY}closed_connection_costs_one_record_and_no_scan",
     ),
@@ -128,14 +128,14 @@ BUSY_GATEWAYS: Final = (
         "agents/conntrack/local_flows",
         "if self.is_flooded and",
         "if False and",
-        f"{_FLOOD}standby_keeps_room_for_established_flows",
+        f"{_FLOOD}standby_keeps_capacity_for_established_flows",
     ),
     _mutant(
         "a flood hides established flows",
         "agents/conntrack/local_flows",
         "self.is_flooded and not is_assured",
         "self.is_flooded",
-        f"{_FLOOD}standby_keeps_room_for_established_flows",
+        f"{_FLOOD}standby_keeps_capacity_for_established_flows",
     ),
     _mutant(
         "a flood ends while it lasts",

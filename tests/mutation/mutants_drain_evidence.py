@@ -93,7 +93,7 @@ DRAIN_EVIDENCE: Final = (
         "a live balancer is forgotten",
         "test_only_balancers_that_do_not_report_are_forgotten",
         _UPKEEP,
-        " and has_gone(balancer)",
+        " and is_forgettable(balancer)",
         "",
     ),
     _rule(

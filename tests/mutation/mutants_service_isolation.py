@@ -131,7 +131,7 @@ _IMPORTS: Final = _define_link_rule(
     (
         "imports use the reserve of local writers",
         *(_SELECTOR, "options, LINK_CAPACITY_PERCENT)", "options)"),
-        "imports_of_small_services_leave_room_for_local_writers",
+        "imports_of_small_services_leave_capacity_for_local_writers",
     ),
     (
         "a deletion follows a later write",

@@ -288,8 +288,8 @@ class FlowRemovals(DirtyFlows):
         if not early and flow.epoch != self._epoch:  # no packets since this gateway took over
             self._retain_record(flow)
             return
-        has_news = flow.value[STATE_OFFSET] != _TIME_WAIT or counters_differ(value, flow.value)
-        horizon_ms = _IMMINENT_EXPIRY_MS + (0 if has_news else self.grace_ms)
+        has_changed = flow.value[STATE_OFFSET] != _TIME_WAIT or counters_differ(value, flow.value)
+        horizon_ms = _IMMINENT_EXPIRY_MS + (0 if has_changed else self.grace_ms)
         if is_unwritten or times_ms(flow.value)[0] > self.now_ms + horizon_ms:
             self._queue_end_record(flow, value)
 

@@ -25,7 +25,7 @@ _SKIPPED_SERVICES_MAX: Final = 64
 
 
 class ReservedFlowSelector:
-    """Serves one link. While the table has room, it is inactive and costs nothing."""
+    """Serves one link. While the table has capacity, it is inactive and costs nothing."""
 
     def __init__(self, flows: FlowReadMixin, monotonic: Callable[[], float]) -> None:
         self._flows = flows

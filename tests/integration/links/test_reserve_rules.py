@@ -143,7 +143,7 @@ def test_message_that_fills_table_does_not_displace_small_service(link) -> None:
     assert link.select_stored(sessions) == sessions
 
 
-def test_imports_of_small_services_leave_room_for_local_writers(link) -> None:
+def test_imports_of_small_services_leave_capacity_for_local_writers(link) -> None:
     link.fill(900)
     for number in range(20):
         link.receive(put(make_sessions(f"service{number}", 10)))

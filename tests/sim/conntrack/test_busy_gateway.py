@@ -139,7 +139,7 @@ class TestFlood:
                 pair.active.netlink.kernel.forward(pair.create(UDP).user.send(100))
             pair.wait(1)
 
-    def test_standby_keeps_room_for_established_flows(self):
+    def test_standby_keeps_capacity_for_established_flows(self):
         pair = BusyPair(max=200)
         self.flood(pair, 60)
         assert get_metrics(pair.active).records <= 300

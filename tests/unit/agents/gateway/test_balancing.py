@@ -235,10 +235,10 @@ def test_service_must_fit_the_return_address(address: bytes, cause: str) -> None
     assert cause in plane.explain_unsupported(PLAN["db"].config)
 
 
-def scan(kernel: FakeKernel, meanwhile=lambda: None) -> None:
+def scan(kernel: FakeKernel, during_scan=lambda: None) -> None:
     tally = kernel.plane.observe_scan()
     tally.add(kernel.entries)
-    meanwhile()
+    during_scan()
     kernel.plane.finish_scan(tally)
 
 
