@@ -1,0 +1,78 @@
+"""Lists the golden files, each with the function that generates it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+from unittest import mock
+
+from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
+from rocinante.agents.gateway.ruleset import build_ruleset, render_table
+from rocinante.agents.ipvs.keepalived_config import ForwardingMethod, render_config
+from rocinante.agents.services.config import load_services
+from rocinante.backends.flow_planner import ServicePlan
+from rocinante.backends.settings import ServiceConfig
+from tests.integration.agents.affinity.generated import generate
+
+DIRECTORY: Final = Path(__file__).parent
+SERVICES: Final = DIRECTORY / "services.yaml"
+_PROXY_ARGUMENTS: Final = {
+    "nginx/web.conf": "--service=web --part=upstreams --fallback --no-guess",
+    "nginx/web-plain.conf": "--service=web --part=upstreams --no-leases --agent=/run/agent",
+    "nginx/shop.conf": "--service=My-Shop --part=upstreams --fallback --routes-dir=/routes",
+    "nginx/rpc.conf": "--service=rpc --part=upstreams --fallback",
+    "nginx/tools.conf": "--service=tools --part=upstreams --fallback",
+    "nginx/api.conf": "--service=api --part=upstreams --fallback",
+    "nginx/handover.conf": "--service=web --handover --upstream=app",
+    "nginx/try-files-http.conf": "--service=web --part=http --fallback",
+    "nginx/try-files-server.conf": "--service=web --part=server --fallback",
+    "nginx/try-files-learned-http.conf": "--service=blog --part=http",
+    "nginx/try-files-learned-server.conf": "--service=blog --part=server",
+    "nginx/stream.conf": "--part=stream",
+    "nginx/stream-fallback.conf": "--part=stream --fallback",
+    "caddy/web.caddy": "--service=web --fallback --no-guess",
+    "caddy/blog.caddy": "--service=blog --keepalive",
+    "caddy/tools.caddy": "--service=tools --fallback",
+    "caddy/handover.caddy": "--service=web --handover",
+    "envoy/web.yaml": "--service=web --fallback --no-guess",
+    "envoy/rpc.yaml": "--service=rpc --no-leases",
+    "envoy/tools.yaml": "--service=tools --fallback",
+    "envoy/mqtt.yaml": "--service=mqtt",
+    "envoy/mqtt-fallback.yaml": "--service=mqtt --fallback",
+}
+_ROUTED: Final = ReturnPaths(
+    frozenset({ip_address("10.0.1.1").packed}), frozenset({ip_address("10.0.1.2").packed}), frozenset({3})
+)
+
+
+def _generate_proxy(name: str, arguments: str) -> str:
+    with mock.patch("rocinante.agents.affinity.proxy_config.nginx_leases.derive_lease_key", return_value="0" * 32):
+        return generate(SERVICES, name.partition("/")[0], *arguments.split())
+
+
+def _list_layer4_services() -> list[ServiceConfig]:
+    return [service for service in load_services(SERVICES).values() if service.protocol.is_layer4]
+
+
+def _generate_nft(paths: ReturnPaths) -> str:
+    """Omits the elements of the maps, which have one entry for each bucket."""
+    plan = {
+        service.name: ServicePlan(service, {item.address: item.weight for item in service.backends})
+        for service in _list_layer4_services()
+    }
+    return render_table(build_ruleset(plan, paths), fills_maps=False)
+
+
+def _generate_keepalived(method: ForwardingMethod) -> str:
+    return render_config(_list_layer4_services(), Path("/var/lib/rocinante-ipvs"), method)
+
+
+OUTPUTS: Final[Mapping[str, Callable[[], str]]] = {
+    **{name: partial(_generate_proxy, name, arguments) for name, arguments in _PROXY_ARGUMENTS.items()},
+    "nft/gateway.nft": partial(_generate_nft, NO_RETURN_PATHS),
+    "nft/routed-gateway.nft": partial(_generate_nft, _ROUTED),
+    **{f"keepalived/{method.lower()}.conf": partial(_generate_keepalived, method) for method in ForwardingMethod},
+}
