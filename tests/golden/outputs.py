@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -67,7 +68,8 @@ def _generate_nft(paths: ReturnPaths) -> str:
 
 
 def _generate_keepalived(method: ForwardingMethod) -> str:
-    return render_config(_list_layer4_services(), Path("/var/lib/rocinante-ipvs"), method)
+    services = [replace(service, extra_ports=()) for service in _list_layer4_services()]  # a director has none
+    return render_config(services, Path("/var/lib/rocinante-ipvs"), method)
 
 
 OUTPUTS: Final[Mapping[str, Callable[[], str]]] = {

@@ -10,23 +10,23 @@ _RULES: Final = (
     (
         "a rejected request takes the fallback",
         "with_and_without_the_agent",
-        "caddy.py",
+        "snippets.caddy.j2",
         "vars_regexp {http.reverse_proxy.upstream.max_requests} ^1000000009$",
         "",
     ),
     (
         "the service's snippet is a route",
         "with_and_without_the_agent",
-        "caddy.py",
-        "    import rocinante_%name:route\n    import rocinante_%name:errors",
-        "    route {\nimport rocinante_%name:route\n}\n    import rocinante_%name:errors",
+        "snippets.caddy.j2",
+        "    import rocinante_{{ name }}:route\n    import rocinante_{{ name }}:errors",
+        "    route {\nimport rocinante_{{ name }}:route\n}\n    import rocinante_{{ name }}:errors",
     ),
     (
         "the handover is a route",
         "in_the_handover",
-        "caddy_fallback.py",
-        "    }\n    import rocinante_%name:by_cookie\n",
-        "    import rocinante_%name:by_cookie\n    }\n",
+        "handover.caddy.j2",
+        "    }\n    import rocinante_{{ service.name }}:by_cookie\n",
+        "    import rocinante_{{ service.name }}:by_cookie\n    }\n",
     ),
 )
 
@@ -35,7 +35,7 @@ CADDY_RULES: Final = tuple(
         "affinity",
         f"Caddy's order: {name}",
         "docs/caddy.md",
-        (f"agents/affinity/proxy_config/{file}", old, new),
+        (f"agents/affinity/proxy_config/templates/caddy/{file}", old, new),
         script=f"tests/integration/agents/affinity/test_caddy_rules.py::test_rules_apply_{test}",
     )
     for name, test, file, old, new in _RULES

@@ -50,7 +50,7 @@ NGINX_RELAY: Final = tuple(
         "affinity",
         f"nginx's relay: {name}",
         "docs/internals/affinity.md",
-        ("agents/affinity/proxy_config/nginx_relay_lua.py", old, new),
+        ("agents/affinity/proxy_config/scripts/relay.lua", old, new),
         script=f"tests/integration/agents/affinity/test_nginx_relay.py::test_{test}",
     )
     for name, old, new, test in _RULES

@@ -222,7 +222,7 @@ def _build_options(
 
 
 def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams: list[str]) -> str:
-    from rocinante.agents.affinity.proxy_config import caddy, nginx_fallback
+    from rocinante.agents.affinity.proxy_config import caddy, nginx_router
     from rocinante.backends.settings import BackendName
 
     if not (services := [service for service in services if service.is_issued]):
@@ -236,7 +236,7 @@ def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams:
     expected = [service.name for service in services]
     if names.keys() != set(expected) or not all(re.fullmatch(r"[-\w.]+", name, re.ASCII) for name in names.values()):
         raise InvalidArgument("--upstream", f"must name the site's upstream block for each of {', '.join(expected)}")
-    return nginx_fallback.render_handover([(service, names[service.name]) for service in services])
+    return nginx_router.render_handover(services, names)
 
 
 def _select_served(
@@ -278,7 +278,7 @@ def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: NginxPart 
 
 
 def _render_envoy(service: ServiceConfig, options: ProxyOptions, bind: str, *, has_leases: bool) -> str:
-    from rocinante.agents.affinity.proxy_config import envoy, envoy_tcp
+    from rocinante.agents.affinity.proxy_config import envoy
     from rocinante.agents.control_server import parse_address_option
 
     if not service.protocol.is_layer4:
@@ -286,17 +286,17 @@ def _render_envoy(service: ServiceConfig, options: ProxyOptions, bind: str, *, h
         return envoy.render_config(service, options, address, has_leases=has_leases)
     if bind:
         raise InvalidArgument("--bind", f"applies only to HTTP services; {service.name} uses its listen addresses")
-    return envoy_tcp.render_tcp_config(service, options)
+    return envoy.render_tcp_config(service, options)
 
 
 def _render_stream(
     services: list[ServiceConfig], options: ProxyOptions, part: NginxPart, relay: str, *, has_queue: bool
 ) -> str:
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import nginx_stream, nginx_stream_script
+    from rocinante.agents.affinity.proxy_config import nginx_stream
 
     if part is NginxPart.SCRIPT:
-        return nginx_stream_script.SCRIPT
+        return nginx_stream.render_script()
     base = options.agent
     if relay or isinstance(base, Path):
         base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")

@@ -42,6 +42,8 @@ def test_package_contains_expected_files(names: list[str]) -> None:
         "/usr/share/bash-completion/completions/rocinante",
         "/opt/rocinante/bin/python3 -> /usr/bin/python3",
         "/opt/rocinante/lib/python3/rocinante/www/index.html",
+        "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/scripts/relay.lua",
+        "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/templates/nginx/router.conf.j2",
         "/opt/rocinante/lib/python3/rocinante/native/_compiled.abi3.so",
     ):
         assert path in names, path

@@ -36,6 +36,7 @@ TESTS_BY_LIBRARY: Final = {
     "journald-sdnotify": ("tests/integration/node/test_systemd.py",),
     "cypcap-dpkt": ("tests/integration/agents/test_sniff_file.py",),
     "crossplane": ("tests/unit/agents/affinity/test_nginx_check.py",),
+    "jinja2": ("tests/golden/test_outputs.py",),
     "inotify-simple": ("tests/unit/agents/test_config_watcher.py",),
     "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migrate_v3.py"),
     "psutil": ("tests/integration/dev/test_process.py",),

@@ -21,6 +21,12 @@ class CookieRoute(NamedTuple):
     marker: str
 
 
+class CookiePattern(NamedTuple):
+    name: str
+    pattern: str
+    """A regular expression that captures the tag."""
+
+
 def list_cookie_routes(service: ServiceConfig) -> list[CookieRoute]:
     """Returns the routes to the IP addresses in the file."""
     backends = sorted((item.address for item in service.backends if isinstance(item.address, Backend)), key=str)
@@ -28,11 +34,11 @@ def list_cookie_routes(service: ServiceConfig) -> list[CookieRoute]:
     return [CookieRoute(get_backend_tag(marker), backend, marker) for backend, marker in markers]
 
 
-def list_cookie_patterns(service: ServiceConfig) -> list[tuple[str, str]]:
-    """Returns each name of the cookie with a regular expression that captures the tag."""
+def list_cookie_patterns(service: ServiceConfig) -> list[CookiePattern]:
+    """Returns a pattern for each name of the cookie. The last one is the spare's."""
     part = encode_service_part(service.name).decode()
     return [
-        (name, rf"(?:^|[;, ]){_escape(name)}=Rc1[ab]{part}[-\w]{{20}}([-\w]{{20}})")
+        CookiePattern(name, rf"(?:^|[;, ]){_escape(name)}=Rc1[ab]{part}[-\w]{{20}}([-\w]{{20}})")
         for name in list_cookie_names(service)
     ]
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.options import format_local_address
@@ -43,6 +43,22 @@ def derive_listener(service_name: str, role: str, base: LocalAddress) -> str:
         return f"unix:{base}.{digest[:4].hex()}"
     # Other programs use addresses in 127.0.0.0/16, and the last address is for broadcasts.
     return f"127.{1 + digest[0] % 254}.{digest[1]}.{digest[2]}:{base[1]}"
+
+
+class RouterListeners(NamedTuple):
+    """The listeners of a router. `templates/nginx/router.conf.j2` explains the first four."""
+
+    plain: str
+    tls: str
+    read: str
+    read_tls: str
+    fallback: str
+    """The one through which a relay reaches nginx's own proxy, which can resolve the backends' host names."""
+
+
+def derive_listeners(service_name: str, base: LocalAddress) -> RouterListeners:
+    """Raises InvalidArgument."""
+    return RouterListeners(*(derive_listener(service_name, role, base) for role in RouterListeners._fields))
 
 
 def format_server_address(listener: str) -> str:

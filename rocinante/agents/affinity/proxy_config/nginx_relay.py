@@ -1,8 +1,10 @@
-"""Generates the *relay*: the nginx server through which the requests of a learned service pass.
+"""Computes the settings of the *relay*: the nginx server through which the requests of a learned service pass.
 
 A client must not see a new session ID before the agent has stored it. nginx cannot hold back a response while it calls
 another server, unless it buffers all of it. The relay therefore copies bytes in Lua, and pauses after the response
-head. `nginx_relay_lua` has the program."""
+head. One run of `scripts/relay.lua` serves all requests of a connection from the site. Its main thread reads from the
+site, so it notices at once when a client has left. A second thread copies each response. Bodies pass unchanged, and are
+parsed only to find their end. If that is in doubt, neither connection is used again."""
 
 from __future__ import annotations
 
@@ -10,16 +12,14 @@ import json
 import re
 from collections.abc import Mapping
 from hashlib import sha256
-from textwrap import indent
 from typing import Final
 
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
 from rocinante.agents.affinity.logouts import ends_by_delete
 from rocinante.agents.affinity.proxy_config.nginx_blocks import list_agent_headers
-from rocinante.agents.affinity.proxy_config.nginx_relay_lua import PROGRAM
+from rocinante.agents.affinity.proxy_config.nginx_names import RouterListeners
 from rocinante.agents.affinity.proxy_config.options import (
     SHARED_CACHE_HEADERS,
-    ConfigTemplate,
     ProxyOptions,
     compute_fingerprint,
     format_local_address,
@@ -29,44 +29,7 @@ from rocinante.agents.affinity.proxy_config.options import (
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument
 
-FALLBACK_ROLE: Final = "fallback"
-"""The listener through which a relay reaches nginx's own proxy, which can resolve the backends' host names."""
-
 _Setting = str | int | bool | None | list["_Setting"] | Mapping[str, "_Setting"]
-
-_SERVER: Final = ConfigTemplate("""
-upstream %upstream { server %listener; keepalive 64; }
-server {
-    listen %listener backlog=4096;
-    listen %numbered_listener backlog=4096;    # for a server part from 0.7.0
-    access_log off;
-    client_max_body_size 0; client_header_timeout 24d; large_client_header_buffers 4 256k;
-    underscores_in_headers on; ignore_invalid_headers off; merge_slashes off;
-    lingering_close on; lingering_time 24d; lingering_timeout 75s; tcp_nodelay on;
-    error_page 418 /;    # replaces the inherited pages
-%location}
-""")
-
-_LOCATION: Final = ConfigTemplate("""\
-# Passes on each response once the agent has learned its session. Requires libnginx-mod-http-lua.
-# The program ends the request in the rewrite phase, before any limit, access rule or filter of the http block applies.
-server_rewrite_by_lua_block { return }
-rewrite_by_lua_block { return }
-access_by_lua_block { return }
-header_filter_by_lua_block { return }
-body_filter_by_lua_block { return }
-log_by_lua_block { return }
-lua_need_request_body off; lua_check_client_abort off; lua_socket_log_errors off; lua_socket_buffer_size 64k;
-lua_socket_connect_timeout 60s; lua_socket_read_timeout 24d; lua_socket_send_timeout 24d;    # the site's apply
-%{tls}location / {
-    rewrite_by_lua_block {
-%program    }
-}
-""")
-
-_TLS: Final = ConfigTemplate("""\
-lua_ssl_trusted_certificate %ca; lua_ssl_verify_depth 8; lua_ssl_protocols TLSv1.2 TLSv1.3;
-""")
 
 _HEADER_SOURCES: Final = {"X-Forwarded-Host": ["host"], "X-Forwarded-For": ["x-forwarded-for", "x-real-ip"]}
 """The headers for the agent that come from other headers of the site's request. The first one present counts."""
@@ -78,46 +41,27 @@ def format_relay_upstream(service_name: str) -> str:
     return "-".join(["rocinante-relay", *words, sha256(service_name.encode()).hexdigest()[:12]])
 
 
-def render_relay(service: ServiceConfig, options: ProxyOptions, listeners: tuple[str, str], without_agent: str) -> str:
-    """Returns the upstream and the server of a relay, for a site that has the named location `without_agent`. The
-    first listener is derived from the service's name, and the second from its position. Raises InvalidArgument."""
-    location = _render_location(service, options, {"redirect_without_agent": without_agent})
-    upstream = format_relay_upstream(service.name)
-    return _SERVER.substitute(
-        upstream=upstream, listener=listeners[0], numbered_listener=listeners[1], location=indent(location, "    ")
-    )
+def list_router_settings(
+    service: ServiceConfig, options: ProxyOptions, listeners: RouterListeners
+) -> dict[str, _Setting]:
+    """Returns the settings of a relay that takes the place of a router. Without the agent, it sends its requests to the
+    fallback listener, where the location `@without_agent` serves them. Raises InvalidArgument."""
+    settings = list_relay_settings(service, options, listeners.tls) | {
+        "tls_listener": _split_listener(listeners.tls)[0]
+    }
+    if options.falls_back(service):
+        settings["fallback"] = _split_listener(listeners.fallback)
+    return settings
 
 
-def render_relay_location(
-    service: ServiceConfig, options: ProxyOptions, tls_listener: str, fallback_listener: str | None
-) -> str:
-    """Returns the directives that turn a router into a relay. The site connects to `tls_listener` if its client uses
-    TLS. Without the agent, the relay sends its requests to `fallback_listener`, where the router's location
-    `@without_agent` serves them. Raises InvalidArgument."""
-    settings: dict[str, _Setting] = {"tls_listener": _split_listener(tls_listener)[0]}
-    if fallback_listener:
-        settings["fallback"] = _split_listener(fallback_listener)
-    return _render_location(service, options, settings, tls_listener)
-
-
-def _render_location(
-    service: ServiceConfig, options: ProxyOptions, settings: Mapping[str, _Setting], listener: str = ""
-) -> str:
+def list_relay_settings(service: ServiceConfig, options: ProxyOptions, listener: str = "") -> dict[str, _Setting]:
+    """Returns the settings that every relay has. Raises InvalidArgument."""
     if service.protocol.uses_http2:
         raise InvalidArgument(
             f"services.{service.name}.protocol",
             f"is {service.protocol}, but nginx can learn session IDs only over http or https; use one of those, an "
             "issued cookie, Caddy or Envoy, or select another service with --service",
         )
-    table = {**_list_agent_settings(service, options, listener), **settings}
-    fields = "".join(f"    {name} = {_format_lua(value)},\n" for name, value in table.items())
-    return _LOCATION.substitute(
-        tls=_TLS.substitute(ca=service.tls.ca) if service.protocol.uses_tls else "",
-        program=indent(f"local settings = {{\n{fields}}}\n{PROGRAM}", " " * 8),
-    )
-
-
-def _list_agent_settings(service: ServiceConfig, options: ProxyOptions, listener: str) -> dict[str, _Setting]:
     headers = {name: value for name, value in list_agent_headers(service, "$", "$").items() if value != '""'}
     agent = format_local_address(options.agent, "unix:")
     copied = [name for name, value in headers.items() if value.startswith("$")]
@@ -153,9 +97,9 @@ def _split_listener(listener: str) -> list[_Setting]:
     return [listener] if listener.startswith("unix:") else [host, int(port)]
 
 
-def _format_lua(value: _Setting) -> str:
+def format_lua(value: _Setting) -> str:
     if isinstance(value, list):
-        return "{" + ", ".join(map(_format_lua, value)) + "}"
+        return "{" + ", ".join(map(format_lua, value)) + "}"
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"[{_format_lua(key)}] = {_format_lua(item)}" for key, item in value.items()) + "}"
+        return "{" + ", ".join(f"[{format_lua(key)}] = {format_lua(item)}" for key, item in value.items()) + "}"
     return "nil" if value is None else json.dumps(value)  # all strings are ASCII, with the escapes that Lua shares

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from string import Template
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
@@ -50,15 +49,6 @@ class ProxyOptions:
         """Extends the query of a request to the agent (agents/affinity/fallback.py)."""
         value = "" if listener.startswith("unix:") else listener
         return f"{query}{'&' if query else '?'}fallback={value}" if self.falls_back(service) else query
-
-
-class ConfigTemplate(Template):
-    """A template with `%name` placeholders, because the proxies use `$` and braces themselves."""
-
-    delimiter = "%"
-
-    def __repr__(self) -> str:
-        return f"ConfigTemplate({self.template!r})"
 
 
 class QueueTarget(NamedTuple):

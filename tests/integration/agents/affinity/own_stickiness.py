@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
-from rocinante.agents.affinity.proxy_config.envoy import TYPES
 from tests.integration.agents.affinity.generated import find_current, generate
 from tests.integration.agents.affinity.harness import load_recipe
 
+TYPES = "type.googleapis.com/envoy.extensions"
 COOKIE_METHODS = {"nginx": "sticky cookie own", "caddy": "cookie", "envoy": "cookie"}
 
 

@@ -7,7 +7,7 @@ from io import BytesIO
 import pytest
 
 from rocinante.agents.affinity.nginx_check import check_site
-from rocinante.agents.affinity.proxy_config.nginx_fallback import render_handover
+from rocinante.agents.affinity.proxy_config.nginx_router import render_handover
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import ConfigError
 
@@ -88,7 +88,7 @@ def test_correct_site_has_no_problem(location):
 
 
 def test_own_header_must_not_hide_that_of_the_handover():
-    generated = render_handover([(WEB, "app")])
+    generated = render_handover([WEB], {"web": "app"})
     assert check(VARIABLE, generated=generated) == []
     assert "$rocinante_marker" in check(f"add_header A 1; {VARIABLE}", generated=generated)[0]
 

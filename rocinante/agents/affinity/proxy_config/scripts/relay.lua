@@ -1,16 +1,3 @@
-"""The Lua program of nginx's relay. `nginx_relay` defines its table `settings`.
-
-One run serves all requests of a connection from the site. The main thread reads from the site, so it notices at once
-when a client has left. A second thread copies each response. Bodies pass unchanged, and are parsed only to find their
-end. If that is in doubt, neither connection is used again.
-
-The source is a Python string so that every form of the package contains it."""
-
-from __future__ import annotations
-
-from typing import Final
-
-_HEADS: Final = r"""
 local READ_BYTES, HEAD_BYTES_MAX = 65536, 262144
 local REQUESTS_MAX = 500    -- per connection from the site, because nginx frees some memory only at its end
 local CHUNKED, UNTIL_CLOSE = -1, math.huge    -- the lengths of bodies without a Content-Length
@@ -61,9 +48,7 @@ local function find_length(head, default)
     if length then return #length < 16 and length:find("^%d+$") and tonumber(length) or UNTIL_CLOSE end
     return default
 end
-"""
 
-_BODIES: Final = r"""
 -- These two send `text`, and then a body that starts with `data`. They return the number of bytes that were received
 -- after its end, or nil if it is incomplete.
 local function copy_bytes(source, target, text, data, length)
@@ -105,9 +90,7 @@ end
 local function copy_body(source, target, text, data, length)
     return (length == CHUNKED and copy_chunks or copy_bytes)(source, target, text, data, length)
 end
-"""
 
-_AGENT: Final = r"""
 local has_tls_client = ngx.var.server_addr == settings.tls_listener
 local agent = ngx.socket.tcp()
 agent:settimeout(settings.wait_ms)
@@ -218,9 +201,7 @@ local function add_route_cookie(response, cookie)
     end)
     return add_header(text, "Cache-Control: " .. directives .. "\r\nX-Accel-Expires: 0\r\nSet-Cookie: " .. cookie)
 end
-"""
 
-_EXCHANGE: Final = r"""
 if settings.fallback and ngx.var.server_addr == settings.fallback[1] then return ngx.exec("@without_agent") end
 local first_request = ngx.req.raw_header()
 local site, backend = assert(ngx.req.socket(true)), ngx.socket.tcp()
@@ -337,6 +318,3 @@ for number = 1, REQUESTS_MAX do
     if not exchange.is_complete then return stop() end
     ngx.thread.wait(thread)
 end
-"""
-
-PROGRAM: Final = _HEADS + _BODIES + _AGENT + _EXCHANGE

@@ -1,0 +1,65 @@
+"""Lints the scripts of the proxies. Envoy's are templates, so their golden output is linted."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from rocinante.agents.affinity import proxy_config
+from tests.golden.outputs import DIRECTORY
+from tests.support.tools import requires
+
+pytestmark = pytest.mark.slow
+SCRIPTS = Path(proxy_config.__file__).with_name("scripts")
+
+
+def lint(*command):
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@requires("luacheck")
+def test_relay_passes_luacheck():
+    # 311 is an initial value that is never read, which a multiple assignment needs.
+    lint(
+        "luacheck",
+        "--no-color",
+        "--std=ngx_lua",
+        "--ignore=311",
+        "--read-globals=settings",
+        "--",
+        SCRIPTS / "relay.lua",
+    )
+
+
+@requires("luacheck")
+def test_envoy_scripts_pass_luacheck(tmp_path):
+    for path in (DIRECTORY / "envoy").iterdir():
+        listener = yaml.safe_load(path.read_text())["static_resources"]["listeners"][-1]
+        script, _ = listener["filter_chains"][0]["filters"][0]["typed_config"]["http_filters"]
+        (tmp_path / f"{path.stem}.lua").write_text(script["typed_config"]["default_source_code"]["inline_string"])
+    entry_points = "envoy_on_request", "envoy_on_response"
+    lint("luacheck", "--no-color", "--std=luajit", "--no-max-line-length", "--globals", *entry_points, "--", tmp_path)
+
+
+@requires("eslint")
+def test_stream_script_passes_eslint(tmp_path, monkeypatch):
+    monkeypatch.setenv("NODE_PATH", "/usr/share/nodejs")  # only Debian's own Node.js looks there
+    settings = {
+        "extends": "eslint:recommended",
+        "parserOptions": {"ecmaVersion": 2018, "sourceType": "module"},
+        "rules": {"require-atomic-updates": "off"},  # ESLint 7 no longer recommends it
+        "globals": dict.fromkeys(("Buffer", "ngx", "setTimeout"), "readonly"),
+    }
+    (config := tmp_path / "eslintrc.json").write_text(json.dumps(settings))
+    lint("eslint", "--no-eslintrc", "--format=unix", "--config", config, SCRIPTS / "stream.js")
+
+
+def test_running_agent_does_not_import_jinja2():
+    modules = "rocinante.cli.agent.commands, rocinante.cli.agent.run, rocinante.agents.affinity.agent"
+    lint(sys.executable, "-c", f"import sys, {modules}; assert 'jinja2' not in sys.modules")
