@@ -11,7 +11,7 @@ import typer
 from rocinante.cli.backend_wait import DrainResult, Obstacle, Wait, describe_outcome, format_time
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import OutputTable, print_lines
+from rocinante.cli.output import OutputTable, print_error, print_lines
 from rocinante.cli.param_types import duration_parser
 from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, RocinanteError
 from rocinante.formats.backends import (
@@ -199,7 +199,17 @@ def disable_backend(
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
     request = _Request(address, BackendState.DISABLED, service, reason, owner or "", force=force)
     with get_settings(ctx).connect() as client:
-        _print_change(ctx, request, _change(client, request).result)
+        result = _change(client, request).result
+        _print_change(ctx, request, result)
+        _warn_of_absent_balancers(client, result)
+
+
+def _warn_of_absent_balancers(client: Client, result: BackendChanges) -> None:
+    """A proxy keeps serving without its agent, and then does not learn of a change."""
+    with suppress(RocinanteError):
+        for item in client.backends.list(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2):
+            for cause in item.absent if item.name in result.services else ():
+                print_error(f"warning: {item.name}: {cause}; that host may keep using the backend")
 
 
 @subcommand(

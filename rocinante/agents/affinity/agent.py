@@ -24,7 +24,7 @@ from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
 from rocinante.agents.affinity.fallback import ProxyFallback
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
-from rocinante.agents.affinity.route_directory import RouteDirectory, plan_routes
+from rocinante.agents.affinity.route_publisher import RoutePublisher
 from rocinante.agents.affinity.routing import RequestRouter
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.agents.affinity.service import SessionService
@@ -78,8 +78,7 @@ class AffinityAgent(Agent[Client]):
         self._file = ServiceFile(
             options.services, load_services, watcher, options.state_directory if options.uses_last_valid else None
         )
-        self._routes = RouteDirectory(options.routes_directory) if options.routes_directory else None
-        self._routed_revisions: list[tuple[SessionService, int]] = []
+        self._routes = RoutePublisher(options.routes_directory) if options.routes_directory else None
         self._warnings: list[str] = []
         runtime_options = RuntimeOptions(
             constants.PROGRAM, options.listen, options.startup_wait_s, options.cluster_wait_s, options.state_directory
@@ -161,21 +160,9 @@ class AffinityAgent(Agent[Client]):
             router.proxy_files.advance(time.monotonic())
             router.fallback.advance(time.monotonic())
         await self._runtime.maintain(self._services)
-        await self._publish_routes()
+        if self._routes:
+            await self._routes.update(self._routers.values())
         return True
-
-    async def _publish_routes(self) -> None:
-        if self._routes is None:
-            return
-        revisions = [(service, service.monitor.status.revision) for service in self._services]
-        if revisions != self._routed_revisions:
-            self._routed_revisions = revisions
-            now_s = time.monotonic()
-            routes = {
-                item.config.name: plan_routes(item.pool, now_s) for item in self._services if item.config.is_issued
-            }
-            if routes != self._routes.written:
-                await asyncio.to_thread(self._routes.write, routes)
 
     @property
     def _shared_problem(self) -> str:
@@ -185,6 +172,8 @@ class AffinityAgent(Agent[Client]):
         """Sends the last writes, completes the requests in progress, and closes the affinities."""
         await asyncio.to_thread(self._file.watcher.close)  # takes milliseconds, so it goes first
         await self._scanner.stop()
+        if self._routes:
+            await self._routes.close()
         await asyncio.gather(*(service.store.flush() for service in self._services))
         self._listeners.close()
         await asyncio.gather(*(http.drain(constants.STOP_DRAIN_S) for http in self._servers.values()))

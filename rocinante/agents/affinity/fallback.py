@@ -34,6 +34,10 @@ class ProxyFallback:
         return self._listener is not None and self._pool.config.is_issued
 
     def record_request(self, listener: bytes) -> None:
+        if self._listener is None and self._pool.config.is_issued:
+            # Users may have logged in during a handover. A new host must not prolong the drains that have begun.
+            for backend in self._pool.records.keys() - self._pool.states.keys():
+                self._pool.await_session(backend, self._ran_s + self._pool.config.ttl_s)
         if listener != self._listener and self._listener != b"":
             self._listener = listener if self._listener is None else b""  # several proxies share the agent
             self._save(self._listener)

@@ -7,11 +7,15 @@
     not-ADDRESS    the one to try if that backend refuses the connection
 
 A key is a link to a file with the name and the content `KEY@ADDRESS@MARKER`. That suits all three proxies: nginx can
-only resolve a link, Caddy can only match a name, and Envoy can only read a file."""
+only resolve a link, Caddy can only match a name, and Envoy can only read a file.
+
+The tags cover the backends of all hosts, and those that this host has removed. A proxy therefore takes any other tag in
+its own file for a newer backend. A tag that neither has gets a backend for new users, and keeps its cookie."""
 
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import tempfile
 from bisect import bisect_right
@@ -22,20 +26,57 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.agents.affinity.cookies import format_marker, get_backend_tag
+from rocinante.backends.constants import BACKENDS_MAX
 from rocinante.backends.policy import find_ending, list_candidates
 from rocinante.backends.pool import BackendPool
-from rocinante.errors import Unavailable
+from rocinante.backends.records import parse_backend_address
+from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.flows import Backend
+from rocinante.formats.backends import ServiceStatus
 
 log = logging.getLogger(__name__)
 
+LISTED_INTERVAL_S: Final = 5.0
+"""Shortest interval at which an agent requests the backends that other hosts list."""
+_FLEET_REQUESTS_PER_S: Final = 10
 _DIGITS: Final = 16
 
 Routes = Mapping[str, Backend]
 
 
-def plan_routes(pool: BackendPool, now_s: float) -> Routes:
-    """Returns the backend of each key. It is the same on all hosts that have the same pool."""
+class KnownBackends:
+    """The backends of a service that its pool may lack, although cookies name them."""
+
+    def __init__(self, published: Routes, service: str) -> None:
+        """`published` has the routes of the previous process."""
+        backends = [parse_backend_address(key.removeprefix("not-")) for key in published if key.startswith("not-")]
+        self.listed = {item for item in backends if published.get(_get_tag(service, item)) == item}
+        """Those that any host lists."""
+        self._own = dict.fromkeys(backends)
+        """Those that this host has listed, the most recent last."""
+        self.due_s = -math.inf
+        """The time at which `listed` should be updated."""
+
+    def record_status(self, status: ServiceStatus, now_s: float, service_count: int) -> None:
+        """Applies the cluster's list. The interval grows with the fleet, which bounds the load of the nodes."""
+        self.listed = {parse_backend_address(item.address) for item in status.backends if item.datacenters}
+        self.due_s = now_s + max(LISTED_INTERVAL_S, status.balancers * service_count / _FLEET_REQUESTS_PER_S)
+
+    def list_removed(self, pool: BackendPool) -> list[Backend]:
+        """Notes the pool's own backends, and returns the earlier ones that no host lists any more."""
+        for record in pool.list_own():
+            self._own.pop(record.backend, None)
+            self._own[record.backend] = None
+        self._own = dict.fromkeys(list(self._own)[-2 * BACKENDS_MAX :])
+        return [backend for backend in self._own if backend not in pool and backend not in self.listed]
+
+
+def _get_tag(service: str, backend: Backend) -> str:
+    return get_backend_tag(format_marker(service, backend))
+
+
+def plan_routes(pool: BackendPool, now_s: float, known: KnownBackends) -> Routes:
+    """Returns the backend of each key."""
     targets = []
     with suppress(Unavailable):
         targets = sorted(list_candidates(pool), key=lambda record: record.address)
@@ -46,12 +87,13 @@ def plan_routes(pool: BackendPool, now_s: float) -> Routes:
         f"new-{digit:x}": targets[bisect_right(sums, sums[-1] * (digit + 0.5) / _DIGITS)].backend
         for digit in range(_DIGITS if targets else 0)
     }
-    for backend, record in pool.records.items():
-        tag = get_backend_tag(format_marker(pool.config.name, backend))
+    usable = {*pool.records, *filter(pool.config.allows_guest, known.listed)}
+    for backend in (*usable, *known.listed - usable, *known.list_removed(pool)):
+        tag = _get_tag(pool.config.name, backend)
         if targets:
-            successor = targets[bisect_right(addresses, record.address) % len(targets)]
-            routes[tag] = routes[f"not-{record.address}"] = successor.backend
-        if backend not in ending:
+            successor = targets[bisect_right(addresses, str(backend)) % len(targets)]
+            routes[tag] = routes[f"not-{backend}"] = successor.backend
+        if backend in usable and backend not in ending:
             routes[tag] = backend
     return routes
 
@@ -63,6 +105,13 @@ class RouteDirectory:
         self._path = path
         self.written: Mapping[str, Routes] | None = None
         self.problem = ""
+
+    def read(self, service: str) -> Routes:
+        """Returns the routes of a service, or none if the directory cannot be read. Blocks."""
+        with suppress(OSError, ValueError, InvalidArgument):
+            names = (file.name.split("@") for file in (self._path / service).glob("*@*"))
+            return {key: parse_backend_address(address) for key, address, _ in names}
+        return {}
 
     def write(self, services: Mapping[str, Routes]) -> None:
         """Replaces the routes of all services. Blocks."""

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from unittest import mock
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.cookies import format_marker, get_backend_tag
 from rocinante.agents.affinity.fallback import ProxyFallback
-from rocinante.agents.affinity.route_directory import RouteDirectory, plan_routes
+from rocinante.agents.affinity.route_directory import KnownBackends, RouteDirectory, plan_routes
 from rocinante.agents.affinity.server import _limit_wait
 from rocinante.backends.settings import BackendConfig
-from rocinante.formats.backends import BackendState
+from rocinante.cli.main import run
+from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from tests.unit.agents.affinity.pools import TTL_S, A, B, C, Host
 
 
@@ -26,6 +29,30 @@ def test_drains_wait_for_users_who_came_during_a_restart_or_a_stall():
     assert [set(pool.list_awaited(TTL_S + offset_s)) for offset_s in (-1, 0, 3)] == [{A, B}, {B}, set()]
     assert fallback.may_have_served(TTL_S - 1)
     assert not fallback.may_have_served(TTL_S)
+
+
+def test_drains_wait_for_the_users_of_a_handover():
+    pool = Host(A, B).pool
+    pool.config = replace(pool.config, is_issued=True)
+    pool.apply_states({A: BackendState.DRAINING})
+    fallback = ProxyFallback(pool)
+    fallback.advance(10)
+    fallback.record_request(b"")
+    assert pool.list_awaited(TTL_S + 9) == [B]
+    assert not pool.list_awaited(TTL_S + 10)
+
+
+def test_disable_warns_of_a_host_that_may_serve_without_its_agent(capsys):
+    client = mock.MagicMock()
+    client.backends.change_states.return_value = BackendChanges(True, ("web",), ())
+    client.backends.list.return_value = [
+        ServiceStatus(name, 1, (), (), absent=(f"{name}-host: stopped",)) for name in ("web", "api")
+    ]
+    with mock.patch("rocinante.cli.backend.get_settings") as get_settings:
+        get_settings().connect().__enter__.return_value = client
+        assert run(["backend", "disable", str(A)]) == 0
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "web-host: stopped" in warning
 
 
 def test_proxy_may_be_serving_while_its_owner_listens_or_is_unknown():
@@ -46,9 +73,32 @@ def test_proxy_gets_the_current_backend_while_the_verdict_is_open(monkeypatch):
 def test_routes_follow_the_weights_and_avoid_a_dead_backend():
     host = Host(BackendConfig(A, weight=3), B, C)
     host.check("++r", 2)
-    routes = plan_routes(host.pool, host.now_s)
+    routes = plan_routes(host.pool, host.now_s, KnownBackends({}, "web"))
     assert Counter(backend for key, backend in routes.items() if key.startswith("new-")) == {A: 12, B: 4}
     assert C not in routes.values()
+
+
+def test_routes_know_the_backends_of_other_hosts_and_replace_removed_ones(tmp_path):
+    def list_targets(pool, known):
+        routes = plan_routes(pool, 0, known)
+        RouteDirectory(tmp_path).write({pool.config.name: routes})
+        return [routes.get(get_backend_tag(format_marker(pool.config.name, backend))) for backend in (A, B, C)]
+
+    def record_listed(known, *backends, balancers=2):
+        statuses = [mock.Mock(address=str(backend), datacenters=("dc2",)) for backend in backends]
+        known.record_status(mock.Mock(backends=statuses, balancers=balancers), 0, 1)
+
+    before, pool = Host(A, B).pool, Host(A).pool
+    known = KnownBackends({}, name := pool.config.name)
+    assert list_targets(before, known) == [A, B, None]
+    record_listed(known, A, C)
+    assert list_targets(pool, known) == [A, A, C]
+    restarted = KnownBackends(RouteDirectory(tmp_path).read(name), name)
+    assert list_targets(pool, restarted) == [A, A, C]
+    pool.apply_states({C: BackendState.DISABLED})
+    assert list_targets(pool, restarted) == [A, A, A]
+    record_listed(known, balancers=1000)
+    assert known.due_s == 100
 
 
 def test_directory_keeps_only_the_current_routes_and_the_files_of_others(tmp_path):
