@@ -32,7 +32,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -212,6 +212,10 @@ operations: setup-dev ## Run random operator actions on real gateways and HAProx
 logins: setup-dev current-proxies ## Keep the users of real applications logged in through faults and a deployment
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/affinity/test_real_logins.py $(ARGS)
+
+proxy-guarantees: setup-dev current-proxies ## Compare sites with and without Rocinante, in all forms and releases of the proxies
+	@$(BOOTSTRAP) apt-test
+	$(PY) -m pytest -p no:cacheprovider -m slow tests/differential/proxies $(ARGS)
 
 logins-grpcio: ## Run `make logins` with nodes on grpcio and all else on h2
 	@ROCINANTE_TEST_TRANSPORT=grpcio ROCINANTE_HTTP2=h2 $(MAKE) --no-print-directory logins

@@ -83,6 +83,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "agent": Subcommand(
         "Run an agent that shares this host's flows or stick tables.", _OTHER_SECTION, "agent.commands:app"
     ),
+    "proxy": Subcommand("Configure nginx, Caddy or Envoy for sticky sessions.", _OTHER_SECTION),
     "bench": Subcommand("Benchmark a cluster.", _OTHER_SECTION),
     "certificate": Subcommand("Create TLS certificates.", _OTHER_SECTION, "access:certificate_app"),
     "version": Subcommand("Show the version.", _OTHER_SECTION, "node:app"),

@@ -34,6 +34,7 @@ from tests.support.ports import free_ports
 
 BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "new": 800}
 """The browsers of one round in each row, which keep a proxy busy for up to about two seconds."""
+RECOMMENDED: Final = ("--fallback", "--no-guess")
 WARM_UP_BROWSERS: Final = 100
 PAGE_BACKENDS: Final = 3
 NEW_SESSION_BACKENDS: Final = 100
@@ -144,8 +145,8 @@ def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
 
 
 def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends: Sequence[str]) -> Iterator[Setup]:
-    def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = ()) -> Setup:
-        proxy = start_generated(site, kind, agent, service, options=[*options, "--fallback", "--no-guess"])
+    def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = (), recipe: str = "") -> Setup:
+        proxy = start_generated(site, kind, agent, service, options=[*options, *RECOMMENDED], recipe=recipe)
         return Setup(row, name, proxy, agent)
 
     yield start_native(site, row, backends)
@@ -160,10 +161,11 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
         yield start("issued cookie", "envoy")
     else:
         yield start("issued cookie", "current-caddy")
+        yield start("own reverse_proxy", "current-caddy", recipe="caddy/Caddyfile")
         yield start("with --keepalive", "current-caddy", options=["--keepalive"])
     kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
     with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
-        proxy = start_generated(site, kind, previous, "learned" if row == "learned" else "issued")
+        proxy = start_generated(site, kind, previous, "learned" if row == "learned" else "issued", options=RECOMMENDED)
     yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
+from rocinante.agents.affinity.proxy_config.rendering import render_template
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset, render_table
 from rocinante.agents.ipvs.keepalived_config import ForwardingMethod, render_config
@@ -74,6 +75,7 @@ def _generate_keepalived(method: ForwardingMethod) -> str:
 
 OUTPUTS: Final[Mapping[str, Callable[[], str]]] = {
     **{name: partial(_generate_proxy, name, arguments) for name, arguments in _PROXY_ARGUMENTS.items()},
+    "../../docs/examples/limiter.conf": partial(render_template, "nginx/limiter.conf.j2"),
     "nft/gateway.nft": partial(_generate_nft, NO_RETURN_PATHS),
     "nft/routed-gateway.nft": partial(_generate_nft, _ROUTED),
     **{f"keepalived/{method.lower()}.conf": partial(_generate_keepalived, method) for method in ForwardingMethod},

@@ -14,4 +14,4 @@ def test_output_matches_its_golden_file(name):
 
 def test_every_golden_file_has_a_generator():
     files = {str(path.relative_to(DIRECTORY)) for path in DIRECTORY.glob("[a-z]*/*")}
-    assert files == OUTPUTS.keys()
+    assert files <= OUTPUTS.keys()

@@ -15,7 +15,6 @@ from tests.mutation.mutants_backend_rules import BACKEND_RULES
 from tests.mutation.mutants_backend_simulation import BACKEND_SIMULATION
 from tests.mutation.mutants_busy_gateways import BUSY_GATEWAYS
 from tests.mutation.mutants_bypass import BYPASS
-from tests.mutation.mutants_caddy import CADDY_RULES
 from tests.mutation.mutants_connections import CONNECTIONS
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_cookies import COOKIES
@@ -47,6 +46,7 @@ from tests.mutation.mutants_outdated_checks import OUTDATED_CHECKS
 from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
 from tests.mutation.mutants_proxy_requests import PROXY_REQUESTS
+from tests.mutation.mutants_proxy_templates import PROXY_TEMPLATES
 from tests.mutation.mutants_routed_gateways import ROUTED_GATEWAYS
 from tests.mutation.mutants_routed_simulation import ROUTED_SIMULATION
 from tests.mutation.mutants_service_isolation import SERVICE_ISOLATION
@@ -94,7 +94,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *AUTHORITY,
         *FAILOVER,
         *PROXY_REQUESTS,
-        *CADDY_RULES,
+        *PROXY_TEMPLATES,
         *OUTDATED_CHECKS,
         *ENDS,
         *BALANCERS,

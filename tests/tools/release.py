@@ -43,6 +43,9 @@ GATE: Final = {
     ),
     "old-releases": Suite("make old-releases", "upgrades from, and links with, releases before the previous one"),
     "logins": Suite("make logins", "real logins through faults and a deployment"),
+    "proxy-guarantees": Suite(
+        "make proxy-guarantees", "a site's rules and logins in every form and release of the proxies"
+    ),
     "logins-grpcio": Suite("make logins-grpcio", "the same, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
         "make molecule SCENARIO=upgrade", "deployment, upgrades and rollbacks under load; the conntrack agent"

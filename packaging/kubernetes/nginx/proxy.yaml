@@ -34,7 +34,7 @@ spec:
           command:
             - sh
             - -ec
-            - rocinante agent affinity config nginx --part upstreams --fallback --no-guess --routes-dir /routes >/generated/rocinante.conf
+            - rocinante proxy config nginx --routes-dir /routes >/generated/rocinante.conf
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from rocinante.agents.affinity.browsers import parse_attributes
-from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.settings import KEY_HEADER, ServiceConfig
 
 _KNOWN_ATTRIBUTES: Final = frozenset(
     {"path", "domain", "max-age", "expires", "secure", "httponly", "samesite", "partitioned", "priority"}
@@ -29,6 +29,22 @@ def list_cookie_warnings(services: Mapping[str, ServiceConfig]) -> list[str]:
         problems = *_check_same_site(attributes), *_check_values(attributes, service.ttl_s)
         warnings += [f"services.{name}.cookieAttributes: {problem}" for problem in problems]
     return warnings
+
+
+def list_login_warnings(services: Mapping[str, ServiceConfig]) -> list[str]:
+    """Returns a line for each HTTP service that would not keep a browser's login. One with a header is for programs."""
+    return [
+        f"services.{name}: browsers will lose their logins, because "
+        + (
+            f"the agent cannot know which backend has set {service.cookie.decode()}; unless every request has it, "
+            if service.cookie
+            else "they send no session key; "
+        )
+        + "write `cookie: route` and `issued: true` (docs/session-keys.md)"
+        for name, service in services.items()
+        if not (service.protocol.is_layer4 or service.is_issued or service.is_learned)
+        and (service.cookie or service.header == KEY_HEADER)
+    ]
 
 
 def _check_prefix(service: ServiceConfig) -> Iterator[str]:

@@ -3,40 +3,109 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
-from typing import IO, Final
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import IO, Final, NamedTuple
 
 from rocinante.agents.affinity.nginx_dump import Directive, parse_dump
 from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.backends.settings import ServiceConfig
-from rocinante.errors import ConfigError
 
 _TARGET: Final = re.compile(r"(?P<scheme>\w+)://(?P<dollar>\$?)\{?(?P<name>rocinante_\w+)\}?(?P<uri>.*)")
-_HIDE_COOKIE: Final = "add `proxy_hide_header Set-Cookie;`"
 
 _Problems = Iterator[tuple[Directive, str]]
 
 
-def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> None:
-    """Raises a ConfigError with the file, the line and the fix of each problem in the output of `nginx -T`."""
+class SiteFindings(NamedTuple):
+    """Each line has the file, the line and the directive."""
+
+    problems: list[str]
+    """The settings that do not work, each with its fix."""
+    mismatches: list[str]
+    """The places in which the site and the services disagree, which loses users."""
+    warnings: list[str]
+    """The settings whose fix depends on the application."""
+
+
+def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> SiteFindings:
+    """Checks the output of `nginx -T`. Raises ConfigError if it cannot be parsed."""
     directives = parse_dump(dump)
     by_name = {format_public_name(service.name): service for service in services}
-    is_handover = any(
-        item.is_generated and "$rocinante_marker" in item.args[1:2] for item in directives if item.name == "add_header"
-    )
+    generated = [item for item in directives if item.is_generated]
+    is_handover = any(item.name == "add_header" and "$rocinante_marker" in item.args[1:2] for item in generated)
     own = [item for item in directives if not item.is_generated]
     problems = list(_check_everywhere(own))
-    for item in own:
-        if item.name in ("proxy_pass", "grpc_pass") and (target := _TARGET.fullmatch("".join(item.args))):
-            if (service := by_name.get(target["name"])) is None:
-                problems.append((item, f"no service has this target: use one of {', '.join(by_name)}"))
-            elif is_handover:
-                problems += [*_check_uri(item, target), *_check_handover(item)]
-            elif item.name == "proxy_pass":
-                problems += [*_check_uri(item, target), *_check_connection(item, target), *_check_headers(item)]
+    warnings: list[tuple[Directive, str]] = []
+    passes = [item for item in own if item.name in ("proxy_pass", "grpc_pass")]
+    targets = {item: target for item in passes if (target := _TARGET.fullmatch("".join(item.args)))}
+    for item, target in targets.items():
+        if (service := by_name.get(target["name"])) is None:
+            problems.append((item, f"no service has this target: use one of {', '.join(by_name)}"))
+        elif is_handover:
+            problems += [*_check_uri(item, target, is_handover=True), *_check_handover(item)]
+        elif item.name == "proxy_pass":
+            problems += [*_check_uri(item, target), *_check_connection(item, target), *_check_headers(item)]
+            if service.is_issued:
                 problems += _check_cookies(item, service, is_variable=bool(target["dollar"]))
-    if problems:
-        raise ConfigError(list(dict.fromkeys(f"{item.place}: {item.name}: {text}" for item, text in problems)))
+                warnings += _check_caches(item, is_variable=bool(target["dollar"]))
+    upstreams = {"".join(item.args): item for item in own if item.name == "upstream"}
+    bypasses = list(_find_bypasses([item for item in passes if item not in targets], upstreams, services))
+    if is_handover:  # there the site's own upstream still works for static files
+        mismatches = _format(_compare_handover(generated, upstreams, by_name))
+        warnings += bypasses
+    else:
+        mismatches = _format(bypasses)
+    if not targets and not all(service.protocol.is_layer4 for service in services):
+        mismatches.append(f"--nginx: no proxy_pass has a target of Rocinante, such as http://${next(iter(by_name))}")
+    return SiteFindings(_format(problems), mismatches, _format(warnings))
+
+
+def _format(findings: Iterable[tuple[Directive, str]]) -> list[str]:
+    return list(dict.fromkeys(f"{item.place}: {item.name}: {text}" for item, text in findings))
+
+
+def _find_bypasses(
+    passes: Sequence[Directive], upstreams: Mapping[str, Directive], services: Collection[ServiceConfig]
+) -> _Problems:
+    """Finds the locations that reach the backends of a service without its target."""
+    for item in passes:
+        scheme, _, rest = "".join(item.args).partition("://")
+        host, slash, uri = rest.partition("/")
+        servers = upstreams[host].children.get("server", ()) if host in upstreams else ()
+        addresses = {_add_port(server.args[0]) for server in servers if server.args}
+        for service in services:
+            if scheme and not service.protocol.is_layer4 and addresses & _list_addresses(service):
+                target = f"{'' if slash else '$'}{format_public_name(service.name)}{slash}{uri}"
+                plain = "grpc" if item.name == "grpc_pass" else "http"
+                yield item, f"{host} has backends of {service.name}, but ignores its sessions: write {plain}://{target}"
+                break
+
+
+def _compare_handover(
+    generated: Sequence[Directive], upstreams: Mapping[str, Directive], by_name: Mapping[str, ServiceConfig]
+) -> _Problems:
+    for item in generated:
+        if item.name != "map" or (service := by_name.get(item.args[-1].removeprefix("$"))) is None:
+            continue
+        for default in item.children.get("default", ()):
+            if (name := "".join(default.args)) not in upstreams:
+                yield default, f"the site has no upstream {name}: generate the file with its name in --upstream"
+                continue
+            for server in upstreams[name].children.get("server", ()):
+                address = _add_port("".join(server.args[:1]))
+                is_ip = re.fullmatch(r"[\d.]+:\d+|\[.*", address)
+                if is_ip and "down" not in server.args and address not in _list_addresses(service):
+                    yield (
+                        server,
+                        f"its users get no cookie: add {address} to {service.name}, and generate the file again",
+                    )
+
+
+def _list_addresses(service: ServiceConfig) -> set[str]:
+    return {str(item.address) for item in service.backends}
+
+
+def _add_port(address: str) -> str:
+    return address if re.search(r":\d+$", address) else f"{address}:80"
 
 
 def _check_everywhere(directives: Sequence[Directive]) -> _Problems:
@@ -52,9 +121,16 @@ def _check_everywhere(directives: Sequence[Directive]) -> _Problems:
             yield item, "it would also run in the router: move it to the server block"
 
 
-def _check_uri(item: Directive, target: re.Match[str]) -> _Problems:
-    if target["dollar"] and target["uri"] and "$" not in target["uri"]:
-        yield item, "after a variable, this URI replaces that of every request: omit the $, or use `rewrite`"
+def _check_uri(item: Directive, target: re.Match[str], *, is_handover: bool = False) -> _Problems:
+    if not (target["dollar"] and target["uri"]) or "$" in target["uri"]:
+        return
+    fix = "omit the $"
+    if is_handover:  # its file has no target without the $
+        location = item.parent.args if item.parent else ()
+        rest = "" if "=" in location else "$1"
+        pattern = f"(?s)^{re.escape(''.join(location[-1:]))}(.*)"
+        fix = f'remove the URI, and end the location with `rewrite "{pattern}" "{target["uri"]}{rest}" break;`'
+    yield item, f"after a variable, this URI replaces that of every request: {fix}"
 
 
 def _check_handover(item: Directive) -> _Problems:
@@ -81,7 +157,11 @@ def _check_connection(item: Directive, target: re.Match[str]) -> _Problems:
 def _check_headers(item: Directive) -> _Problems:
     headers = item.find_effective("proxy_set_header")
     if not (hosts := _select(headers, "host")):
-        yield item, "the backend gets an upstream's name as its Host: add `proxy_set_header Host $http_host;`"
+        # A block with a header of its own would inherit none of the others.
+        yield (
+            headers[0] if headers else item,
+            "the backend gets an upstream's name as its Host: add `proxy_set_header Host $http_host;` here",
+        )
     for header in hosts[1:]:
         yield header, f"the router rejects a repeated Host: remove this one, or that in {hosts[0].place}"
     for header in headers:
@@ -90,20 +170,11 @@ def _check_headers(item: Directive) -> _Problems:
 
 
 def _check_cookies(item: Directive, service: ServiceConfig, *, is_variable: bool) -> _Problems:
-    if not service.is_issued:
+    if is_variable and not _find_cookie_removals(item):  # without the $, such a location would replace the cookie
+        for cache in _find_enabled(item, "proxy_cache") + _find_enabled(item, "expires"):
+            yield item, f"leases do not work with the {cache.name} in {cache.place}: omit the $"
+    if _hides_cookies(item):
         return
-    for cache in _find_enabled(item, "proxy_cache") + _find_enabled(item, "expires") if is_variable else ():
-        yield item, f"leases do not work with the {cache.name} in {cache.place}: omit the $"
-    if _select(item.find_effective("proxy_hide_header"), "set-cookie"):
-        return
-    for ignored in item.find_effective("proxy_ignore_headers") if _find_enabled(item, "proxy_cache") else ():
-        if "set-cookie" in map(str.lower, ignored.args):
-            yield ignored, f"the cache can give one route cookie to many users: {_HIDE_COOKIE}"
-    for expires in _find_enabled(item, "expires"):
-        yield expires, f"a shared cache in front of nginx can store the route cookie: {_HIDE_COOKIE}"
-    for header in _select(item.find_effective("proxy_set_header"), "cookie"):
-        if not (is_variable or any(header.args[1:])):
-            yield header, f"the response can replace the user's route cookie: {_HIDE_COOKIE}"
     flags = item.find_effective("proxy_cookie_flags")
     exemption = f"~^{re.escape(service.cookie.decode())}"
     for rule in flags:
@@ -114,6 +185,26 @@ def _check_cookies(item: Directive, service: ServiceConfig, *, is_variable: bool
                 rule,
                 f"links from other sites lose the route cookie: add `proxy_cookie_flags {exemption} httponly;` above",
             )
+
+
+def _check_caches(item: Directive, *, is_variable: bool) -> _Problems:
+    """Hiding Set-Cookie would solve these, but prevents every login unless the location has only static files."""
+    if _hides_cookies(item):
+        return
+    manual = "(docs/nginx.md#caches-and-static-files)"
+    for ignored in item.find_effective("proxy_ignore_headers") if _find_enabled(item, "proxy_cache") else ():
+        if "set-cookie" in map(str.lower, ignored.args):
+            yield ignored, f"the cache can give one route cookie to many users {manual}"
+    for header in () if is_variable else _find_cookie_removals(item):
+        yield header, f"the response replaces the user's route cookie {manual}"
+
+
+def _hides_cookies(item: Directive) -> bool:
+    return bool(_select(item.find_effective("proxy_hide_header"), "set-cookie"))
+
+
+def _find_cookie_removals(item: Directive) -> list[Directive]:
+    return [header for header in _select(item.find_effective("proxy_set_header"), "cookie") if not any(header.args[1:])]
 
 
 def _find_enabled(item: Directive, name: str) -> list[Directive]:

@@ -75,7 +75,8 @@ def _match_files(files: Mapping[str, object], patterns: Sequence[str]) -> Iterat
 
 
 def _parse_file(name: str, text: str) -> Any:
-    if text.startswith(_GENERATED):  # its Lua is beyond the parser, and its top level has no indentation
+    if text.startswith(_GENERATED) and "--handover" not in text.partition("\n")[0]:
+        # Its Lua is beyond the parser, and its top level has no indentation.
         text = "\n".join(line if re.match(r"(add_header|map \"\") .*[;}]$", line) else "" for line in text.splitlines())
     with tempfile.TemporaryDirectory() as directory:
         (path := Path(directory, "file")).write_text(text, encoding="utf-8")

@@ -172,4 +172,4 @@ class MissingServices:
 
 
 def _format_remedy(proxy: Proxy) -> str:
-    return f"run `rocinante agent affinity config {proxy}` again and reload {proxy}"
+    return f"run `rocinante proxy config {proxy}` again and reload {proxy}"

@@ -11,7 +11,7 @@ import typer
 from rocinante.agents.affinity import constants
 from rocinante.agents.services.constants import CLUSTER_WAIT_S, STARTUP_WAIT_S
 from rocinante.agents.state_directory import claim_state_directory
-from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config
+from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config, print_valid
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -22,9 +22,9 @@ from rocinante.cli.agent.control import (
     default_control_socket,
     require_state_directory,
 )
-from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
+from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, subcommand
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import print_error
+from rocinante.errors import ConfigError
 from rocinante.gc_tuning import permanent_allocations
 
 if TYPE_CHECKING:
@@ -160,7 +160,8 @@ _CHECK_HELP: Final = """\
 Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
 2. Warnings about cookie settings that lose sessions do not change the status.
 
-With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix."""
+With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix.
+`rocinante proxy check` also fails if the site and the services disagree."""
 SERVICES_HELP: Final = """\
 `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
 starts with a letter. The settings are:
@@ -238,22 +239,21 @@ def check_services(
     from rocinante.agents.services.config import load_services
 
     services = load_services(file)
+    warnings = list_cookie_warnings(services)
     if nginx is not None:
         from rocinante.agents.affinity.nginx_check import check_site
 
-        check_site(nginx, services.values())
-    warnings = list_cookie_warnings(services)
-    if not get_settings(ctx).is_json_or_yaml:
-        for warning in warnings:
-            print_error(f"warning: {warning}")
-    document = {"valid": True, "services": list(services), "warnings": warnings}
-    print_result(ctx, document, f"valid; services: {', '.join(services)}")
+        findings = check_site(nginx, services.values())
+        if findings.problems:
+            raise ConfigError(findings.problems)
+        warnings += findings.mismatches + findings.warnings
+    print_valid(ctx, list(services), warnings)
 
 
 subcommand(
     app,
     "config",
-    "rocinante agent affinity config nginx --part upstreams > /etc/nginx/conf.d/rocinante.conf",
+    "rocinante agent affinity config nginx --part upstreams --fallback --no-guess > /etc/nginx/conf.d/rocinante.conf",
     "rocinante agent affinity config nginx --part stream > /etc/nginx/rocinante-stream.conf",
     "rocinante agent affinity config nginx --part script > /etc/nginx/rocinante-stream.js",
     "rocinante agent affinity config caddy --fallback --no-guess > /etc/caddy/rocinante.caddy",

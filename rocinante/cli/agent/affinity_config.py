@@ -12,7 +12,7 @@ import typer
 from rocinante.agents.affinity import constants
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.control import report_agent_error
-from rocinante.cli.common import print_result
+from rocinante.cli.common import get_settings, print_result
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
 from rocinante.errors import InvalidArgument
@@ -44,9 +44,9 @@ class NginxPart(StrEnum):
     SCRIPT = "script"
 
 
-_ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
-_AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
-_TimeoutOption = Annotated[
+ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
+AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
+TimeoutOption = Annotated[
     int | None,
     option(
         "--agent-timeout SECONDS",
@@ -73,13 +73,13 @@ _RoutesOption = Annotated[
         f"(default {constants.DEFAULT_ROUTES_DIRECTORY}).",
     ),
 ]
-_HandoverOption = Annotated[
+HandoverOption = Annotated[
     bool,
     option(
         "--handover", "nginx and Caddy: print the file with which a site moves to or from the agent without a logout."
     ),
 ]
-_UpstreamOption = Annotated[
+UpstreamOption = Annotated[
     list[str] | None,
     option("--upstream [SERVICE=]NAME", "nginx: the site's own upstream, for --handover. Give one for each service."),
 ]
@@ -92,7 +92,7 @@ _PartOption = Annotated[
         "service uses HTTP.",
     ),
 ]
-_RelayOption = Annotated[
+RelayOption = Annotated[
     str,
     option(
         "--relay IP:PORT|PATH",
@@ -101,20 +101,20 @@ _RelayOption = Annotated[
         f"otherwise {constants.DEFAULT_RELAY_ADDRESS}).",
     ),
 ]
-_KeepaliveOption = Annotated[
+KeepaliveOption = Annotated[
     bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
 ]
-_NoLeasesOption = Annotated[
+NoLeasesOption = Annotated[
     bool, option("--no-leases", "nginx and Envoy: call the agent for every request. nginx then needs no secure_link.")
 ]
-_NoQueueOption = Annotated[
+NoQueueOption = Annotated[
     bool,
     option(
         "--no-queue",
         "nginx: let a UDP service reach backends on any port. Datagrams that arrive during the lookup are then lost.",
     ),
 ]
-_BindOption = Annotated[
+BindOption = Annotated[
     str, option("--bind IP:PORT", f"Envoy: the address for HTTP clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
 ]
 
@@ -123,22 +123,25 @@ def print_proxy_config(
     ctx: typer.Context,
     proxy: Annotated[ProxyKind, argument("PROXY", "nginx, caddy or envoy.", case_sensitive=False)],
     services: ServicesOption = DEFAULT_SERVICES_FILE,
-    service: _ServiceOption = "",
-    agent: _AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
-    agent_timeout: _TimeoutOption = None,
+    service: ServiceOption = "",
+    agent: AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
+    agent_timeout: TimeoutOption = None,
     fallback: _FallbackOption = False,
     part: _PartOption = None,
-    relay: _RelayOption = "",
-    bind: _BindOption = "",
-    keepalive: _KeepaliveOption = False,
-    no_leases: _NoLeasesOption = False,
-    no_queue: _NoQueueOption = False,
+    relay: RelayOption = "",
+    bind: BindOption = "",
+    keepalive: KeepaliveOption = False,
+    no_leases: NoLeasesOption = False,
+    no_queue: NoQueueOption = False,
     no_guess: _NoGuessOption = False,
     routes_dir: _RoutesOption = None,
-    handover: _HandoverOption = False,
-    upstream: _UpstreamOption = None,
+    handover: HandoverOption = False,
+    upstream: UpstreamOption = None,
 ) -> None:
-    """Print the configuration with which a proxy uses the agent.
+    """Print any form of the configuration with which a proxy uses the agent.
+
+    Prefer `rocinante proxy config`, which equals this command with `--fallback --no-guess`, and for nginx with `--part
+    upstreams`.
 
     For nginx and Caddy, the output is a part that your site includes, and its first lines show how. For nginx, use
     `--part upstreams`. For Envoy, the output is a complete configuration.
@@ -162,7 +165,7 @@ def print_proxy_config(
         ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx and caddy"),
         ("--handover", handover, not (part or fallback), "without --part and --fallback"),
     )
-    selected = _select_named(services, service, proxy)
+    selected = select_named(services, service, proxy)
     if is_nginx and part is None and not handover:
         part = NginxPart.STREAM if all(config.protocol.is_layer4 for config in selected) else NginxPart.HTTP
     _check_options(("--no-queue", no_queue, part is NginxPart.STREAM, "to nginx with --part stream"))
@@ -188,6 +191,14 @@ def print_proxy_config(
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
 
 
+def print_valid(ctx: typer.Context, services: list[str], warnings: list[str]) -> None:
+    if not get_settings(ctx).is_json_or_yaml:
+        for warning in warnings:
+            print_error(f"warning: {warning}")
+    document = {"valid": True, "services": services, "warnings": warnings}
+    print_result(ctx, document, f"valid; services: {', '.join(services)}")
+
+
 def _check_options(*rules: tuple[str, object, bool, str]) -> None:
     """Each rule has an option's name and value, whether it applies, and when it does."""
     for name, value, applies, condition in rules:
@@ -195,7 +206,7 @@ def _check_options(*rules: tuple[str, object, bool, str]) -> None:
             raise InvalidArgument(name, f"applies only {condition}")
 
 
-def _select_named(file: Path, service: str, proxy: ProxyKind) -> list[ServiceConfig]:
+def select_named(file: Path, service: str, proxy: ProxyKind) -> list[ServiceConfig]:
     from rocinante.agents.services.config import load_services
 
     configs = load_services(file)

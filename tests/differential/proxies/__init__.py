@@ -5,7 +5,9 @@ the backends must see the same in both cases, apart from what `differences.py` l
 site's feature had its effect, so that two equally broken sites cannot pass.
 
 The sites are written for the generated configuration. The *native* proxy defines the same upstreams or snippets with
-its own stickiness (`deployments.py`)."""
+its own stickiness (`deployments.py`).
+
+`test_guarantees.py` takes the other direction: one site per proxy (`rules.py`), in each form (`forms.py`)."""
 
 import pytest
 

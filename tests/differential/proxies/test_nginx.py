@@ -17,10 +17,10 @@ from tests.integration.agents.affinity.generated import PASSWORD, needs_proxies
 from tests.support.polling import wait_until
 
 VARIANTS = [
-    Variant("current-nginx", "web", Visit.LEASE),
+    pytest.param(Variant("current-nginx", "web", Visit.LEASE), marks=pytest.mark.extended),
     Variant("nginx", "web", Visit.LEASE),
     Variant("current-nginx", "web", Visit.FIRST),
-    Variant("current-nginx", "web", Visit.SESSION),
+    pytest.param(Variant("current-nginx", "web", Visit.SESSION), marks=pytest.mark.extended),
     Variant("nginx", "web", Visit.SESSION),
     Variant("nginx", "learned", Visit.FIRST),
     Variant("nginx", "learned", Visit.SESSION),

@@ -26,7 +26,9 @@ static_resources:
             virtual_hosts:
             - name: site
               domains: ["*"]
+              # Settings for all routes, such as response_headers_to_add and typed_per_filter_config, belong here.
               routes:
+              # Routes that refuse or redirect requests belong here.
               - match: {prefix: /}
                 route: {cluster: attempts, timeout: 0s, retry_policy: {retry_on: connect-failure, num_retries: 1}}
           http_filters:

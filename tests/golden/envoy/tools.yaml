@@ -26,7 +26,9 @@ static_resources:
             virtual_hosts:
             - name: site
               domains: ["*"]
+              # Settings for all routes, such as response_headers_to_add and typed_per_filter_config, belong here.
               routes:
+              # Routes that refuse or redirect requests belong here.
               - match: {prefix: /, headers: [{name: x-affinity-backend, present_match: false}]}
                 route: {cluster: fallback, timeout: 0s, hash_policy: [{connection_properties: {source_ip: true}}]}
               - match: {prefix: /}

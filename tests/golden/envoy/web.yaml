@@ -26,7 +26,9 @@ static_resources:
             virtual_hosts:
             - name: site
               domains: ["*"]
+              # Settings for all routes, such as response_headers_to_add and typed_per_filter_config, belong here.
               routes:
+              # Routes that refuse or redirect requests belong here.
               - &fallback
                 match: {prefix: /, headers: [{name: x-affinity-backend, present_match: false}]}
                 response_headers_to_add: [{header: {key: x-affinity-guess, value: "%UPSTREAM_REMOTE_ADDRESS%"}}]
@@ -60,7 +62,9 @@ static_resources:
                     headers[":method"], headers[":authority"] = "GET", "agent"
                     headers[":path"] = "/" .. operation .. "/web" .. (query or "")
                     headers["x-affinity-config"] = "7f3f5a20ef69"
-                    headers["x-envoy-retry-on"], headers["x-envoy-max-retries"] = "reset", "3"
+                    if is_retry then    -- a first attempt can use the fallback, without the delay of a retry
+                      headers["x-envoy-retry-on"], headers["x-envoy-max-retries"] = "reset", "3"
+                    end
                     return handle:httpCall("agent", headers, nil, wait_ms or 15000)
                   end
 
@@ -127,26 +131,39 @@ static_resources:
                     return text:match("@(.+)@(.+)")
                   end
 
+                  -- A directory that knows no backend of this file is outdated.
+                  local function has_directory()
+                    for tag in pairs(listed) do
+                      if read_route(tag) then return true end
+                    end
+                    return next(listed) == nil
+                  end
+
                   -- Without a backend, the request takes the fallback route.
                   local function fall_back(handle)
                     local headers = handle:headers()
                     local name, tag = find_tag(headers)
-                    local backend, marker = read_route(is_retry and "not-" .. headers:get("x-affinity-backend") or tag)
-                    if not (backend or is_retry) then
-                      backend, marker = read_route(string.format("new-%x", math.random(0, 15)))
-                      backend = backend or listed[tag]
+                    local read = has_directory() and read_route or function() end
+                    local backend, marker = read(tag)
+                    backend = backend or listed[tag]
+                    local is_unknown = not backend and tag ~= "none"    -- the cookie may be valid at another host
+                    if is_retry then
+                      backend, marker = read("not-" .. headers:get("x-affinity-backend"))
+                    elseif not backend then
+                      local digit = is_unknown and (tag .. "0"):match("[0-9a-f]") or string.format("%x", math.random(0, 15))
+                      backend, marker = read("new-" .. digit)
                     end
                     if backend then headers:replace("x-affinity-backend", backend) else headers:remove("x-affinity-backend") end
                     headers:replace("x-affinity-fallback", "1")
                     local attributes = headers:get("x-forwarded-proto") == "https" and "Path=/; HttpOnly; SameSite=None; Secure" or "Path=/; HttpOnly"
                     handle:streamInfo():dynamicMetadata():set("affinity", "request",
-                      {name = name, tag = tag, marker = marker, attributes = attributes})
+                      {name = name, tag = tag, marker = marker, attributes = attributes, is_unknown = is_unknown})
                   end
 
                   local function mark(headers, request)
                     local marker = request.marker or markers[headers:get("x-affinity-guess") or ""]
                     headers:remove("x-affinity-guess")
-                    if marker and marker:sub(29, 48) ~= request.tag then
+                    if marker and not request.is_unknown and marker:sub(29, 48) ~= request.tag then
                       set_cookie(headers, request.name .. "=" .. marker .. "; " .. request.attributes)
                     end
                   end

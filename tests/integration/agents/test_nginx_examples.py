@@ -74,6 +74,8 @@ class Lab:
             http += generate(*options, "--service=web")
         else:
             http += generate(*options, "--part=upstreams")
+        if "proxy_set_header" in http and file == LIMITED_SITE:  # the manual's line belongs next to the others
+            text = re.sub("proxy_set_header X-Real-IP.*", "", text)
         if "grpc_pass" in text:
             text = text.replace("rocinante_web", "rocinante_rpc")
             location = location.replace("proxy_", "grpc_")

@@ -28,9 +28,9 @@ needs_proxies = requires("nginx", "caddy", f"{NGINX_MODULES}/ngx_http_lua_module
 PASSWORD = {"Authorization": "Basic " + base64.b64encode(b"staff:secret").decode()}
 
 
-def generate(services: Path, *arguments: str) -> str:
+def generate(services: Path, *arguments: str, command: str = "agent affinity config") -> str:
     with redirect_stdout(TextIOWrapper(BytesIO(), write_through=True)) as output:
-        assert run(["agent", "affinity", "config", f"--services={services}", *arguments]) == 0
+        assert run([*command.split(), f"--services={services}", *arguments]) == 0
     return output.buffer.getvalue().decode()
 
 
@@ -74,7 +74,7 @@ def start_generated(
         text = generate(services, *arguments, f"--service={service}", f"--bind=127.0.0.1:{port}")
         text = re.sub("# The site's transport_socket.*", _format_envoy_tls(tls) if tls else "", text)
         return site.start_envoy(directory, port, _insert_access(text, access))
-    text = _insert_access(load_recipe(recipe or ("site.conf" if name == "nginx" else "caddy/Caddyfile")), access)
+    text = _insert_access(load_recipe(recipe or ("site.conf" if name == "nginx" else "Caddyfile.route")), access)
     target = format_public_name(service) if name == "nginx" and not is_named else f"rocinante_{service}"
     text = text.replace("rocinante_web", target).replace(f"/etc/{name}", str(directory))
     if name == "caddy":

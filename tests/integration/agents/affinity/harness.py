@@ -30,14 +30,15 @@ from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-PAGES = "sessions session-keys nginx caddy envoy services affinity-agent tcp-udp-proxies backends haproxy"
+PAGES = """sessions session-keys nginx caddy envoy services affinity-agent tcp-udp-proxies backends haproxy
+reference/proxy-forms"""
 MANUALS = [ROOT / "docs" / f"{name}.md" for name in PAGES.split()]
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
 RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
-"""The configurations in the manual of 0.6.0, and the `try_files` site and `stream` recipe of 0.7.0. `reuseport` was
-added to the latter."""
+"""The configurations in the manual of 0.6.0, Caddy's sites of 0.9.0, and the `try_files` site and `stream`
+recipe of 0.7.0. `reuseport` was added to the latter."""
 INHERIT_SOCKET = """
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as manager:

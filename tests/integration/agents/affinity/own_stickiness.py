@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 from tests.integration.agents.affinity.generated import find_current, generate
 from tests.integration.agents.affinity.harness import load_recipe
@@ -21,8 +22,9 @@ def start_own(site, kind, method, backends, handover=None):
         text = text.replace("www.example.com", f"http://:{port}").replace("lb_policy cookie", f"lb_policy {method}")
         if handover:
             (directory / "rocinante.caddy").write_text(generate(handover, "caddy", "--handover"))
-        lines = (line for line in text.splitlines() if handover or "import" not in line)
-        return site.start_caddy(directory, port, "\n".join(lines).replace("/etc/caddy", str(directory)))
+        else:
+            text = remove_caddy_handover(text)
+        return site.start_caddy(directory, port, text.replace("/etc/caddy", str(directory)))
     text = f"upstream app {{ {method}; {''.join(f'server {item.address}; ' for item in backends)}}}\n"
     text += "set_real_ip_from 127.0.0.1;\n" + load_recipe("site.conf").replace("listen 80", f"listen 127.0.0.1:{port}")
     if handover:
@@ -32,6 +34,11 @@ def start_own(site, kind, method, backends, handover=None):
     return site.start_nginx(
         directory, port, http=text, program=find_current("nginx") if "sticky" in method else "nginx"
     )
+
+
+def remove_caddy_handover(text):
+    """Returns the manual's site for a handover as it is without Rocinante."""
+    return re.sub(r"(?m)reverse_proxy /\{_\} \{[^}]*\}|import .*rocinante.*$", "", text)
 
 
 def _format_envoy(port, backends):

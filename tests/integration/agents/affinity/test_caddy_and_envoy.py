@@ -69,6 +69,17 @@ def test_caddy_retries_with_the_routes_and_settings_of_the_site(site, client, ki
 
 
 @each_caddy
+def test_caddy_applies_a_deferred_header_to_a_retry_of_the_generated_proxy(site, client, kind):
+    first, spare = site.start_apps(2)
+    backends = [first.address, {"address": spare.address, "draining": True}]
+    services = web_service([], backends=backends, check={"interval": "1h", "timeout": "30s"}, issued=True)
+    port = start_generated(site, kind, site.start_agent(client.endpoints, services)).port
+    first.stop()
+    headers = send(port).headers
+    assert (headers["X-Served-By"], headers["Server"]) == (spare.address, None)
+
+
+@each_caddy
 def test_caddy_passes_small_bodies_and_repeats_no_received_request(site, client, kind):
     app, login = site.start_apps(2)
     agent = site.start_agent(client.endpoints, web_service([app], issued=True))

@@ -125,7 +125,7 @@ def test_refused_request_is_retried_and_received_request_is_not(site, client, ki
     assert newcomer.open(port).status in (502, 503)
 
 
-@each_proxy
+@pytest.mark.parametrize(("kind", "session"), [*((kind, "learned") for kind in PROXIES), ("named-nginx", "issued")])
 def test_site_stays_closed_and_guesses_only_on_request(site, client, tmp_path, kind, session):
     app, private = site.start_apps(2)
     services = web_service([app], **SESSION_KINDS[session]) | {"admin": {"backends": [private.address]}}

@@ -132,7 +132,7 @@ def test_stale_files_are_reported_until_they_are_replaced(site, client):
     agent.reload(web_service(apps))
     for kind, proxy in proxies.items():
         assert send(proxy.port, "/", {"Cookie": "sid=ann"}).status == 200
-        problem = f"run `rocinante agent affinity config {kind}` again and reload {kind}"
+        problem = f"run `rocinante proxy config {kind}` again and reload {kind}"
         wait_until(lambda problem=problem: problem in send(agent.port, "/ready").text, agent.process.log.read_text)
     assert agent.status()["stale"] == ["web"]
     assert "rocinante_affinity_stale_services 1.0" in send(agent.port, "/metrics").text

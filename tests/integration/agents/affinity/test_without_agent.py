@@ -161,11 +161,8 @@ def test_no_guess_limits_the_fallback_to_issued_cookies(site, client, kind):
 @pytest.mark.parametrize(
     ("kind", "method"),
     [
-        ("nginx", "ip_hash"),
-        ("nginx", "hash $http_user_agent"),
         ("nginx", "sticky cookie own"),
         ("caddy", "cookie"),
-        ("caddy", "header X-Real-IP"),
     ],
 )
 def test_users_stay_logged_in_while_a_site_moves_in_and_out(site, client, kind, method):

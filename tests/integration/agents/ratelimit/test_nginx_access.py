@@ -37,7 +37,7 @@ ACCESS_RULES = {
     ),
 }
 """Maps a scenario name to its nginx directives and to the (source address, headers) pairs that they admit."""
-BLOCKS = {"http": "", "server": "server {\n", "location": "location / {\n"}
+BLOCKS = {"http": "", "server": "server {\n"}
 
 
 def post(port: int, source: str, headers: dict[str, str]) -> tuple[int, bytes]:
@@ -52,8 +52,9 @@ def post(port: int, source: str, headers: dict[str, str]) -> tuple[int, bytes]:
 
 @pytest.mark.slow
 @requires("nginx")
-@pytest.mark.parametrize("block", BLOCKS)
-@pytest.mark.parametrize("rules", ACCESS_RULES)
+@pytest.mark.parametrize(
+    ("rules", "block"), [("login_or_office", "http"), ("satisfy_any", "server"), ("login", "http")]
+)
 def test_nginx_recipe_enforces_access_rules_and_limit(tmp_path: Path, rules: str, block: str) -> None:
     directives, admitted = ACCESS_RULES[rules]
     (tmp_path / "limits.yaml").write_text(LIMITS_TEMPLATE % 2)

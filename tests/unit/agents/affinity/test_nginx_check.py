@@ -1,4 +1,4 @@
-"""Tests `agent affinity check --nginx`."""
+"""Tests `proxy check --nginx`."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ import pytest
 
 from rocinante.agents.affinity.nginx_check import check_site
 from rocinante.agents.affinity.proxy_config.nginx_router import render_handover
-from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.records import parse_backend_address
+from rocinante.backends.settings import BackendConfig, ServiceConfig
 from rocinante.errors import ConfigError
 
-WEB = ServiceConfig("web", (), cookie=b"route", is_issued=True)
+WEB = ServiceConfig("web", (BackendConfig(parse_backend_address("10.0.0.5:80")),), cookie=b"route", is_issued=True)
 VARIABLE, PLAIN = "proxy_pass http://$rocinante_web;", "proxy_pass http://rocinante_web;"
 FORCED = "proxy_cache one; proxy_ignore_headers Expires Set-Cookie;"
 HOST = "proxy_set_header Host $host;"
 STRICT = "proxy_cookie_flags ~ samesite=strict;"
 
 
-def check(location, http="", generated="", newline="\n"):
+def find_all(location, http="", generated="", newline="\n"):
     files = {
         "nginx.conf": f"http {{ include conf.d/*.conf;\n{http}\n}}",
         "conf.d/rocinante.conf": generated,
@@ -26,11 +27,14 @@ def check(location, http="", generated="", newline="\n"):
         "params": HOST,
     }
     dump = "".join(f"# configuration file /etc/nginx/{name}:\n{text}\n\n" for name, text in files.items())
+    return check_site(BytesIO(dump.replace("\n", newline).encode("latin-1")), [WEB])
+
+
+def check(*arguments, **options):
     try:
-        check_site(BytesIO(dump.replace("\n", newline).encode("latin-1")), [WEB])
+        return find_all(*arguments, **options).problems
     except ConfigError as error:
         return list(error.problems)
-    return []
 
 
 @pytest.mark.parametrize(
@@ -41,9 +45,6 @@ def check(location, http="", generated="", newline="\n"):
         ("proxy_pass http://$rocinante_web/app/;", "omit the $"),
         ("proxy_pass https://$rocinante_web;", "write http://"),
         (f"proxy_cache one; {VARIABLE}", "omit the $"),
-        (FORCED + PLAIN, "proxy_hide_header"),
-        (f"expires 1d; {PLAIN}", "proxy_hide_header"),
-        (f'{HOST} proxy_set_header Cookie ""; {PLAIN}', "proxy_hide_header"),
         (STRICT + VARIABLE, "proxy_cookie_flags ~^route httponly;"),
         (f"proxy_set_header X-A 1; {VARIABLE}", "proxy_set_header Host"),
         (f"include params; {HOST} {VARIABLE}", "/etc/nginx/params:1"),
@@ -77,6 +78,8 @@ def test_problem_in_the_http_block_is_reported_there(http):
     "location",
     [
         VARIABLE,
+        f"expires 1d; {PLAIN}",
+        f'expires 1d; {HOST} proxy_set_header Cookie ""; {VARIABLE}',
         f"{FORCED} proxy_hide_header set-cookie; {PLAIN}",
         f"proxy_cookie_flags ~^route httponly; {STRICT} {VARIABLE}",
         f"{FORCED} {STRICT} proxy_pass http://other;",
@@ -91,6 +94,29 @@ def test_own_header_must_not_hide_that_of_the_handover():
     generated = render_handover([WEB], {"web": "app"})
     assert check(VARIABLE, generated=generated) == []
     assert "$rocinante_marker" in check(f"add_header A 1; {VARIABLE}", generated=generated)[0]
+
+
+@pytest.mark.parametrize("location", [FORCED + PLAIN, f'{HOST} proxy_set_header Cookie ""; {PLAIN}'])
+def test_setting_without_a_general_fix_is_a_warning(location):
+    findings = find_all(location)
+    assert not findings.problems
+    assert "caches-and-static-files" in findings.warnings[0]
+    assert not find_all(f"proxy_hide_header Set-Cookie; {location}").warnings
+
+
+@pytest.mark.parametrize(
+    ("location", "servers", "upstream", "cause"),
+    [
+        (f"{VARIABLE} location /a {{ proxy_pass http://app; }}", "server 10.0.0.5;", "", "write http://$rocinante_web"),
+        ("proxy_pass http://other;", "", "", "no proxy_pass has a target"),
+        (VARIABLE, "server 10.0.0.5;", "ap", "has no upstream ap"),
+        (VARIABLE, "server 10.0.0.5; server 10.0.0.6:81; server 10.0.0.7 down;", "app", "add 10.0.0.6:81 to web"),
+    ],
+)
+def test_site_that_disagrees_with_the_services_is_reported(location, servers, upstream, cause):
+    generated = render_handover([WEB], {"web": upstream}) if upstream else ""
+    (mismatch,) = find_all(location, f"upstream app {{ {servers} }}", generated).mismatches
+    assert cause in mismatch
 
 
 def test_other_input_is_rejected():

@@ -105,7 +105,7 @@ def test_mismatch_is_reported_until_current_files_replace_the_stale_ones(caplog)
     assert not files.problem
     for now_s in (1, 2):
         files.record_request(generated_for(ISSUED), now_s)
-    assert "`rocinante agent affinity config nginx` again and reload nginx" in files.problem
+    assert "`rocinante proxy config nginx` again and reload nginx" in files.problem
     assert caplog.messages == [files.problem]
     files.advance(100)
     assert files.problem

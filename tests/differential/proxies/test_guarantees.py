@@ -1,0 +1,313 @@
+"""One table of guarantees for every form that the manual shows. The same site without Rocinante passes it too."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+
+import pytest
+
+from rocinante.cli.main import run
+from tests.differential.proxies import rules
+from tests.differential.proxies.advice import check_advice
+from tests.differential.proxies.backend import Reply
+from tests.differential.proxies.client import ClientRequest
+from tests.differential.proxies.forms import LIMITED, Form, FormLab, Mode, User
+from tests.differential.proxies.scenarios import crash
+from tests.integration.agents.affinity.generated import find_current, needs_proxies
+from tests.integration.agents.affinity.harness import Site
+from tests.support.cluster import Cluster
+from tests.support.polling import TIMEOUT_S, wait_until
+
+pytestmark = [pytest.mark.slow, needs_proxies]
+
+COMMON = (Mode.CONTROL, Mode.AGENT, Mode.FALLBACK)
+FORMS = [
+    *(
+        Form(name, mode)
+        for name in ("nginx", "current-nginx")
+        for mode in (*COMMON, Mode.LEASE, Mode.HANDOVER, *LIMITED)
+    ),
+    *(Form(name, mode) for name in ("caddy", "current-caddy") for mode in (*COMMON, Mode.HANDOVER)),
+    *(Form(name, mode, "Caddyfile.route") for name in ("caddy", "current-caddy") for mode in COMMON[1:]),
+    *(Form("envoy", mode) for mode in (*COMMON, Mode.LEASE, Mode.LIMITED_AGENT)),
+]
+CURRENT_IN_CI = [Form("current-caddy", Mode.FALLBACK)]
+"""The other forms with current releases run in `make proxy-guarantees`."""
+PROXIES = ("nginx", "caddy", "envoy")
+USERS_MAX = 200
+"""A backend that gets a quarter of the users is missed once in 10**24 runs."""
+
+
+def each_form(*modes, where=lambda form: True, also=()):
+    forms = [form for form in FORMS if (not modes or form.mode in modes) and where(form)] + list(also)
+    marks = {
+        form: [pytest.mark.extended] * (form.program != form.proxy and form not in CURRENT_IN_CI) for form in forms
+    }
+    return pytest.mark.parametrize("form", [pytest.param(form, marks=marks[form]) for form in forms], ids=str)
+
+
+@pytest.fixture(scope="module")
+def shared_lab(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster, Site(tmp_path_factory.mktemp("site")) as site:
+        cluster.start()
+        lab = FormLab(site, cluster.endpoints())
+        yield lab
+
+
+@pytest.fixture
+def lab(shared_lab):
+    shared_lab.application.replies.clear()
+    return shared_lab
+
+
+def list_users(lab, form):
+    """Yields a user without cookies, and one who is logged in. Each is new, so that a lease is recent."""
+    yield User(lab)
+    (user := User(lab)).log_in(form)
+    yield user
+
+
+def log_in_everywhere(lab, form):
+    """Returns a user of each backend, by its address."""
+    users = {}
+    for _ in range(USERS_MAX):
+        user = User(lab)
+        users[user.send(form, "/login").request.backend] = user
+        if users.keys() == {backend.address for backend in lab.backends}:
+            return users
+    raise AssertionError(f"new users reach only {list(users)}")
+
+
+# --- the site's rules
+
+
+@each_form(
+    also=[Form("caddy", Mode.AGENT, "Caddyfile.short"), Form("caddy", Mode.HANDOVER, "Caddyfile.short-handover")]
+)
+def test_refused_request_stays_refused(lab, form):
+    User(lab).send(form, "/preaccess")  # uses up nginx's limit of one request per minute
+    for user in list_users(lab, form):
+        cookies = dict(user.cookies)
+        for request, status in rules.REFUSALS[form.proxy]:
+            user.cookies = dict(cookies)
+            exchange = user.send(form, request)
+            if request.target == "/preaccess" and exchange.status == 200:  # that minute has passed
+                exchange = user.send(form, request)
+            # Caddy 2.6 reports a large body as 502. So does the fallback for an `error` rule, as the manual says.
+            is_502 = form.proxy == "caddy" and (
+                status == 413 or (request.target == "/error" and form.mode in (Mode.AGENT, Mode.FALLBACK))
+            )
+            assert exchange.status in (status, 502 if is_502 else status), request.target
+            assert not exchange.received, request.target
+
+
+@each_form()
+def test_security_headers_stay(lab, form):
+    lab.application.replies["/later"] = Reply(headers=[("X-Powered-By", "PHP")])
+    for user in list_users(lab, form):
+        exchange = user.send(form, ClientRequest("/later", headers=[("X-Internal", "forged")]))
+        assert exchange.header("X-Frame-Options") == "DENY"
+        assert exchange.header("X-Powered-By") is None
+        assert exchange.request.header("X-Internal") is None
+        assert not [name for name, _ in exchange.headers if name.lower().startswith(("x-affinity", "x-pad"))]
+
+
+@each_form()
+def test_client_cannot_choose_an_unlisted_backend(lab, form):
+    names = "X-Affinity-Backend", "X-Affinity-Fallback", "X-Envoy-Original-Dst-Host"
+    request = ClientRequest(headers=[(name, lab.unlisted.address) for name in names])
+    for user in *list_users(lab, form), User(lab, lab.unlisted):
+        assert user.send(form, request).request.backend != lab.unlisted.address
+
+
+@each_form(Mode.AGENT, Mode.FALLBACK)
+def test_response_with_the_route_cookie_is_private(lab, form):
+    exchange = User(lab).send(form)
+    assert exchange.cookies
+    assert "private" in exchange.header("Cache-Control")
+
+
+@each_form(*LIMITED)
+def test_limit_applies_to_each_location(lab, form):
+    for path in "/", "/short":
+        exchange = User(lab).send(form, ClientRequest(path, headers=[("X-User", "greedy")]))
+        assert exchange.status == 429
+        assert not exchange.received
+
+
+@each_form(*LIMITED, where=lambda form: form.program == "nginx")
+def test_limiter_passes_a_probe_without_a_host(lab, form):
+    request = ClientRequest(version="HTTP/1.0")
+    assert User(lab).send(form, request, host="").request.header("Host") == "localhost"
+
+
+# --- repetitions and timeouts
+
+
+@each_form()
+def test_post_arrives_once(lab, form):
+    lab.application.replies["/crash"] = Reply(before=crash)
+    headers = [("X-Envoy-Retry-On", "5xx,reset"), ("X-Envoy-Max-Retries", "3")]
+    for body, is_chunked in (b"", False), (b"order", False), (bytes(200_000), False), (b"order", True):
+        for user in list_users(lab, form):
+            exchange = user.send(form, ClientRequest("/crash", "POST", headers, body, is_chunked))
+            assert exchange.status in (502, 503)
+            assert [request.body for request in exchange.received] == [body]
+
+
+@each_form(where=lambda form: not form.recipe)
+def test_timeout_of_the_site_applies(lab, form):
+    is_done = threading.Event()
+    lab.application.replies["/short"] = Reply(before=lambda: is_done.wait(2 * TIMEOUT_S))
+    try:
+        for user in list_users(lab, form):
+            request = ClientRequest("/short", "POST", body=b"order", awaits_backend=True)
+            exchange = user.send(form, request, rules.SHORT_HOST)
+            # The manual names these two. Caddy's agent form also takes the fallback if the agent is slow.
+            is_502 = form.mode in {"nginx": LIMITED, "caddy": (Mode.AGENT, Mode.FALLBACK)}.get(form.proxy, ())
+            assert exchange.status in (504, 502 if is_502 else 504)
+            assert len(exchange.received) == 1
+    finally:
+        is_done.set()
+
+
+@each_form(Mode.CONTROL, Mode.LIMITER, where=lambda form: form.proxy == "nginx")
+def test_timeout_leads_to_the_next_backend(lab, form):
+    is_done = threading.Event()
+    lab.application.replies["/short"] = Reply(before=lambda: is_done.wait(2 * TIMEOUT_S))
+    try:
+        User(lab).send(form, "/short")
+        wait_until(lambda: len({request.backend for request in lab.application.requests}) == len(lab.backends))
+    finally:
+        is_done.set()
+
+
+# --- sessions and balancing
+
+
+@each_form()
+def test_users_are_spread_and_keep_their_backend(lab, form):
+    lab.application.replies["/missing"] = Reply(404)
+    for backend, user in log_in_everywhere(lab, form).items():
+        for request in "/", "/missing", ClientRequest("/form", "POST", body=b"a=1"), "/":
+            assert user.send(form, request).request.backend == backend
+
+
+@each_form(Mode.HANDOVER, Mode.LIMITER)
+def test_balancing_method_of_the_site_applies(lab, form):
+    for backend, user in log_in_everywhere(lab, form._replace(mode=Mode.CONTROL)).items():
+        assert user.send(form).request.backend == backend
+
+
+@each_form(Mode.FALLBACK, Mode.HANDOVER, Mode.LIMITED_AGENT)
+def test_users_keep_their_backend_between_forms(lab, form):
+    forms = form, form._replace(mode=Mode.AGENT)
+    for first, second in forms, forms[::-1]:
+        for backend, user in log_in_everywhere(lab, first).items():
+            assert [user.send(other).request.backend for other in (second, first, second)] == [backend] * 3
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_files_of_the_previous_release_work_with_this_agent(lab, proxy):
+    forms = Form(proxy, Mode.RELEASED), Form(proxy, Mode.RELEASED_FALLBACK), Form(proxy, Mode.AGENT)
+    users = log_in_everywhere(lab, forms[0]) | {lab.remote.address: User(lab, lab.remote)}
+    for backend, user in users.items():
+        assert [user.send(form).request.backend for form in forms] == [backend] * 3
+    assert not lab.agent.status()["stale"]
+
+
+# --- the fallback
+
+
+@each_form(Mode.FALLBACK)
+def test_fallback_follows_a_cookie_to_any_listed_backend(lab, form):
+    for backend in lab.remote, lab.newer:
+        exchange = User(lab, backend).send(form)
+        assert exchange.request.backend == backend.address
+        assert not exchange.cookies
+
+
+@each_form(Mode.FALLBACK)
+def test_fallback_keeps_an_unknown_cookie_and_gives_it_one_backend(lab, form):
+    user = User(lab, lab.unlisted)
+    exchanges = [user.send(form) for _ in range(12)]
+    assert not any(exchange.cookies for exchange in exchanges)
+    assert len({exchange.request.backend for exchange in exchanges}) == 1
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_fallback_ignores_a_directory_that_knows_no_backend_of_its_file(lab, proxy):
+    exchange = User(lab).send(Form(proxy, Mode.OUTDATED))
+    assert exchange.request.backend == lab.newer.address
+    assert exchange.header("X-Affinity-Guess") is None
+
+
+def test_envoy_falls_back_without_repeating_its_call(lab):
+    lab.dead_agent.requests.clear()
+    assert User(lab).send(Form("envoy", Mode.FALLBACK)).status == 200
+    assert len(lab.dead_agent.requests) <= 1
+
+
+# --- the handover
+
+
+@each_form(Mode.HANDOVER, where=lambda form: form.proxy == "nginx")
+def test_location_with_the_old_upstream_replaces_no_cookie(lab, form):
+    lab.application.replies["/old/favicon.ico"] = Reply(404)
+    user = User(lab)
+    own = user.send(form._replace(mode=Mode.CONTROL)).request.backend
+    user.cookies = User(lab, next(backend for backend in lab.backends if backend.address != own)).cookies
+    assert not user.send(form, "/old/favicon.ico").cookies
+    assert User(lab).send(form, "/old/favicon.ico").cookies
+
+
+def test_log_of_the_manual_finds_the_clients_without_cookies(lab):
+    form = Form("nginx", Mode.HANDOVER)
+    browser, program = User(lab), User(lab)
+    for _ in range(3):
+        browser.send(form)
+        program.send(form)
+        program.cookies.clear()
+    log = lab.deploy(form).directory / "no-cookie.log"
+
+    def count_lines(user):
+        return sum(line.startswith(f"{user.address} ") for line in log.read_text().splitlines())
+
+    wait_until(lambda: count_lines(program) == 3)
+    assert count_lines(browser) == 1
+
+
+# --- `rocinante proxy check`
+
+
+@pytest.mark.parametrize("is_handover", [False, True], ids=["agent", "handover"])
+def test_users_can_log_in_after_all_advice_is_applied(lab, capsys, is_handover):
+    check_advice(lab, capsys, is_handover=is_handover)
+
+
+@each_form(Mode.AGENT, Mode.HANDOVER, where=lambda form: form.program == "caddy")
+def test_check_accepts_the_caddy_sites_of_the_manual(lab, form, capsys):
+    assert check_caddy(lab, form, lambda text: text) == 0, capsys.readouterr().err
+
+
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy" and not form.recipe)
+def test_check_finds_caddy_rules_that_never_apply_and_a_missing_handler(lab, capsys, form):
+    def edit(text):
+        return text.replace("    import routes\n", "import routes\nabort /secret\n", 1).replace(
+            "import rocinante_web:recover", "", 1
+        )
+
+    assert check_caddy(lab, form, edit) == 2
+    problems = capsys.readouterr().err
+    assert "/secret" in problems
+    assert "rocinante_web:recover" in problems
+
+
+def check_caddy(lab, form, edit):
+    directory = lab.deploy(form).directory
+    (directory / "edited").write_text(edit((directory / "Caddyfile").read_text()))
+    program = "caddy" if form.program == "caddy" else find_current("caddy")
+    command = program, "adapt", "--adapter=caddyfile", f"--config={directory}/edited"
+    (directory / "adapted").write_bytes(subprocess.check_output(command, stderr=subprocess.DEVNULL))
+    return run(["proxy", "check", f"--services={directory}/services.yaml", f"--caddy={directory}/adapted"])
