@@ -165,7 +165,9 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
         yield start("with --keepalive", "current-caddy", options=["--keepalive"])
     kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
     with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
-        proxy = start_generated(site, kind, previous, "learned" if row == "learned" else "issued", options=RECOMMENDED)
+        service = "learned" if row == "learned" else "issued"
+        recipe = "Caddyfile.errors" if row == "caddy" else ""  # 0.9.0 lacks the snippet `:handle_error`
+        proxy = start_generated(site, kind, previous, service, options=RECOMMENDED, recipe=recipe)
     yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 
 
