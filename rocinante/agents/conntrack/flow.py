@@ -98,7 +98,7 @@ class LocalFlow:
             return is_earlier
         if value[_CONTENT_OFFSET:] != self.last_written[_CONTENT_OFFSET:]:
             return False
-        self.confirmed_ms, self.earlier_writes_ms = updated_ms, ()
+        self.confirmed_ms, self.earlier_writes_ms = self.written_ms, ()  # sharing the object saves 32 bytes per flow
         return True
 
     @property

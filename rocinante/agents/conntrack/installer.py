@@ -250,7 +250,7 @@ class FlowInstaller:
                     continue
             elif local_flow.value == value and local_flow.written_ms != ENDED_REMOTELY:
                 continue
-            if (local_flow := self._get_current_flow(key, value)) is None:
+            if local_flow is None or self._get_current_flow(key, value) is None:
                 change = self._plan_entry_creation(key, value)
             elif _is_stale_end_record(value, local_flow) or (
                 is_tuple_reused(local_flow.value, value) and self._local_flows.has_pending_write(local_flow)
@@ -319,8 +319,7 @@ class FlowInstaller:
 
         Another gateway may have forwarded the SYN-ACK, and its record may never arrive. That is so after a takeover,
         and with return addresses. Otherwise the SYN-ACK may be expected here."""
-        may_be_open = self._local_flows.role.is_active or self._scope.return_addresses
-        if may_be_open and entry.tcp_state in _UNREPLIED_STATES:
+        if entry.tcp_state in _UNREPLIED_STATES and (self._local_flows.role.is_active or self._scope.return_addresses):
             return entry._replace(tcp_state=TcpState.SYN_RECV)
         return entry
 

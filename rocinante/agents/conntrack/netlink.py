@@ -139,7 +139,7 @@ class MessageLayout:
     `template` is a message whose values are all zero. `mask` has 0xff for each byte that must match `template`.
     `defaults` supplies the values of indexes that do not occur in the message."""
 
-    __slots__ = ("_defaults", "_length", "_mask", "_order", "_template", "_values", "extras_layout")
+    __slots__ = ("_defaults", "_fields", "_mask", "_message", "_order", "_template", "_values", "extras_layout")
 
     def __init__(
         self,
@@ -149,14 +149,18 @@ class MessageLayout:
         defaults: Sequence[object] = (),
     ) -> None:
         positions = sorted(positions)
-        self._length = len(template)
         self._template = int.from_bytes(template, "little")
         self._mask = int.from_bytes(mask, "little")
+        self._fields: list[object] = []
+        """The constant parts of the message, with a place for each value between them."""
         struct_format, offset = ">", 0
         for position in positions:
             struct_format += f"{position.offset - offset}x{position.format}"
+            self._fields += template[offset : position.offset], None
             offset = position.offset + struct.calcsize(position.format)
-        self._values = struct.Struct(f"{struct_format}{self._length - offset}x")
+        self._fields.append(template[offset:])
+        self._values = struct.Struct(f"{struct_format}{len(template) - offset}x")
+        self._message = struct.Struct(self._values.format.replace("x", "s"))
         slot_by_index = {position.value_index: slot for slot, position in enumerate(positions)}
         self._defaults = tuple(defaults)
         order = [slot_by_index.get(index, len(positions) + index) for index in range(len(defaults))]
@@ -173,8 +177,9 @@ class MessageLayout:
 
     def write(self, *values: object) -> bytes:
         """Encodes a message from values given in offset order."""
-        packed = int.from_bytes(self._values.pack(*values), "little")
-        return (packed | self._template).to_bytes(self._length, "little")
+        fields = self._fields.copy()
+        fields[1::2] = values
+        return self._message.pack(*fields)
 
 
 def locate_attribute_values(

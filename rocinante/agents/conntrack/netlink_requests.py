@@ -186,7 +186,7 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     (
         source, destination, source_port, destination_port,
         reply_source, reply_destination, reply_source_port, reply_destination_port,
-        protocol, zone, status, timeout_s, mark, tcp_state, *_, extras,
+        protocol, zone, status, timeout_s, mark, tcp_state, _, _, _, _, _, _, extras,
     ) = entry  # fmt: skip
     default_s = default_timeouts_s[protocol | (status & 4) << 6]
     if timeout_s > default_s:

@@ -343,14 +343,14 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int) -> ConntrackEntry | N
         reply_source, reply_destination = reply_source[:4], reply_destination[:4]
     if len(reply_source) != len(original_source):
         return None
-    return ConntrackEntry(
+    return tuple.__new__(ConntrackEntry, (  # several times faster than the constructor
         original_source, original_destination, original_source_port, original_destination_port,
         reply_source, reply_destination, reply_source_port, reply_destination_port, protocol, zone,
         flags & STICKY_FLAGS | (flags & _NAT_FLAGS) << 1,
         (remaining_ms if remaining_ms < _TIMEOUT_MS_MAX else _TIMEOUT_MS_MAX) // 1000, mark,
         tcp_state, packets_original, bytes_original, packets_reply, bytes_reply, ICMP_ECHO_TYPES.get(protocol, 0), 0,
         pack_extensions(read_extensions(value)) if len(value) > WIDE_BYTES else b"",
-    )  # fmt: skip
+    ))  # fmt: skip
 
 
 def get_batch_kind(key: bytes, value: bytes) -> BatchKind:

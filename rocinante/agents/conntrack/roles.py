@@ -4,6 +4,7 @@ I/O."""
 from __future__ import annotations
 
 from enum import Enum, StrEnum
+from functools import cached_property
 
 
 class InstallMode(StrEnum):
@@ -25,24 +26,24 @@ class GatewayRole(Enum):
     HOT_STANDBY = "other gateways hold the virtual addresses, but this one may also forward traffic (--install always)"
     STANDBY = "other gateways hold the virtual addresses"
 
-    @property
+    @cached_property
     def is_active(self) -> bool:
         """Whether this gateway carries traffic that it takes over from other gateways."""
         return self in (GatewayRole.FORCED_ACTIVE, GatewayRole.ACTIVE, GatewayRole.PARTIALLY_ACTIVE)
 
-    @property
+    @cached_property
     def is_sole_forwarder(self) -> bool:
         """Whether all traffic passes through this gateway, so that no other gateway has newer records of a
         connection."""
         return self in (GatewayRole.FORCED_ACTIVE, GatewayRole.ACTIVE)
 
-    @property
+    @cached_property
     def installs_flows(self) -> bool:
         """Whether the gateway creates conntrack entries from remote records. All roles update and delete existing
         entries."""
         return self not in (GatewayRole.UNMANAGED, GatewayRole.STANDBY)
 
-    @property
+    @cached_property
     def ends_flows(self) -> bool:
         """Whether the gateway writes the end of a connection whose local entry was removed. Other roles do so only if
         they have seen packets of the connection since assuming the role."""
