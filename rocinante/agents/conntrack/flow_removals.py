@@ -235,6 +235,8 @@ class FlowRemovals(DirtyFlows):
     def release_held_cuts(self, *, releases_all: bool = False) -> None:
         """Queues the cuts whose hold has ended. If one is not proven, or this gateway has turned out to be
         withdrawn, it restores the entry instead."""
+        if not self._held_cuts:
+            return
         due_ms = self.now_ms - CUT_HOLD_MS
         due = list(takewhile(lambda cut: releases_all or cut.deleted_ms <= due_ms, self._held_cuts.values()))
         for flow, deleted_ms, is_proven in due:

@@ -52,8 +52,10 @@ class SharingPolicy:
     @property
     def event_pause_s(self) -> float:
         local_flows = self._local_flows
+        if not (pause_s := self.pacer.get_pause_s(local_flows.delay_ms / 1000)):
+            return 0.0
         is_asymmetric = local_flows.now_ms - local_flows.asymmetric_flow_ms < constants.ASYMMETRIC_FLOW_MEMORY_MS
-        return self.pacer.get_pause_s(local_flows.delay_ms / 1000) if self._may_wait and not is_asymmetric else 0.0
+        return pause_s if self._may_wait and not is_asymmetric else 0.0
 
     def update_delay(self, now_s: float) -> None:
         """Queues the delayed flows that are due. All are, unless this gateway keeps their traffic."""

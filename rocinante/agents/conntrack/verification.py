@@ -52,7 +52,9 @@ class ConnectionVerifier:
     @property
     def due_s(self) -> float:
         """The time at which `run_step` has a connection to check."""
-        return max(min((queue[0][0] for queue in self._queues if queue), default=math.inf), self._next_step_s)
+        if not any(self._queues):
+            return math.inf
+        return max(min(queue[0][0] for queue in self._queues if queue), self._next_step_s)
 
     def run_step(self, now_s: float) -> None:
         """Takes the new doubts, and has the balancer send a limited number of the keepalives that are due."""

@@ -27,6 +27,9 @@ class WithheldFlows:
         local_flows = self._local_flows
         withheld = local_flows.withheld
         previous, self._routes = self._routes, local_flows.balancer.ending_routes
+        resets = local_flows.balancer.take_reset_connections()
+        if not (withheld or resets):
+            return
         if previous is not self._routes and not previous.all <= self._routes.all:
             returned = [key for key in withheld if self._find_record(key) is None]
             local_flows.keys_to_restore += returned
@@ -34,7 +37,7 @@ class WithheldFlows:
                 del withheld[key]
         due_ms = local_flows.now_ms - WITHHELD_RECORD_RETENTION_MS
         due = list(takewhile(lambda key: withheld[key] <= due_ms, withheld))
-        confirmed = [entry_to_record(entry, 0, 0)[0] for entry in local_flows.balancer.take_reset_connections()]
+        confirmed = [entry_to_record(entry, 0, 0)[0] for entry in resets]
         for key in confirmed:
             local_flows.confirm_reset(key)
         for key in (*due, *confirmed):
