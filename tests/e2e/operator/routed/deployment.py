@@ -7,7 +7,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, NoReturn, Self
@@ -19,6 +19,7 @@ from tests.e2e.operator.scenario import UserVisibleFailure
 from .clients import Client, ClientKind
 from .faults import ENTRY_TIMEOUT_S, Fault, FaultCatalog, describe_site
 from .guarantees import RECONNECT_S, FlowGuarantee, list_components_between
+from .load import LOAD_SOURCES, BackgroundLoad
 from .outages import WAN, Outage, OutageLog, Part
 from .paths import SOURCES, RouteSnapshot, find_site
 
@@ -44,8 +45,11 @@ class _ActiveFault(NamedTuple):
 
 
 class RoutedDeployment:
-    def __init__(self, random: Random, directory: Path) -> None:
+    """`load_per_s` is the rate of short connections to another service of the same gateways and backends."""
+
+    def __init__(self, random: Random, directory: Path, load_per_s: float = 0.0) -> None:
         self._random = random
+        self._load_per_s = load_per_s
         self._lab = RoutedLab(directory)
         self._outages = OutageLog()
         self._active: list[_ActiveFault] = []
@@ -65,8 +69,11 @@ class RoutedDeployment:
         lab = self._lab.__enter__()
         try:
             lab.add_backends()
-            self._catalog = FaultCatalog(lab, self._random, self._outages, self._flows)
-            lab.start_gateways(describe_site, timeouts_s=ENTRY_TIMEOUT_S)
+            if has_load := self._load_per_s > 0:
+                BackgroundLoad.start_servers(lab)
+            self._catalog = FaultCatalog(lab, self._random, self._outages, self._flows, has_load=has_load)
+            lab.start_gateways(partial(describe_site, has_load=has_load), timeouts_s=ENTRY_TIMEOUT_S)
+            self._load = BackgroundLoad(lab, self._load_per_s) if has_load else None
             lab.clients.run_ip_batch(*(f"address add {source} dev eth0" for source in SOURCES))
             self._routes = RouteSnapshot(lab, self._outages)
             for _ in range(_FIRST_FLOWS):
@@ -222,6 +229,8 @@ class RoutedDeployment:
             lab.route_to(site)
             self._probe_all_flows()
         self._counts.update(flow.exemption or "flows that had to survive" for flow in self._flows)
+        if self._load is not None:
+            self._counts["short connections"] = self._load.stop()
         self._check_drain()
         return ", ".join(f"{name}: {count}" for name, count in self._counts.most_common())
 
@@ -270,7 +279,7 @@ class RoutedDeployment:
         for flow in self._flows:
             flow.exempt("its client closed it")
             flow.client.close()
-        broken = sorted(set(SOURCES) - {client.source for client in clients})
+        broken = sorted({*SOURCES, *LOAD_SOURCES} - {client.source for client in clients})
         lab.nodes[1].start_command("flow", "cut", "--yes", f"--address={','.join(broken)}")
         drains = [
             lab.nodes[site].start_command("backend", "drain", f"10.{site}.0.21", "--wait=5m") for site in lab.nodes

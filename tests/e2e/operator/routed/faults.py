@@ -17,6 +17,7 @@ from tests.e2e.layer4.routed_lab import GATEWAY_NUMBERS, RoutedLab, read_site_se
 from tests.e2e.layer4.sites import TIMEOUT_S, Gateway, drop_packets, pass_packets
 
 from .guarantees import FlowGuarantee
+from .load import describe_load_service
 from .outages import WAN, Component, OutageLog, Part
 from .paths import find_site
 
@@ -27,8 +28,9 @@ _LAG_CYCLE_S: Final = 2.0
 _LAG_RUNNING_S: Final = 0.5
 
 
-def describe_site(site: int) -> dict[str, object]:
-    return describe_services([f"10.{site}.0.21", f"10.{site}.0.22"], **read_site_settings())
+def describe_site(site: int, *, has_load: bool) -> dict[str, object]:
+    backends = [f"10.{site}.0.21", f"10.{site}.0.22"]
+    return describe_services(backends, **read_site_settings()) | (describe_load_service(backends) if has_load else {})
 
 
 class Fault(NamedTuple):
@@ -51,8 +53,11 @@ def _combine(description: str, faults: Iterable[Fault], *components: Component) 
 
 
 class FaultCatalog:
-    def __init__(self, lab: RoutedLab, random: Random, outages: OutageLog, flows: list[FlowGuarantee]) -> None:
+    def __init__(
+        self, lab: RoutedLab, random: Random, outages: OutageLog, flows: list[FlowGuarantee], *, has_load: bool
+    ) -> None:
         self._lab, self._random, self._outages, self._flows = lab, random, outages, flows
+        self._has_load = has_load
         self._servers: dict[str, EchoServer] = {}
         self._lagging: set[Gateway] = set()
         self._unused_numbers = {site: list(GATEWAY_NUMBERS[2:]) for site in (1, 2)}
@@ -184,7 +189,7 @@ class FaultCatalog:
 
     def _boot(self, site: int, number: int) -> None:
         gateway = self._lab.add_gateway(site, number)
-        gateway.write_services(describe_site(site))
+        gateway.write_services(describe_site(site, has_load=self._has_load))
         gateway.shorten_timeouts(ENTRY_TIMEOUT_S)
         self._lab.start_rocinante(gateway)
 
