@@ -5,18 +5,40 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # the release gate and the optional suites
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test:
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 5
+    outputs:
+      jobs: ${{ steps.table.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: table
+        run: |
+          jobs=$(python3 tests/tools/suites.py jobs "$GITHUB_EVENT_NAME")
+          echo "jobs=$jobs" >>"$GITHUB_OUTPUT"
+
+  test:
+    name: ${{ matrix.suite }}
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        include: ${{ fromJSON(needs.list.outputs.jobs) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 60 }}
     # The tests need Debian's packages, and root to create network namespaces, mounts and systemd hosts.
     container:
       image: debian:12
@@ -33,4 +55,14 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests build earlier releases from the history
           persist-credentials: false
-      - run: .ci/run
+      - run: ${{ matrix.script }} ${{ matrix.suite }}
+      - name: Keep the logs of a failure
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.suite }}
+          path: |
+            .release/*.log
+            .molecule/**/*.log
+          include-hidden-files: true
+          if-no-files-found: ignore
