@@ -5,7 +5,8 @@
 - Processes that tests start cache their bytecode, as they do in production. Tests start hundreds of them, and
   recompiling would double the startup cost of each node.
 - Random choices are the same in every run. `--hypothesis-seed=N` and `ROCINANTE_TEST_SEED=N` select other cases.
-- Failures are printed immediately, so they appear in the output of an interrupted run.
+- Failures are printed immediately, so they appear in the output of an interrupted run. The final report adds the
+  logs that have changed during the test (see `tests.support.child_logs`).
 - A hanging teardown terminates its process and dumps the stacks of all threads.
 - Leaked processes, namespaces and mounts fail the run (see `tests.support.leaks`).
 """
@@ -22,11 +23,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import forkserver, hypothesis_profiles, leaks, ports, tools
+from tests.support import child_logs, forkserver, hypothesis_profiles, leaks, ports, tools
 from tests.tools import cpu_time, groups
 
 _RUN_ID = leaks.mark_this_run()
 _TEARDOWN_TIMEOUT_S = 180
+_FILE_CLOCK_RESOLUTION_S = 0.02
+_STARTED_S = pytest.StashKey[float]()
+_TEMPORARY_DIRECTORY = pytest.StashKey[Path]()
 _STDERR = pytest.StashKey[int]()
 """A duplicate of the stderr file descriptor that pytest does not capture."""
 
@@ -101,6 +105,18 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
         faulthandler.cancel_dump_traceback_later()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    started_s = item.stash.setdefault(_STARTED_S, call.start - _FILE_CLOCK_RESOLUTION_S)
+    if report.failed and (directory := item.config.stash.get(_TEMPORARY_DIRECTORY, None)):
+        logs = child_logs.read_recent_logs(directory, started_s)
+        report.sections += [(f"end of {path.relative_to(directory)}", text) for path, text in logs.items()]
+    return report
+
+
 _configs: list[pytest.Config] = []
 _FAILURE_LOG = os.environ.pop("ROCINANTE_TEST_FAILURE_LOG", "")
 """The file from which .ci/run repeats the failures at its end. Child processes run tests that are meant to fail."""
@@ -137,9 +153,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _check_for_leaks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def _check_for_leaks(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Enables the fork server and fails the run if tests leak resources. It is set up before all other fixtures and
     torn down after them."""
+    pytestconfig.stash[_TEMPORARY_DIRECTORY] = tmp_path_factory.getbasetemp()
     forkserver.enabled = True
     yield
     forkserver.close()
