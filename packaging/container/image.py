@@ -45,6 +45,10 @@ def main() -> int:
     if builder is None:
         print(f"building an image requires one of {', '.join(BUILDERS)}: apt-get install podman", file=sys.stderr)
         return 1
+    if (probe := subprocess.run([builder, "info"], capture_output=True, text=True, check=False)).returncode:
+        print(f"{builder} does not work: {probe.stderr.strip()}", file=sys.stderr)
+        print("start its daemon, or use a builder that needs none: apt-get install podman", file=sys.stderr)
+        return 1
     wheels = sorted((ROOT / "dist").glob("rocinante-*.whl"), key=lambda path: path.stat().st_mtime)
     if not wheels:
         print("no wheel found in dist/: run `make wheel`", file=sys.stderr)

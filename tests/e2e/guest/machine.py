@@ -9,9 +9,11 @@ from __future__ import annotations
 import compileall
 import json
 import lzma
+import os
 import re
 import shutil
 import socket
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -94,6 +96,11 @@ class GuestLab:
 @contextmanager
 def boot_guest(directory: Path, ports: Sequence[int]) -> Iterator[GuestLab]:
     """Runs a guest that can reach `ports` of the host. Its console is written to `console.log` in `directory`."""
+    if not Path(os.__file__).stat().st_mode & stat.S_IROTH:
+        raise GuestError(
+            f"the agent runs as an ordinary user, but only its owner can read the Python in {sys.base_prefix}: "
+            "run `make distclean`, and set PYTHON=/usr/bin/python3"
+        )
     _prepare_kernel()
     for package in ("rocinante", "tests/e2e/guest"):
         compileall.compile_dir(ROOT / package, quiet=1)
