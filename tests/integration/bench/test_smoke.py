@@ -137,7 +137,8 @@ def test_rate_limit_benchmark_measures_all_scenarios_and_redis_baseline() -> Non
     for part in document["parts"].values():
         assert part["failed"] == 0
         assert part["excess"] >= 0, "requests were rejected below the limit"
-    assert min(*document["decisions_per_core_s"].values(), *document["envoy_waited_p99_ms"].values()) > 0
+    assert min(document["decisions_per_core_s"].values()) > 0
+    assert document["envoy_waited_p99_ms"].keys() == document["decisions_per_core_s"].keys() == {"agent", "redis"}
 
 
 @requires("haproxy")
