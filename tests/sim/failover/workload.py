@@ -10,6 +10,7 @@ from typing import Final
 
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
+from rocinante.formats.datacenter_links import LinkState
 from tests.sim.failover.history import Evidence, Item, ItemKind, Violation, Write
 from tests.sim.failover.oracle import Oracle, SiteView
 from tests.sim.failover.plan import FLOWS_MAX, Plan
@@ -41,8 +42,8 @@ class Workload:
         """The sites that get traffic."""
         self.restarted: set[str] = set()
         """Sites that may not know the clocks of the others."""
-        self.slow_wiped_site = ""
-        """A site with an empty disk and a slow clock, until it has reached all others."""
+        self.unknown_clocks: dict[str, set[str]] = {}
+        """For a returning site with an empty disk and a slow clock, the sites with the fastest clock."""
         self._connections: dict[Item, str] = {}
         """Live connection → the site that handles it."""
         self._tuples: dict[Item, FlowTuple] = {}
@@ -177,6 +178,7 @@ class Workload:
         scheduler, kind, view = self._scheduler, items[0].kind, self._oracle.check_site(site)
         knows_clocks = not (self._has_skew and site.name in self.restarted)
         is_timed = kind is ItemKind.FLOW and knows_clocks
+        lacks_fastest_clock = self._lacks_fastest_clock(site)
         writes = {
             item: item.begin_write(site.name, scheduler.now, view.get(item, 0), is_end=is_end, is_timed=is_timed)
             for item in items
@@ -194,7 +196,7 @@ class Workload:
         scheduler.count(f"{kind}: {operation}", len(items))
         for item, write in writes.items():
             write.knows_clocks = knows_clocks
-            if kind is ItemKind.STICK and is_end and site.name == self.slow_wiped_site:  # T3 needs the fastest clock
+            if kind is ItemKind.STICK and is_end and lacks_fastest_clock:  # T3 needs it
                 puts = [other for other in item.writes.values() if not other.is_end]
                 if any(put.site != site.name for put in puts):  # that site reissues the entry with its current data
                     write.past -= {put.version for put in puts}
@@ -203,6 +205,11 @@ class Workload:
             other = self._random.choice([name for name in self._sites if name != site.name])
             site.confirm(other, index, partial(self._on_confirmed, other, writes, other in self._oracle.rewound))
         return True
+
+    def _lacks_fastest_clock(self, site: Site) -> bool:
+        if not (fastest := self.unknown_clocks.get(site.name)):
+            return False
+        return not any(link.datacenter in fastest and link.state is LinkState.LIVE for link in site.links())
 
     def _on_confirmed(self, other: str, writes: dict[Item, Write], was_rewound: bool) -> None:
         if was_rewound != (other in self._oracle.rewound):
