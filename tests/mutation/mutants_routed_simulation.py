@@ -98,6 +98,13 @@ ROUTED_SIMULATION: Final = (
         "vrrp_pair_serves_new_flows_while_its_agents_are_stopped",
     ),
     _mutant(
+        "a master without its agent ties with a backup",
+        "balancer/serving",
+        "else RouteMetric.OUTDATED_MASTER)",
+        "else RouteMetric.BACKUP)",
+        "flows_move_to_the_other_datacenter_if_a_vrrp_pair_loses_its_agents_in_turn",
+    ),
+    _mutant(
         "the copy of a SYN keeps a stray from being reset",
         "gateway/upkeep_thread",
         " if entry.tcp_state != TcpState.SYN_SENT}",

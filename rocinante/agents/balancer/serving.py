@@ -54,13 +54,15 @@ class FlowCopies(Enum):
 
 
 class RouteMetric(IntEnum):
-    """The metric of an announced route. Configurations of routing daemons depend on the numbers."""
+    """The rank of an announced route. Configurations of routing daemons depend on the numbers."""
 
     PREFERRED = 1
     STANDBY = 2
     BACKUP = 3
     """It is another gateway's return address."""
     LAST_RESORT = 4
+    OUTDATED_MASTER = 5
+    """It ranks between the previous two (agents/gateway/announcements.py)."""
 
 
 Routes = Mapping[bytes, RouteMetric]
@@ -182,7 +184,7 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
         if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
             routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
     if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
-        # The shared return address must move with the service: to a standby that has its agent, and to no other.
-        return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.BACKUP)
+        # Any gateway with current copies is better. Without one, the pair must not tie, because it cannot share flows.
+        return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.OUTDATED_MASTER)
     # With outdated copies, a gateway still has the entries for its own return address, and only it has the newest.
     return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes

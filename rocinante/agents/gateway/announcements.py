@@ -7,16 +7,34 @@ import ipaddress
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
-from rocinante.agents.balancer.serving import FlowCopies, Routes, Serving, ServingState
+from rocinante.agents.balancer.serving import FlowCopies, RouteMetric, Routes, Serving, ServingState
 from rocinante.agents.gateway.constants import AGENT_ABSENCE_S
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.flows import format_address
 
 InstalledRoutes = set[tuple[str, int]]
 """Addresses with their metrics."""
+
+
+class RouteType(IntEnum):
+    BLACKHOLE = 6
+    UNREACHABLE = 7
+
+
+def encode_metric(metric: int) -> tuple[RouteType, int]:
+    """Returns the type and the metric of a route in the kernel. No number lies between BACKUP and LAST_RESORT, so the
+    type marks that rank. A routing daemon that ignores it still prefers a master to its standby."""
+    if metric == RouteMetric.OUTDATED_MASTER:
+        return RouteType.UNREACHABLE, RouteMetric.BACKUP.value
+    return RouteType.BLACKHOLE, metric
+
+
+def decode_metric(route_type: int, metric: int) -> int:
+    return RouteMetric.OUTDATED_MASTER.value if route_type == RouteType.UNREACHABLE else metric
 
 
 def open_route_file(control: Path) -> JsonStateFile:

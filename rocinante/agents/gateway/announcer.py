@@ -17,7 +17,14 @@ from typing import Final, NoReturn
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.announcements import InstalledRoutes, normalize_address, open_route_file, read_routes
+from rocinante.agents.gateway.announcements import (
+    InstalledRoutes,
+    decode_metric,
+    encode_metric,
+    normalize_address,
+    open_route_file,
+    read_routes,
+)
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.state_file import AgentStateStorage
@@ -76,7 +83,7 @@ def _read_routes(table: int) -> InstalledRoutes:
     # Naming the table would fail while it is empty.
     routes = json.loads(_run_ip("-json", "-Numeric", "route", "show", "table", "all", "protocol", _PROTOCOL) or "[]")
     return {
-        (normalize_address(route["dst"]), route.get("metric", 0))
+        (normalize_address(route["dst"]), decode_metric(int(route.get("type", 0)), route.get("metric", 0)))
         for route in routes
         if route.get("table") == str(table)
     }
@@ -84,10 +91,14 @@ def _read_routes(table: int) -> InstalledRoutes:
 
 def _change_routes(table: int, installed: InstalledRoutes, desired: InstalledRoutes) -> None:
     """Adds the new routes first, so that an address whose metric changes stays announced."""
+    old, new = (
+        {(address, metric): route_type for address, rank in routes for route_type, metric in [encode_metric(rank)]}
+        for routes in (installed - desired, desired - installed)
+    )
     lines = [
-        f"route {action} blackhole {address} table {table} protocol {_PROTOCOL} metric {metric}\n"
-        for action, routes in (("replace", desired - installed), ("delete", installed - desired))
-        for address, metric in sorted(routes)
+        f"route {action} {route_type.name.lower()} {address} table {table} protocol {_PROTOCOL} metric {metric}\n"
+        for action, routes in (("replace", new), ("delete", {key: old[key] for key in old.keys() - new.keys()}))
+        for (address, metric), route_type in sorted(routes.items())
     ]
     _run_ip("-batch", "-", text="".join(lines))
 

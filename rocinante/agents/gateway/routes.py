@@ -10,6 +10,7 @@ from typing import Final
 
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
+from rocinante.agents.gateway.announcements import decode_metric
 from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_PROTOCOL, ANNOUNCED_ROUTES_TABLE
 
 _NEW_ROUTE: Final = 24
@@ -17,6 +18,7 @@ _GET_ROUTE: Final = 26
 _FIB_MATCH: Final = 0x2000
 """Requests the whole route, with all its next hops."""
 _ROUTE_HEADER: Final = struct.Struct("=BB6xI")
+_TYPE_OFFSET: Final = 7
 _NEXT_HOP: Final = struct.Struct("=H2xi")
 _DESTINATION: Final = 1
 _INTERFACE: Final = 4
@@ -49,7 +51,9 @@ def list_announced_routes() -> set[tuple[bytes, int]]:
                     return routes
                 tree = {_DESTINATION: 0, _PRIORITY: 1}
                 found = netlink.parse_attributes(message.data, netlink.HEADER_BYTES + len(header), tree)
-                routes.add((found.get(0, b""), int.from_bytes(found.get(1, b""), sys.byteorder)))
+                route_type = message.data[netlink.HEADER_BYTES + _TYPE_OFFSET]
+                metric = int.from_bytes(found.get(1, b""), sys.byteorder)
+                routes.add((found.get(0, b""), decode_metric(route_type, metric)))
 
 
 def _list_interfaces(sock: socket.socket, address: bytes) -> Iterator[int]:

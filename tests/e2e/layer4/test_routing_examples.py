@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
+import re
 import signal
 import subprocess
+import sys
 import time
 from unittest.mock import patch
 
 import pytest
 
+from rocinante.agents.balancer.serving import RouteMetric
 from tests.e2e.ansible.directory_host import import_part
 from tests.e2e.layer4.routed_lab import RoutedLab
-from tests.e2e.layer4.sites import DOCS, SERVICE, drop_packets
+from tests.e2e.layer4.sites import DOCS, SERVICE, SERVICE_V6, drop_packets
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.extended, requires("ip", "nft", "bird")]
@@ -75,6 +79,35 @@ def test_route_returns_within_seconds_after_the_gateway_has_paused(lab):
     lab.wait_for_route(lab.router, SERVICE)
     lab.bird.send_signal(signal.SIGCONT)
     assert lab.measure_wait_for_route("10.1.1.11") < DELAY_S_MAX
+
+
+def test_path_length_follows_the_rank_of_an_announced_route(lab):
+    lab.start(has_bfd=True)
+    script = (
+        "import json, sys\n"
+        "from rocinante.agents.gateway import announcer, routes\n"
+        "desired = {(address, int(sys.argv[1])) for address in sys.argv[2:]}\n"
+        "announcer._change_routes(167, announcer._read_routes(167), desired)\n"
+        "assert announcer._read_routes(167) == desired\n"
+        "print(json.dumps([metric for _, metric in routes.list_announced_routes()]))"
+    )
+
+    def count_hops():
+        return re.findall(r"as_path: (.*)", lab.run_birdc(lab.router, f"show route all {SERVICE}/32"))[0].count("65010")
+
+    for name, hops in (
+        ("BACKUP", 7),
+        ("OUTDATED_MASTER", 9),
+        ("BACKUP", 7),
+        ("LAST_RESORT", 10),
+        ("OUTDATED_MASTER", 9),
+        ("STANDBY", 4),
+    ):
+        metric = RouteMetric[name].value
+        assert (
+            json.loads(lab.gateway.run(sys.executable, "-c", script, str(metric), SERVICE, SERVICE_V6)) == [metric] * 2
+        )
+        lab.wait_for(f"{name} has {hops} hops", lambda hops=hops: count_hops() == hops)
 
 
 @requires("systemd-analyze")  # its package has networkd

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Final
 
+from rocinante.agents.balancer.serving import RouteMetric
 from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend, format_address
 
@@ -20,7 +21,8 @@ from .status import StatusCluster
 if TYPE_CHECKING:
     from .host import RoutedGateway
 
-_HOPS_PER_METRIC: Final = 3
+_PATH_LENGTHS: Final = {1: 0, 2: 3, 3: 6, RouteMetric.OUTDATED_MASTER: 8, 4: 9}
+"""What the manual's bird.conf prepends for each metric."""
 
 
 @dataclass(eq=False, repr=False)
@@ -103,7 +105,7 @@ class Network:
     def _get_next_hops(self, router: Datacenter | None, address: bytes) -> list[RoutedGateway]:
         if (hops := self._next_hops.get((router, address))) is None:
             routes = [
-                ((-network.prefixlen, _HOPS_PER_METRIC * metric + (gateway.datacenter is not router)), gateway)
+                ((-network.prefixlen, _PATH_LENGTHS[metric] + (gateway.datacenter is not router)), gateway)
                 for gateway in self._gateways
                 if gateway.has_session
                 if router in (None, gateway.datacenter) or (router, gateway.datacenter) in self.peerings

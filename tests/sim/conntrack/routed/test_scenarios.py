@@ -90,6 +90,19 @@ def test_vrrp_pair_serves_new_flows_while_its_agents_are_stopped() -> None:
             assert not list_broken(world, open_flows(world, 4))
 
 
+def test_flows_move_to_the_other_datacenter_if_a_vrrp_pair_loses_its_agents_in_turn() -> None:
+    with start(TCP, layouts=(Layout.VRRP, Layout.SINGLE)) as world:
+        master, standby, other = world.gateways
+        with fault(world, Fault.BIRD_STOPPED, other):
+            world.begin(Fault.AGENT_KILLED, master)
+            world.run_for(ABSENCE_S)
+            flows = open_flows(world, 2)
+            assert flows[0].find_request_gateway() is standby
+        world.begin(Fault.AGENT_KILLED, standby)
+        world.run_for(ABSENCE_S)
+        assert not list_broken(world, flows)
+
+
 def test_flows_survive_the_replacement_of_all_gateways() -> None:
     with start(TCP, layouts=(Layout.ECMP,)) as world:
         flows = open_flows(world, 6)
