@@ -83,8 +83,8 @@ def show_status(
 ) -> None:
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node responds. Backends that are down and a failover that is at
-    risk are named too, but affect neither the cluster's health nor the exit status.
+    The exit status is 3 if no leader is known or no node responds. Backends that are down, a failover that is at risk
+    and nodes that need no token are named too, but affect neither the cluster's health nor the exit status.
 
     JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down, failover}`. A node
     that responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its
@@ -109,6 +109,7 @@ def show_status(
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
+        _print_open_access(nodes)
         print_notable_backends(services, only_dead=True)
         _print_failover(failover if failover and failover.outcome.is_at_risk else None)
     else:
@@ -151,6 +152,14 @@ def _print_status(
         print_json(document, line=is_streaming)
     else:
         _print_status_table(first_status, nodes, services, failover)
+
+
+def _print_open_access(nodes: dict[str, Status | None]) -> None:
+    if exposed := [node for node in nodes.values() if node is not None and node.open_access]:
+        print_lines(
+            f"Open access: anyone who can reach {', '.join(node.name for node in exposed)} can change the cluster "
+            f"without a token ({_build_docs_url(exposed[0], 'access.md')})"
+        )
 
 
 def _print_failover(failover: FailoverStatus | None) -> None:
@@ -222,6 +231,7 @@ def _print_status_table(
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
+    _print_open_access(nodes)
     _print_failover(failover)
     print_notable_backends(services)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
@@ -329,8 +339,12 @@ def print_health_summary(status: Status) -> None:
 
 def _build_runbooks_url(status: Status) -> str:
     """Returns the URL of the runbooks in the manual that the node serves. Releases up to 0.5 have no alerts.md."""
-    scheme = "https" if os.environ.get(CACERT_ENV_VAR) else "http"
     page = "operations.md" if status.version.startswith(("0.3.", "0.4.", "0.5.")) else "alerts.md"
+    return _build_docs_url(status, page)
+
+
+def _build_docs_url(status: Status, page: str) -> str:
+    scheme = "https" if os.environ.get(CACERT_ENV_VAR) else "http"
     return f"{scheme}://{status.endpoint}/docs/{page}"
 
 

@@ -315,6 +315,9 @@ class Status:
     """The names of the members that are known to hold the pending upgrade."""
     backends_denied: bool = False
     """Whether the node reports that this client lacks the permission for `backends.list`."""
+    open_access: bool = False
+    """Whether other hosts can reach the node, and it accepts callers without a token. Nodes up to 0.9.0 do not report
+    it."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:

@@ -177,6 +177,8 @@ class NodeStatus:
     """Whether this node supports a newer cluster version."""
     upgrade_holders: tuple[str, ...] = ()
     """The names of the members that are known to hold the pending upgrade."""
+    open_access: bool = False
+    """Whether other hosts can reach the node, and it accepts callers without a token."""
     recovering: bool = False
     """Whether the node started without data and does not vote yet (server/node/consensus/recovery.py)."""
     stall: str = ""

@@ -42,6 +42,7 @@ from tests.mutation.mutants_lost_proxies import LOST_PROXIES
 from tests.mutation.mutants_nginx_relay import NGINX_RELAY
 from tests.mutation.mutants_nginx_router import NGINX_ROUTER
 from tests.mutation.mutants_node import NODE
+from tests.mutation.mutants_open_access import OPEN_ACCESS
 from tests.mutation.mutants_outdated_checks import OUTDATED_CHECKS
 from tests.mutation.mutants_placement import PLACEMENT
 from tests.mutation.mutants_protocols import PROTOCOLS
@@ -93,6 +94,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *BUSY_GATEWAYS,
         *AUTHORITY,
         *FAILOVER,
+        *OPEN_ACCESS,
         *PROXY_REQUESTS,
         *PROXY_TEMPLATES,
         *OUTDATED_CHECKS,

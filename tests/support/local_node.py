@@ -115,6 +115,7 @@ class LocalNode:
         self.proposals = 0
         """The number of proposals that were accepted into the queue."""
         self._members: dict[int, ClusterMember] = {self.member.id: self.member}
+        self.open_access = False
         self._grpc_enabled = True
         self._not_ready_reason = ""
         self._rejection: RocinanteError | None = None
@@ -349,6 +350,7 @@ class LocalNode:
             keys=self.state_machine.keys_count(),
             flows=self.state_machine.count_visible_flows(),
             storage="memory",
+            open_access=self.open_access,
             cluster=self.cluster,
             datacenter=self.datacenter,
             cluster_id=self.cluster_id,

@@ -57,5 +57,6 @@ export function persistentNotices(store) {
   if (!status) return [];
   const notices = [];
   if (status.storage === "memory") notices.push({ level: "warn", text: "In-memory storage: this node does not persist data. Its data is lost when it stops." });
+  if (status.open_access) notices.push({ level: "warn", text: "Open access: anyone who can reach this node can change the cluster without a token.", links: [{ name: "Require tokens", url: "docs/access.md" }] });
   return notices;
 }

@@ -33,6 +33,13 @@ class PolicyStore(TokenStore):
         self.audit = AuditLog()
         self.denied = 0
         """Number of gRPC and REST requests from authenticated callers that lacked the required permission."""
+        self.is_exposed = False
+        """Whether the node listens on an address that other hosts can reach."""
+
+    @property
+    def has_open_access(self) -> bool:
+        """Whether other hosts need no token. Neither an access file nor etcd users restrict them enough then."""
+        return self.is_exposed and self._tokens.anonymous
 
     @property
     def tokens(self) -> TokenSet:

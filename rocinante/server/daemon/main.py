@@ -44,7 +44,7 @@ from rocinante.errors import (
     StorageError,
 )
 from rocinante.gc_tuning import freeze_existing_objects
-from rocinante.identity import format_id
+from rocinante.identity import format_id, is_loopback
 from rocinante.log_queue import queued_output
 from rocinante.net.listen import DESCRIPTOR_BUDGET, raise_open_file_limit
 from rocinante.net.protocol_detect import AcceptPolicy
@@ -140,6 +140,7 @@ def run(
             StartupProbeServer(node_claim.node.rest, tls, "the node is starting", node_claim.listen) as probe_server,
         ):
             probe_server.open()
+            policy_store.is_exposed = not all(map(is_loopback, node_claim.listen))
             daemon = NodeDaemon(
                 config_path,
                 config,

@@ -368,6 +368,7 @@ class Node:
             upgrade_held=replica.upgrader.is_held,
             upgrade_pending=replica.upgrader.is_pending,
             upgrade_holders=replica.upgrader.list_holders(node_config.name),
+            open_access=self.policy_store.has_open_access,
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
             not_ready_reason=self.admission.rejection_reason,

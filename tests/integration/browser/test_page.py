@@ -97,6 +97,8 @@ def test_faults_are_shown_with_their_impact(page: DemoPage) -> None:
         page.wait_text("health-text", "Healthy")
     page.node.storage = "memory"
     page.wait_text("notices", "In-memory storage: this node does not persist data.")
+    page.node.open_access = True
+    page.wait_text("notices", "Open access: anyone who can reach this node")
 
 
 def test_unresponsive_node_is_shown_as_unreachable(page: DemoPage) -> None:

@@ -33,6 +33,18 @@ def test_status_shows_alert_with_advice_and_command(cluster_cli: RunCli, cluster
     assert (health_summary["level"], health_summary["concerns"][0]["kind"]) == ("bad", "link-down")
 
 
+@pytest.mark.parametrize("options", [(), ("--check",)])
+def test_status_names_open_nodes_without_failing(
+    cluster_cli: RunCli, cluster: InProcessCluster, options: tuple[str, ...]
+) -> None:
+    before = cluster_cli("status", *options)
+    cluster.node.open_access = True
+    after = cluster_cli("status", *options)
+    assert "Open access" not in before.text
+    assert f"Open access: anyone who can reach {cluster.node.member.name} can change" in after.text
+    assert after.status == before.status == 0
+
+
 @pytest.mark.parametrize(
     ("version", "page"), [("0.5.0", "operations.md"), ("0.6.0", "alerts.md"), ("0.50.0", "alerts.md")]
 )

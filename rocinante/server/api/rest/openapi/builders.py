@@ -218,6 +218,9 @@ STATUS_JSON: Final = JsonSerializer(
             with_description(list_of(TEXT), "The names of the members that are known to hold the pending upgrade"),
             lambda status: list(status.upgrade_holders),
         ),
+        "open_access": with_description(
+            BOOLEAN, "Whether other hosts can reach the node, and it accepts callers without a token"
+        ),
         "uptime_ms": UINT,
         "peers": (list_of(schema_ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
     }
