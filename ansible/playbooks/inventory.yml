@@ -1,11 +1,11 @@
 ---
-# Every playbook begins with this play, which contacts no host. It may pass these variables for the summary that
+# Every playbook begins with this play, which changes no host. It may pass these variables for the summary that
 # callback_plugins/run_summary.py prints:
 #   summary_groups     the groups whose hosts it updates, by default those of all nodes and agents
 #   summary_catch_up   what to do about hosts that --limit excludes
 #   summary_next_step  what to do after a successful run
 - name: Check the inventory
-  hosts: "{{ facts_hosts_pattern }}"
+  hosts: ["{{ facts_hosts_pattern }}", "{{ site_scope | default('&all') }}"]
   gather_facts: false
   any_errors_fatal: true
   vars_files: [../roles/facts/vars/main.yml]
@@ -26,4 +26,5 @@
           catch_up: >-
             {{ summary_catch_up | default('They keep their previous tokens, permissions, certificates and settings. When they are back, run site.yml.') }}
           next_step: "{{ summary_next_step | default('') }}"
+          access: "{{ facts_secrets.access if facts_secrets_loaded is defined else [] }}"
       run_once: true

@@ -1,4 +1,5 @@
 ---
+# rotate_secrets.yml imports this playbook with site_scope, a pattern that selects all hosts or none.
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
@@ -6,7 +7,7 @@
 
 # A role's arguments are validated once, at its first entry point that has them.
 - name: Run the preflight checks on all hosts
-  hosts: rocinante
+  hosts: [rocinante, "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -49,7 +50,7 @@
       when: rocinante_backup_schedule is defined or backup_schedule is defined
 
 - name: Install and configure
-  hosts: rocinante
+  hosts: [rocinante, "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -138,7 +139,7 @@
         tasks_from: clean
 
 - name: Switch the clients to TLS once all nodes use it
-  hosts: rocinante
+  hosts: [rocinante, "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -189,7 +190,7 @@
       when: site_tls_only
 
 - name: Apply the backup schedule
-  hosts: rocinante
+  hosts: [rocinante, "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   tasks:
@@ -201,7 +202,7 @@
       when: rocinante_backup_schedule is defined or backup_schedule is defined or (facts_stored.stdout | from_json).has_backup_schedule
 
 - name: Prepare the hosts of the agents
-  hosts: "{{ facts_hosts_pattern }}"
+  hosts: ["{{ facts_hosts_pattern }}", "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   vars_files: [../roles/facts/vars/main.yml]
@@ -248,7 +249,7 @@
 
 # A group without the prefix is left alone.
 - name: Write the scrape configuration
-  hosts: "{{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups else '!all' }}"
+  hosts: ["{{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups else '!all' }}", "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   roles:
@@ -256,7 +257,7 @@
 
 # Without any_errors_fatal, so that the run reports the problems of all hosts.
 - name: Verify the result
-  hosts: "{{ facts_hosts_pattern }}"
+  hosts: ["{{ facts_hosts_pattern }}", "{{ site_scope | default('&all') }}"]
   become: true
   gather_facts: false
   vars_files: [../roles/facts/vars/main.yml]
@@ -272,7 +273,19 @@
         name: configure
         tasks_from: verify_access
         rolespec_validate: false
-      when: "'rocinante' in group_names"
+      when: "'rocinante' in group_names and site_scope is undefined"
+
+    - name: Remove the generated callers and permissions that no agent needs any more
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: callers
+        rolespec_validate: false
+      vars:
+        configure_caller_step: narrow
+      when:
+        - facts_callers is defined and 'rocinante' in group_names and not facts_summary.left_out
+        - facts_callers | rocinante.cluster.changes_callers(agent_state.access, 'narrow') and not ansible_check_mode
+        - ansible_play_hosts | length == ansible_play_hosts_all | length
 
     - name: Name the agents that are not in the inventory
       ansible.builtin.include_role:

@@ -18,6 +18,7 @@ rocinante:
         dc2b: {ansible_host: 198.51.100.12}
         dc2c: {ansible_host: 198.51.100.13}
 # The hosts of the agents: also rocinante_gateways, rocinante_directors, rocinante_load_balancers, rocinante_rate_limits
-# and rocinante_sniffers. ../application has agents with their services and tokens.
+# and rocinante_sniffers. ../application has agents with their services.
 rocinante_sticky_sessions:
+  vars: {rocinante_agent_allow_outage: false}
   hosts: {}

@@ -1,6 +1,12 @@
 ---
 # Two routed datacenters, each with its own cluster, gateways and MQTT brokers. Connections survive a move between them.
 # The addresses are reserved for documentation: the playbooks refuse to run until you replace them.
+all:
+  vars:
+    rocinante_cluster: example
+    rocinante_package: rocinante.deb
+    rocinante_secure: true
+    rocinante_agent_allow_outage: false
 rocinante:
   hosts:
     dc1-node1: {ansible_host: 192.0.2.11}
@@ -10,6 +16,20 @@ rocinante:
     dc2-node2: {ansible_host: 198.51.100.12}
     dc2-node3: {ansible_host: 198.51.100.13}
 rocinante_gateways:
+  vars:
+    # Both datacenters have the same names and listen addresses, but their own backends.
+    rocinante_gateway_services:
+      mqtt:
+        protocol: tcp
+        listen: 203.0.113.1:1883
+        failover: true  # without a usable backend, use those of the other datacenter
+        backends:
+          - {group: "{{ rocinante_datacenter }}_brokers", port: 1883}
+    rocinante_gateway_bgp:
+      as: 65010
+      neighbors: "{{ routers }}"
+      # The networks of the listen addresses and of all return addresses. Nothing else is announced.
+      networks: [203.0.113.0/24, 10.255.0.0/16]
   hosts:
     # A return address is on no interface. BGP routes it to its gateway.
     dc1-gateway1: {ansible_host: 192.0.2.21, rocinante_gateway_return_addresses: [10.255.1.1]}

@@ -2,7 +2,7 @@
 
 Ansible loads this plugin because it is next to the playbooks. It only adds to the output. The playbooks provide its
 texts as facts: `facts_summary` from inventory.yml, `facts_down` from the facts role, and `facts_next_step` from any
-task.
+task. It also repeats each message of a `debug` task that begins with `WARNING:`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ description: [Loaded automatically by the playbooks of the collection.]
 """
 PLAYBOOKS: Final = Path(__file__).resolve().parents[1]
 CONTROL_MACHINE: Final = "the control machine"
+WARNING: Final = "WARNING:"
 
 
 def unpack(result: Any) -> tuple[str, Any, Any]:
@@ -30,6 +31,15 @@ def unpack(result: Any) -> tuple[str, Any, Any]:
     if hasattr(result, "result"):
         return result.host.name, result.task, result.result
     return result._host.name, result._task, result._result
+
+
+def list_warnings(values: dict[str, Any]) -> Iterable[str]:
+    """Yields the warnings of a task's result, including those of its loop."""
+    for item in (values, *values.get("results", ())):
+        messages = item.get("msg") if isinstance(item, dict) else None
+        for message in messages if isinstance(messages, list) else [messages]:
+            if str(message).startswith(WARNING):
+                yield " ".join(message.split())
 
 
 def group_by_tasks(tasks: dict[str, list[str]]) -> Iterable[tuple[str, list[str]]]:
@@ -63,6 +73,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._summaries: list[dict[str, Any]] = []
         self._down: set[str] = set()
         self._next_steps: list[str] = []
+        self._warnings: list[str] = []
 
     def v2_playbook_on_start(self, playbook: Any) -> None:
         self._start(Path(playbook._file_name).name)
@@ -77,6 +88,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         host, task, values = unpack(result)
         if values.get("changed"):
             self._changes.setdefault(CONTROL_MACHINE if task.delegate_to == "localhost" else host, []).append(task.name)
+        self._warnings += list_warnings(values)
         facts = values.get("ansible_facts", {})
         self._down.update(facts.get("facts_down", []))
         if "facts_summary" in facts:
@@ -106,9 +118,11 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
             if stats.failures.get(host) or stats.dark.get(host)
         }
         self._display.banner("SUMMARY")
-        lines = [*self._describe_changes(), *self._describe_left_out()]
+        lines = [*self._describe_changes(), *self._describe_left_out(), *dict.fromkeys(self._warnings)]
         lines += [f"Failed on {hosts}: {tasks[0]}" for hosts, tasks in group_by_tasks(failures)]
         lines += [f"Next: {step}" for step in self._list_next_steps(bool(failures)) or ["nothing to do"]]
+        if not failures and not ansible.context.CLIARGS.get("check"):
+            lines += dict.fromkeys(line for summary in self._summaries for line in summary["access"])
         self._display.display("\n".join(lines))
 
     def _describe_changes(self) -> Iterable[str]:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
-from ..plugin_utils.access import ANONYMOUS, explain_refusal, format_flow_permission, to_strings
+from ..plugin_utils.access import ANONYMOUS, explain_refusal, to_strings
 from ..plugin_utils.agent_groups import GROUPS_BY_ROLE, find_group_prefix
+from ..plugin_utils.agent_options import AgentOptions, select_balanced
 from ..plugin_utils.gateway_routes import GatewayAddresses, list_route_problems
 from ..plugin_utils.services import Inventory, render_services
-from ..plugin_utils.services_file import list_listen_addresses, parse_services, read_services_file
+from ..plugin_utils.services_file import list_listen_addresses, parse_services
 from ..plugin_utils.variables import UndefinedValue, read_variable
 
 DOCUMENTATION = """
@@ -44,9 +44,6 @@ _raw:
   elements: dict
 """
 
-_ZONE_OPTION: Final = re.compile(r"--(group|zone)\b")
-_CREDENTIAL_OPTION: Final = re.compile(r"--(token-file|cert|config)\b")
-
 
 class LookupModule(LookupBase):  # type: ignore[misc]
     def run(self, terms: list[str], variables: Mapping[str, Any], **_: object) -> list[dict[str, str]]:
@@ -65,13 +62,11 @@ class LookupModule(LookupBase):  # type: ignore[misc]
         return problems
 
 
-class _AgentHost:
+class _AgentHost(AgentOptions):
     def __init__(self, name: str, inventory: Inventory, loader: Any, *, has_prefixed_groups: bool) -> None:
+        super().__init__(inventory.hostvars[name], loader, has_prefixed_groups=has_prefixed_groups)
         self._name = name
         self._inventory = inventory
-        self._loader = loader
-        self._has_prefixed_groups = has_prefixed_groups
-        self._own = inventory.hostvars[name]
 
     def check(self, roles: list[str], gateways: Mapping[str, GatewayAddresses]) -> Iterator[tuple[str, str]]:
         """Yields the kind and the message of each problem."""
@@ -86,72 +81,41 @@ class _AgentHost:
         if self._name in gateways:
             listen = list_listen_addresses(services.get("gateway", {}))
             with suppress(UndefinedValue):
-                bgp = self._read_option("gateway_bgp")
-                if (bgp or gateways[self._name].returns) and not self._read_any_option("gateway_services"):
+                bgp = self.read_option("gateway_bgp")
+                if (bgp or gateways[self._name].returns) and not self.read_any_option("gateway_services"):
                     yield "services", f"{self._name} needs rocinante_gateway_services for its return addresses and BGP"
                 for message in list_route_problems(gateways[self._name], list(gateways.values()), listen, bgp):
                     yield "services", message
-        if token_roles := list(filter(self._presents_token, roles)):
+        if token_roles := list(filter(self.presents_token, roles)):
             names = dict.fromkeys(name for role in token_roles for name in services.get(role, ()))
             with suppress(UndefinedValue):
-                needs = dict.fromkeys(filter(None, map(self._find_needed_permission, token_roles)))
+                needs = dict.fromkeys(filter(None, map(self.find_needed_permission, token_roles)))
                 if cause := self._explain_refusal(list(names), list(needs)):
                     yield "token", f"rocinante_agent_token of {self._name} {cause}"
 
     def read_addresses(self) -> GatewayAddresses:
         """Raises UndefinedValue."""
-        virtual = self._read_any_option("gateway_addresses") or ()
+        virtual = self.read_any_option("gateway_addresses") or ()
         return GatewayAddresses(
             host=self._name,
-            group=str(self._read_any_option("gateway_group") or ""),
+            group=str(self.read_any_option("gateway_group") or ""),
             datacenter=str(read_variable(self._own, "rocinante_datacenter")),
             virtual=frozenset(str(item.get("address")) for item in virtual if isinstance(item, dict)),
-            returns=to_strings(self._read_option("gateway_return_addresses")),
+            returns=to_strings(self.read_option("gateway_return_addresses")),
         )
 
-    def _find_needed_permission(self, role: str) -> str:
-        """Returns what the agent needs apart from its services, or "" if that is nothing or not certain."""
-        if role in ("balancer", "ratelimit"):
-            return "sticks: write"
-        if role == "affinity" or _ZONE_OPTION.search(str(self._read_any_option(f"{role}_options"))):
-            return ""
-        default = "ipvs" if role == "director" else ""
-        return format_flow_permission(str(self._read_any_option(f"{role}_group") or default))
-
-    def _read_any_option(self, option: str) -> Any:
-        """Returns the value that the role would use."""
-        return read_variable(self._own, f"rocinante_{option}" if f"rocinante_{option}" in self._own else option)
-
-    def _read_option(self, option: str) -> Any:
-        """If the groups have no prefix, a variable without it may belong to other software."""
-        is_prefixed = f"rocinante_{option}" in self._own or not self._has_prefixed_groups
-        return read_variable(self._own, f"rocinante_{option}" if is_prefixed else option)
-
-    def _presents_token(self, role: str) -> bool:
-        options = (f"rocinante_{role}_options", f"{role}_options")
-        try:
-            return not any(_CREDENTIAL_OPTION.search(str(read_variable(self._own, name))) for name in options)
-        except UndefinedValue:
-            return False
-
     def _list_services(self, role: str) -> dict[str, Any]:
-        """Returns the services that the role's agent balances. The role reports a faulty file."""
-        variable, services = f"rocinante_{role}_services", self._read_option(f"{role}_services")
-        text = ""
+        services = self.read_option(f"{role}_services")
         if isinstance(services, dict):
-            text = render_services(services, self._inventory, variable)
-        elif services:
-            with suppress(AnsibleError):
-                text = read_services_file(str(services), self._own, self._loader, variable)
-        return {
-            name: settings
-            for name, settings in parse_services(text).items()
-            if role == "affinity" or str(settings.get("protocol")).lower() in ("tcp", "udp")
-        }
+            text = render_services(services, self._inventory, f"rocinante_{role}_services")
+            return select_balanced(role, parse_services(text))
+        return select_balanced(role, self.read_services_file(role, services) if services else {})
 
     def _explain_refusal(self, services: list[str], needs: list[str]) -> str:
         """Without `rocinante_datacenter`, the host may use any datacenter, so all must refuse its token."""
-        token = str(self._read_option("agent_token") or "").strip()
+        if "facts_caller" in self._own:  # the collection has generated the token, and grants what it needs
+            return ""
+        token = str(self.read_option("agent_token") or "").strip()
         causes = [self._check_datacenter(node, token, services, needs) for node in self._list_nodes()] if token else []
         return causes[0] if causes and all(causes) else ""
 

@@ -17,7 +17,7 @@ options:
     description: The step of a change or of a retirement.
     type: str
     required: true
-    choices: [plan, apply, commit, restore, check_retirement, withdraw]
+    choices: [plan, apply, commit, restore, check_failover, check_retirement, withdraw]
   request:
     description: The balancer's C(kind), and its settings and files. Without them, a managed proxy is updated.
     type: dict
@@ -29,6 +29,10 @@ options:
     default: []
   allow_outage:
     description: Whether a service that works may stop working.
+    type: bool
+    default: false
+  keep_addresses:
+    description: Whether C(plan) refuses to remove an address that works, unless I(allow_outage) is set.
     type: bool
     default: false
 """
@@ -48,6 +52,7 @@ notices:
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.balancers.director import Director
+from ..module_utils.balancers.failover import check_failover
 from ..module_utils.balancers.gateway import Gateway
 from ..module_utils.balancers.host import HostProblem
 from ..module_utils.balancers.procedure import apply, commit, plan, restore
@@ -57,12 +62,13 @@ from ..module_utils.balancers.unmanaged_proxy import UnmanagedProxy
 
 BALANCERS = {balancer.name: balancer for balancer in (ManagedProxy(), UnmanagedProxy(), Gateway(), Director())}
 CHANGE_STEPS = {"plan": plan, "apply": apply, "commit": commit, "restore": restore}
-RETIREMENT_STEPS = {"check_retirement": check_retirement, "withdraw": withdraw}
+HOST_STEPS = {"check_failover": check_failover, "check_retirement": check_retirement, "withdraw": withdraw}
 OPTIONS = {
-    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, *RETIREMENT_STEPS]},
+    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, *HOST_STEPS]},
     "request": {"type": "dict", "default": {}},
     "replace": {"type": "list", "elements": "str", "default": []},
     "allow_outage": {"type": "bool", "default": False},
+    "keep_addresses": {"type": "bool", "default": False},
 }
 
 
@@ -70,13 +76,13 @@ def main() -> None:
     module = AnsibleModule(OPTIONS, supports_check_mode=True)
     step = module.params["step"]
     request = {**module.params["request"], "is_dry_run": module.check_mode}
-    request |= {name: module.params[name] for name in ("replace", "allow_outage")}
+    request |= {name: module.params[name] for name in ("replace", "allow_outage", "keep_addresses")}
     result: dict[str, object] = {"changed": False, "notices": []}
     try:
         if module.check_mode and step not in ("plan", "check_retirement"):
             result["skipped"] = True
-        elif step in RETIREMENT_STEPS:
-            result.update(RETIREMENT_STEPS[step]())
+        elif step in HOST_STEPS:
+            result.update(HOST_STEPS[step]())
         else:
             result.update(CHANGE_STEPS[step](BALANCERS[request.get("kind", "proxy")], request))
     except (HostProblem, OSError) as error:

@@ -27,6 +27,10 @@ def hash_token(token: str) -> str:
     return blake2b(token.encode(), digest_size=32, key=b"rocinante access token").hexdigest()
 
 
+def is_token(text: str) -> bool:
+    return bool(_TOKEN.fullmatch(text))
+
+
 def to_strings(value: object) -> list[str]:
     """Returns one value or a list as strings, decrypted and without the final newline of a vaulted file."""
     items = value if isinstance(value, list | tuple) else [] if value is None else [value]

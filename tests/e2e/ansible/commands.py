@@ -17,6 +17,8 @@ from tests.support.tools import ROOT
 COLLECTION: Final = ROOT / "ansible"
 BIN: Final = Path(sys.executable).parent
 INTERPRETER_OPTION: Final = "ansible_python_interpreter={{ ansible_playbook_python }}"
+WITHOUT_SECRETS: Final = ("-e", "rocinante_secure=false")
+"""Keeps a play from generating secrets in the directory of an example inventory."""
 RENDER_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
@@ -93,6 +95,7 @@ def render_configs(
         inventory,
         "-e",
         INTERPRETER_OPTION,
+        *WITHOUT_SECRETS,
         *extra_args,
         str(playbook),
     )

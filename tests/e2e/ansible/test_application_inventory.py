@@ -36,11 +36,13 @@ RENDER_PLAYBOOK: Final = """\
 
 
 class Site:
-    """A copy of `inventories/application` with a vault, and with addresses that the playbooks accept."""
+    """A copy of `inventories/application` of 0.9.0, which has its own tokens, with a vault and with addresses that
+    the playbooks accept."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.inventory = shutil.copytree(COLLECTION / "inventories/application", directory / "inventory")
+        export_release("0.9.0", directory / "release", "ansible/inventories/application")
+        self.inventory = shutil.copytree(directory / "release/ansible/inventories/application", directory / "inventory")
         self.edit("hosts.yml", "192.0.2.", "10.1.0.")
         (directory / "password").write_text("password")
         self.vault_option = f"--vault-password-file={directory}/password"

@@ -258,7 +258,8 @@ def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["rotate_secrets", "rotate_authority"])
 def test_rotation_verifies_all_nodes_are_in_play_before_health_check(name: str) -> None:
-    tasks = [task["name"] for task in load_yaml("playbooks", f"{name}.yml")[1]["tasks"]]
+    play = next(play for play in load_yaml("playbooks", f"{name}.yml") if play["name"] == "Run the preflight checks")
+    tasks = [task["name"] for task in play["tasks"]]
     assert tasks.index("Verify that the play includes all affected nodes") < tasks.index(
         "Verify that a majority serves"
     )

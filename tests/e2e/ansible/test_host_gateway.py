@@ -28,11 +28,12 @@ class GatewayHost(DirectoryHost):
         super().__init__(root)
         self.port = port
         self.reports = []
+        self.failover = []
         self._loaded = []
         self.write(FORWARDING, "0")
 
-    def build_request(self, name="mqtt", port=0, files=None, **settings):
-        service = {"protocol": "tcp", "listen": "192.0.2.1:1883", "backends": [f"127.0.0.1:{port or self.port}"]}
+    def build_request(self, name="mqtt", port=0, files=None, address="192.0.2.1:1883", **settings):
+        service = {"protocol": "tcp", "listen": address, "backends": [f"127.0.0.1:{port or self.port}"]}
         sysctls = {"/etc/sysctl.d/60-rocinante-gateway.conf": f"{HEADER}net.ipv4.ip_forward = 1\n"}
         return {
             "kind": "gateway",
@@ -45,6 +46,8 @@ class GatewayHost(DirectoryHost):
     def execute(self, program, *arguments):
         if arguments[:2] == ("agent", "list"):
             return complete(json.dumps({"agents": self.reports}))
+        if arguments[:2] == ("failover", "status"):
+            return self.failover.pop(0)
         if program == "birdc":
             state = "Idle   BGP Error: Bad peer AS" if "wrong" in (self.read(BIRD) or "") else "Established"
             return complete(f"router_1 BGP  ---  up  14:00:00.000  {state}   \n" * ("bird" in self.active))
@@ -100,6 +103,71 @@ def test_mistyped_port_is_refused_before_any_change(host, name):
         host.deploy(host.build_request(name, free_port()))
     assert host.read_files() == files
     assert host.actions == []
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_addresses": True, "allow_outage": True}])
+def test_removal_of_working_address_gets_a_warning(host, options):
+    host.deploy(host.build_request())
+    (warning,) = host.deploy(host.build_request(address="192.0.2.1:1838") | options)
+    assert warning.startswith("this change removes 192.0.2.1:1883/tcp of the service mqtt")
+
+
+@pytest.mark.parametrize("edit", [(":1883", ":1838"), ("192.0.2.1", "192.0.2.2"), None])
+def test_removal_of_working_address_is_refused_on_request(host, edit):
+    request = host.build_request() | {"keep_addresses": True}
+    host.deploy(request)
+    files = host.read_files()
+    services = request["services"].replace(*edit) if edit else ""
+    with pytest.raises(HostProblem, match=r"removes 192.0.2.1:1883/tcp"):
+        host.deploy(request | {"services": services})
+    assert host.read_files() == files
+
+
+def test_renamed_service_and_dead_address_may_change(host):
+    strict = {"keep_addresses": True}
+    host.deploy(host.build_request(port=free_port(), address="192.0.2.1:1838"))
+    assert host.deploy(host.build_request() | strict) == []
+    assert host.deploy(host.build_request("renamed") | strict) == []
+
+
+def report_failover(outcome, lost, place=None):
+    scenario = {"place": place or socket.gethostname(), "is_datacenter": False, "outcome": outcome, "lost": lost}
+    return complete(json.dumps({"services": [{"name": "mqtt", "scenarios": [scenario | {"result": "lb2 failed"}]}]}))
+
+
+@pytest.mark.parametrize(
+    ("response", "warning"),
+    [
+        (report_failover("safe", None), ""),
+        (report_failover("unsafe", 0), ""),
+        (report_failover("unsafe", 7, "another host"), ""),
+        (report_failover("unsafe", 7), "its 7 connections of the service mqtt may be lost"),
+        (report_failover("unknown", None), "its connections of the service mqtt may be lost"),
+        (complete(status=3), "it is unknown whether"),
+        (complete(status=2), ""),
+    ],
+)
+def test_failover_that_would_lose_connections_gets_a_warning(host, monkeypatch, response, warning):
+    monkeypatch.setattr(import_part("failover"), "RECOVERY_TIMEOUT_S", 0)
+    host.failover = [response]
+    notices = import_part("failover").check_failover()["notices"]
+    assert [notice[: len(warning)] for notice in notices] == [warning] * bool(warning)
+
+
+@pytest.mark.parametrize(("outcome", "warnings"), [("unsafe", 0), ("unprotected", 1)])
+def test_failover_check_waits_only_for_a_gateway_that_can_recover(host, outcome, warnings):
+    host.failover = [report_failover(outcome, 7), report_failover("safe", 0)]
+    assert len(import_part("failover").check_failover()["notices"]) == warnings
+
+
+def test_managed_keepalived_is_restarted_by_systemd(host):
+    drop_in = "/etc/systemd/system/keepalived.service.d/rocinante.conf"
+    host.deploy(host.build_request())
+    assert "Restart=on-failure" in host.read(drop_in)
+    assert host.daemon_reloads == 1
+    host.deploy(host.build_request(files={KEEPALIVED: ""}))
+    assert host.read(drop_in) is None
+    assert host.daemon_reloads == 2
 
 
 def test_intended_outage_is_allowed(host):

@@ -12,7 +12,15 @@ import pytest
 import yaml
 
 from rocinante.config import AuditTarget, AuthOptions, DatacenterLinkOptions, load_config
-from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load_yaml, render_configs, run_ansible
+from tests.e2e.ansible.commands import (
+    BIN,
+    COLLECTION,
+    INTERPRETER_OPTION,
+    WITHOUT_SECRETS,
+    load_yaml,
+    render_configs,
+    run_ansible,
+)
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
@@ -92,6 +100,7 @@ def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
         str(BIN / "ansible-playbook"),
         "-i",
         "inventories/example",
+        *WITHOUT_SECRETS,
         "-e",
         INTERPRETER_OPTION,
         *extra,
@@ -135,7 +144,13 @@ def test_plaintext_allowed_until_all_nodes_use_tls(
     (tmp_path / "last.yml").write_text(yaml.safe_dump([play]))
     extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
     result = run_ansible(
-        tmp_path, str(BIN / "ansible-playbook"), "-i", "inventories/example", *extra, str(tmp_path / "last.yml")
+        tmp_path,
+        str(BIN / "ansible-playbook"),
+        "-i",
+        "inventories/example",
+        *WITHOUT_SECRETS,
+        *extra,
+        str(tmp_path / "last.yml"),
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert json.loads((tmp_path / "without").read_text()) == without_tls
@@ -180,7 +195,15 @@ def run_playbook(
     """Runs a playbook on the example inventory. The directory `programs`, if set, is prepended to PATH."""
     (directory / "play.yml").write_text(text)
     path = [f"PATH={programs}:{BIN}:{os.environ['PATH']}"] if programs else []
-    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER_OPTION, *extra)
+    command = (
+        str(BIN / "ansible-playbook"),
+        "-i",
+        "inventories/example",
+        *WITHOUT_SECRETS,
+        "-e",
+        INTERPRETER_OPTION,
+        *extra,
+    )
     return run_ansible(directory, "env", *path, *command, str(directory / "play.yml"))
 
 
@@ -372,7 +395,15 @@ def test_agent_hosts_outside_limit_are_detected(tmp_path: Path, limit: str, left
     (tmp_path / "play.yml").write_text(
         yaml.safe_dump([{"hosts": "dc1a", "connection": "local", "roles": ["facts"], "tasks": [check]}])
     )
-    options = ("-i", "inventories/example", "-i", f"{tmp_path}/agents.yml", "-e", '{"facts_compare": false}')
+    options = (
+        "-i",
+        "inventories/example",
+        *WITHOUT_SECRETS,
+        "-i",
+        f"{tmp_path}/agents.yml",
+        "-e",
+        '{"facts_compare": false}',
+    )
     limit = limit.replace("FILE", f"{tmp_path}/limit")
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"--limit={limit}", f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -388,7 +419,7 @@ def test_agent_configuration_lists_inventory_nodes_except_removed_one(tmp_path: 
     }
     tasks = [{"import_role": {"name": "agent", "tasks_from": "cluster"}}]
     (tmp_path / "play.yml").write_text(yaml.safe_dump([{"hosts": "dc1a", "connection": "local", "tasks": tasks}]))
-    options = ("-i", "inventories/example", "-e", INTERPRETER_OPTION, "-e", json.dumps(variables))
+    options = ("-i", "inventories/example", *WITHOUT_SECRETS, "-e", INTERPRETER_OPTION, "-e", json.dumps(variables))
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
     nodes = load_config(tmp_path / "rocinante.yaml")[0].controllers

@@ -37,3 +37,4 @@
         run_playbook: site.yml
         run_vars: {rocinante_tls: true}
         run_changes: false
+        run_prints: ["Set rocinante_secure: true"]

@@ -1,5 +1,4 @@
 ---
-rocinante_agent_token: "{{ vault_gateway_token }}"
 rocinante_gateway_group: edge
 rocinante_gateway_addresses:
   - {address: 192.0.2.1/24, interface: eth0}

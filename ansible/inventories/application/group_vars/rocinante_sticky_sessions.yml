@@ -1,5 +1,4 @@
 ---
-rocinante_agent_token: "{{ vault_proxy_token }}"
 rocinante_affinity_proxy: nginx
 # Users keep their backend while the agent is down.
 rocinante_affinity_proxy_options: --fallback --no-guess

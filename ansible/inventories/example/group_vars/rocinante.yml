@@ -1,6 +1,8 @@
 ---
 # The cluster's name, the same in all datacenters.
 rocinante_cluster: example
+# Generates a CA and tokens in .certificates, next to hosts.yml.
+rocinante_secure: true
 # The ports of the manual and its firewall example; the defaults are 7400 and 7401. The gRPC port is part of a node's
 # identity, so a running cluster must keep its own. Add 35001 to net.ipv4.ip_local_reserved_ports on the hosts.
 rocinante_port: 35001

@@ -57,7 +57,7 @@ def write_files(files: Files, *, is_private: bool = False) -> None:
         if text is None:
             target.unlink()
             continue
-        target.parent.mkdir(0o755, exist_ok=True)
+        target.parent.mkdir(0o755, parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile("w", dir=target.parent, prefix=".", delete=False) as file:
             file.buffer.write(text.encode(errors="surrogateescape"))
             file.flush()

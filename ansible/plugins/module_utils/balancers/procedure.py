@@ -17,7 +17,7 @@ import shutil
 import time
 from contextlib import suppress
 
-from .backend_check import check_backends
+from .backend_check import check_addresses, check_backends
 from .balancer import Balancer, Change
 from .files import digest, format_diff, locate, read_file, read_files, read_json, select_changed, write_files
 from .host import HostProblem, Json, is_active, is_enabled, run, wait_until
@@ -49,11 +49,17 @@ def plan(balancer: Balancer, request: Json) -> Json:
         reachable = check_backends(services, previous, is_kernel_balancer=balancer.is_kernel_balancer)
         if reachable is None and previous:
             notices.append("the installed release cannot test the backends before they are activated")
+    if previous and services != previous and "settings" in request:
+        is_strict = bool(request.get("keep_addresses")) and not request.get("allow_outage")
+        notices += check_addresses(
+            services, previous, is_kernel_balancer=balancer.is_kernel_balancer, is_strict=is_strict
+        )
     has_effect = _has_effect(balancer, change)
     return {
         "is_due": has_effect or change.record != read_json(balancer.record_path),
         "has_effect": has_effect,
         "interrupts": change.interrupts or (change.restarts_agent and is_active(balancer.unit)),
+        "reloads": list(change.reloads),
         "needs_operator": balancer.needs_operator,
         "frontends": [address for item in reachable or () if item["protocol"] == "tcp" for address in item["listen"]],
         "lines": format_diff(changed),

@@ -40,7 +40,11 @@ def check_retirement() -> Json:
         )
     services = (SERVICES, Gateway.services_path, Director.services_path)
     has_run_balancer = any(map(read_file, services)) or locate("/run/rocinante-haproxy").exists()
-    return {"hostname": socket.gethostname(), "has_run_balancer": has_run_balancer}
+    return {
+        "hostname": socket.gethostname(),
+        "has_run_balancer": has_run_balancer,
+        "is_gateway": is_active(Gateway.unit),
+    }
 
 
 def withdraw() -> Json:

@@ -185,6 +185,7 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "has_package": (ROOT / PACKAGE).exists(),
         "config": read_text(CONFIG),
         "authority": read_text(AUTHORITY),
+        "access": read_text("etc/rocinante/access.yaml"),
         "files_are_public": all(is_public(ROOT / path) for path in (CONFIG, AUTHORITY) if (ROOT / path).exists()),
         "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),
         "presented_tokens": digests([token for unit in units for token in presented_tokens(unit)]),

@@ -30,7 +30,9 @@ argument_specs:
       agent_allow_outage:
         type: bool
         default: false
-        description: Whether a change may leave a working service without a backend, for example one that starts later.
+        description: >-
+          Whether a change may leave a working service without a backend, for example one that starts later. If the
+          inventory sets it to false, a change that removes a working address is refused too. Otherwise that gets a warning.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

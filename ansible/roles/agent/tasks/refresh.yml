@@ -3,6 +3,10 @@
   ansible.builtin.include_tasks: source.yml
   when: not agent_has_node or agent_update_token and agent_token | length > 0
 
+- name: Update the generated callers of the nodes
+  ansible.builtin.include_tasks: grant.yml
+  when: agent_update_token and agent_needs_grant
+
 - name: Write the cluster configuration and the CA
   ansible.builtin.include_tasks: cluster.yml
   when: not agent_has_node and agent_source | length > 0 and not agent_follows_source

@@ -1,4 +1,10 @@
 ---
+- name: Check the failover before a gateway is interrupted
+  ansible.builtin.include_tasks: failover.yml
+  when:
+    - agent_is_running_gateway
+    - agent_upgrade_due | default(false) or (agent_inspection.stdout | from_json).restarts
+
 - name: Upgrade the package of a host without a node
   when: agent_upgrade_due | default(false)
   block:

@@ -309,9 +309,12 @@ class Plan:
     def _read(self, name: str) -> tuple[str, Path]:
         path = self.directory / name
         try:
-            return path.read_text(errors="replace"), path
+            text = path.read_text(errors="replace")
         except OSError as error:
             raise TlsError(f"cannot read {path}: {error.strerror}") from None
+        if text.startswith("$ANSIBLE_VAULT;") and not (text := self.request["decrypted"].get(name)):
+            raise TlsError(f"cannot decrypt {path}. Pass its vault password, and encrypt only keys and tokens")
+        return text, path
 
     def _read_certificates(self, name: str) -> Certificates:
         return pki.parse_certificates(*self._read(name))

@@ -7,6 +7,12 @@
     configure_revoked: "{{ configure_tokens_found | difference(configure_tokens) }}"
   no_log: true
 
+- name: Rotate the tokens of the generated callers
+  ansible.builtin.include_tasks: callers.yml
+  vars:
+    configure_caller_step: "{{ 'accept' if configure_step == 'accept' else 'revoke' }}"
+  when: facts_callers is defined and configure_step != 'present'
+
 # The comment tells site.yml which hosts may take these tokens without a rotation (facts/files/read_identity.py).
 - name: Write the tokens for this rotation step
   ansible.builtin.copy:

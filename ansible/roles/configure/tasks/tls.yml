@@ -35,10 +35,11 @@
   failed_when: false
   check_mode: false
 
-# Like its peers, a new host accepts plaintext until all nodes use TLS.
+# Like its peers, a new host accepts plaintext until all nodes use TLS. A new secure cluster never does.
 - name: Accept plaintext until all nodes use TLS
   ansible.builtin.set_fact:
-    configure_tls_plain: "{{ configure_tls_mode == 'both' or 'plain: false' not in configure_tls_known }}"
+    configure_tls_plain: >-
+      {{ configure_tls_mode == 'both' or 'plain: false' not in configure_tls_known and (configure_tls_known | length > 0 or facts_callers is undefined) }}
   vars:
     configure_tls_own: "{{ configure_yaml_before.content | default('') }}"
     configure_tls_known: "{{ (configure_peer_yaml if configure_is_new else configure_tls_own) | b64decode }}"

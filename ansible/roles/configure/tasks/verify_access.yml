@@ -7,9 +7,9 @@
   no_log: true
   check_mode: false
 
-- name: Report tokens that need a rotation
+- name: Report an open node, or tokens that need a rotation
   ansible.builtin.include_tasks: report_tokens.yml
-  when: configure_tokens_differ or configure_is_open and configure_access | length > 0
+  when: configure_tokens_differ or configure_is_open
 
 - name: Verify that the node rejects a missing or revoked token
   when: not configure_is_open and not ansible_check_mode and inventory_hostname not in gate_down | default([])

@@ -46,8 +46,8 @@
     tasks_from: valid
   vars:
     facts_valid_command: [rocinante, access, check]
-    facts_valid_text: "{{ {'callers': configure_access} | to_yaml }}"
-  when: configure_access | length > 0 and ansible_check_mode
+    facts_valid_text: "{{ {'callers': configure_callers} | to_yaml }}"
+  when: configure_callers | length > 0 and ansible_check_mode
 
 - name: Write the access file
   ansible.builtin.copy:
@@ -59,7 +59,7 @@
     validate: rocinante access check %s
   register: configure_access_written
   # Until the package is installed, the host has neither the group nor the command.
-  when: configure_access | length > 0 and (configure_tokens_file.stat.exists or not ansible_check_mode)
+  when: configure_callers | length > 0 and (configure_tokens_file.stat.exists or not ansible_check_mode)
 
 - name: Configure TLS
   ansible.builtin.import_tasks: tls.yml

@@ -5,6 +5,12 @@ configure_rotated:
   accept: "{{ configure_tokens_found + configure_tokens }}"
   present: "{{ configure_tokens + configure_tokens_found }}"
   drop: "{{ configure_tokens }}"
+# The callers of the inventory, and the generated ones. A host that is behind or new keeps none of its own.
+configure_callers: >-
+  {{ configure_access + ([] if facts_callers is undefined else facts_callers | rocinante.cluster.merge_callers(
+       '' if configure_join | bool or facts_identity.token_source | default('') else (facts_stored.stdout | default('{}') | from_json).access | default(''),
+       'widen')) }}
+configure_access_header: "# Written by Ansible from the inventory: it will be replaced."
 configure_left_out_comment: "{{ ['# left out: ' ~ facts_absent | join(' ')] if facts_absent | default([]) else [] }}"
 configure_controllers: >-
   {{ facts_peers | map('dict2items') | map('selectattr', 'key', 'in', ['name', 'address', 'port', 'rest', 'listen'])
@@ -37,6 +43,10 @@ configure_tls_host_names: >-
      | map('regex_replace', '[.]$', '') | unique | list }}
 configure_outside: "{{ facts_nodes | map(attribute='host') | reject('in', ansible_play_batch) | list }}"
 configure_tls_host_script: "{{ lookup('ansible.builtin.file', 'node_files.py') }}"
+# A new directory with a relative path is created next to the playbook.
+configure_tls_path: >-
+  {{ [playbook_dir, inventory_dir, '.' | realpath] | product([configure_tls_directory | expanduser]) | map('path_join')
+     | select('directory') | first | default(configure_tls_directory) }}
 # The input and the output of files/tls_plan.py.
 configure_tls_request:
   host: "{{ inventory_hostname }}"
@@ -44,10 +54,14 @@ configure_tls_request:
   address: "{{ facts_node.address }}"
   names: "{{ configure_tls_names }}"
   days: "{{ configure_tls_days }}"
-  # A new directory with a relative path is created next to the playbook.
-  directory: >-
-    {{ [playbook_dir, inventory_dir, '.' | realpath] | product([configure_tls_directory | expanduser]) | map('path_join')
-       | select('directory') | first | default(configure_tls_directory) }}
+  directory: "{{ configure_tls_path }}"
+  # Ansible Vault may have encrypted these files, which only a lookup can decrypt.
+  decrypted: >-
+    {%- set files = {} -%}
+    {%- for path in [playbook_dir] | product([configure_tls_path | expanduser], ['authority.key', 'next.key']) | map('path_join') | select('file') -%}
+    {%- set _ = files.update({path | basename: lookup('ansible.builtin.file', path, errors='ignore')}) -%}
+    {%- endfor -%}
+    {{ files }}
   clients_know: "{{ configure_clients_know | bool }}"
   joining: "{{ inventory_hostname if configure_join | bool else membership_host | default('') }}"
   provided: >-
@@ -89,14 +103,14 @@ configure_yaml_cluster: >-
        'datacenter': rocinante_datacenter,
        'controllers': configure_controllers,
        'auth': {'tokenFile': '/etc/rocinante/tokens'}
-               | combine({'accessFile': '/etc/rocinante/access.yaml'} if configure_access else {}),
+               | combine({'accessFile': '/etc/rocinante/access.yaml'} if configure_callers else {}),
      }
      | combine({'tls': configure_tls_files | combine({'plain': configure_tls_plain})} if configure_tls_mode != 'false' else {})
      | combine({'rest': {'allowedHosts': configure_tls_host_names}} if configure_tls_host_names else {})
      | combine({'datacenters': configure_datacenters} if configure_datacenters else {}) }}
 configure_access_text: |
-  # Written by Ansible from the inventory: it will be replaced.
-  {{ {'callers': configure_access} | to_nice_yaml(indent=2, sort_keys=false, width=120) }}
+  {{ configure_access_header }}
+  {{ {'callers': configure_callers} | to_nice_yaml(indent=2, sort_keys=false, width=120) }}
 # The output of files/node_state.py.
 configure_state: "{{ configure_state_read.stdout | from_json }}"
 # Whether the node runs with its settings, and has no pending step. Only the entry point `check` lists pending TLS files.
@@ -113,7 +127,7 @@ configure_files: >-
                            (facts_node.name ~ '.settings', 'node.settings.j2')] -%}
   {%- set _ = files.update({name: {'access': public, 'sha256': lookup('ansible.builtin.template', source) | hash('sha256')} }) -%}
   {%- endfor -%}
-  {%- if configure_access -%}
+  {%- if configure_callers -%}
   {%- set _ = files.update({'access.yaml': {'access': 'root:rocinante 0640', 'sha256': configure_access_text | hash('sha256')} }) -%}
   {%- endif -%}
   {%- if configure_tls_mode == 'true' and not configure_tls_plain -%}
@@ -130,7 +144,7 @@ configure_yaml_checked:
 # For tasks/verify_access.yml. A request may be accepted if rocinante_access lists its caller, with no more than those rights.
 configure_tokens_installed: >-
   {{ (configure_tokens_read.content | default('') | b64decode).splitlines() | map('trim') | select | reject('match', '#') | list }}
-configure_is_open: "{{ 'anonymous' in configure_tokens_installed }}"
+configure_is_open: "{{ 'anonymous' in (configure_tokens_installed or configure_tokens) }}"
 # If the inventory sets no tokens, the operator may maintain the file.
 configure_tokens_differ: >-
   {{ (rocinante_tokens is defined or configure_tokens != ['anonymous'])

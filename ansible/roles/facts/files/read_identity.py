@@ -70,6 +70,7 @@ def main() -> None:
     configuration, data = map(Path, sys.argv[1:])
     report = {
         "yaml": read_text(configuration / "rocinante.yaml"),
+        "access": read_text(configuration / "access.yaml"),
         "directories": [found for path in list_directory(data) if (found := read_directory(path))],
         "units": list_units(ENABLED_UNITS, RUNNING_UNITS),
         "enabled_units": list_units(ENABLED_UNITS),

@@ -31,4 +31,6 @@
   when: facts_problems | length > 0
   vars:
     facts_problems: >-
-      {{ ([inventory_hostname] + facts_limited_out) | map('extract', facts_compared.stdout | from_json, 'problems') | flatten }}
+      {{ ([inventory_hostname] + facts_limited_out) | map('extract', facts_compared.stdout | from_json, 'problems') | flatten
+         + (['%s does not accept the tokens of this machine (%s). %s' | format(inventory_hostname, facts_outdated_tokens | join(', '), facts_outdated_advice)]
+            if facts_outdated_tokens else []) }}

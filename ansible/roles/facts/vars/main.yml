@@ -21,6 +21,8 @@ facts_known:
   - rocinante_package_checksum
   - rocinante_port
   - rocinante_rest_port
+  - rocinante_secrets_lost
+  - rocinante_secure
   - rocinante_settings
   - rocinante_tls
   - rocinante_tls_authority
@@ -174,3 +176,13 @@ facts_invalid_nodes: >-
   {%- endif -%}
   {%- endfor -%}
   {{ found }}
+# For tasks/secrets.yml.
+facts_is_secure: >-
+  {{ groups['rocinante'] | default([]) | map('extract', hostvars) | map(attribute='rocinante_secure', default=false) | map('bool') is any }}
+facts_secrets: "{{ facts_secrets_generated if facts_secrets_loaded.missing is defined else facts_secrets_loaded }}"
+facts_outdated_advice: >-
+  Copy {{ facts_secrets.directory }} from the machine that last ran rotate_secrets.yml. If that rotation left this node out, run site.yml without --limit.
+# A node that a rotation left out has older tokens than the control machine.
+facts_outdated_tokens: >-
+  {{ [] if facts_callers is undefined or facts_secrets.may_differ or facts_identity.token_source or facts_joining == inventory_hostname
+     else facts_callers | rocinante.cluster.list_outdated_tokens((facts_stored.stdout | from_json).access) }}

@@ -7,6 +7,12 @@
     name: install
     tasks_from: lock
 
+- name: Check the failover before a gateway is retired
+  ansible.builtin.include_role:
+    name: agent
+    tasks_from: failover
+  when: uninstall_retirement.is_gateway and not ansible_check_mode
+
 # Before the agent stops, so that other hosts take over the connections.
 - name: Give up the virtual addresses and the routes
   rocinante.cluster.balancer_host:
@@ -60,7 +66,8 @@
     state: absent
   loop: >-
     {{ uninstall_leftovers.stdout_lines + ['/etc/sysctl.d/60-rocinante-gateway.conf', '/etc/modules-load.d/rocinante-gateway.conf']
-       + ['/etc/sysctl.d/60-rocinante-director.conf', '/etc/systemd/networkd.conf.d/rocinante-gateway.conf'] }}
+       + ['/etc/sysctl.d/60-rocinante-director.conf', '/etc/systemd/networkd.conf.d/rocinante-gateway.conf']
+       + ['/etc/systemd/system/keepalived.service.d/rocinante.conf'] }}
 
 - name: Reload systemd and reset the failed units # noqa: command-instead-of-module  (the module has no reset-failed)
   ansible.builtin.shell:

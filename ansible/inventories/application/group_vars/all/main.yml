@@ -1,7 +1,8 @@
 ---
-# Put the variables vault_* into vault.yml in this directory, so that both the nodes and the agents see them:
-#   for name in node proxy gateway deploy; do echo "vault_${name}_token: $(openssl rand -base64 32)"; done |
-#     ansible-vault encrypt --output vault.yml
+# Put the variable vault_deploy_token into vault.yml in this directory:
+#   echo "vault_deploy_token: $(openssl rand -base64 32)" | ansible-vault encrypt --output vault.yml
 rocinante_cluster: example
 rocinante_datacenter: dc1
 rocinante_package: "{{ inventory_dir }}/rocinante.deb"
+rocinante_secure: true
+rocinante_agent_allow_outage: false

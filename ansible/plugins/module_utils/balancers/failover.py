@@ -1,0 +1,51 @@
+"""Asks the cluster whether the other gateways could continue the connections of this one."""
+
+from __future__ import annotations
+
+import json
+import socket
+from typing import Final
+
+from . import host
+from .host import Json, wait_until
+
+RECOVERY_TIMEOUT_S = 15.0
+"""Long enough for the gateway that the run has changed before this one to report that it is ready."""
+_EXIT_USAGE: Final = 2
+
+
+def check_failover() -> Json:
+    """Returns a warning for each service that would lose connections if this host stopped forwarding."""
+    notices: list[str] = []
+
+    def is_settled() -> bool:
+        risks = _list_risks()
+        notices[:] = [text for text, _ in risks]
+        return all(is_lasting for _, is_lasting in risks)
+
+    wait_until(is_settled, RECOVERY_TIMEOUT_S)
+    return {"notices": notices}
+
+
+def _list_risks() -> list[tuple[str, bool]]:
+    """Returns each warning, and whether waiting cannot end it."""
+    result = host.execute("rocinante", "failover", "status", "--output=json")
+    if result.returncode == _EXIT_USAGE:  # releases up to 0.9.0 lack the command
+        return []
+    if result.returncode:
+        return [(f"it is unknown whether its connections would survive: {result.stderr.strip()[-300:]}", True)]
+    return [
+        (_describe_loss(service["name"], scenario), scenario["outcome"] == "unprotected")
+        for service in json.loads(result.stdout)["services"]
+        for scenario in service["scenarios"]
+        if scenario["place"] == socket.gethostname() and not scenario["is_datacenter"]
+        if scenario["outcome"] != "safe" and scenario["lost"] != 0
+    ]
+
+
+def _describe_loss(service: str, scenario: Json) -> str:
+    count = "its" if scenario["lost"] is None else f"its {scenario['lost']}"
+    return (
+        f"{count} connections of the service {service} may be lost if it stops forwarding during this change "
+        f"({scenario['outcome']}: {scenario['result']})"
+    )
