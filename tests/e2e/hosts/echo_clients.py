@@ -22,8 +22,8 @@ VISIT_S = 5.0
 
 
 class Clients:
-    def __init__(self, address: str) -> None:
-        self._address = address
+    def __init__(self, address: str, port: int) -> None:
+        self._endpoint = address, port
         self.stopping = threading.Event()
         self.backends: list[str] = []
         """The backend of each flow."""
@@ -40,7 +40,7 @@ class Clients:
 
     def _run_flow(self, sock: socket.socket, end_s: float) -> None:
         sock.settimeout(PAUSE_S_MAX if sock.type == socket.SOCK_STREAM else RETRANSMIT_S)
-        sock.connect((self._address, PORT))
+        sock.connect(self._endpoint)
         first = self._request(sock)
         self.backends.append(first.split()[0])
         is_last = False
@@ -67,10 +67,13 @@ def main() -> int:
     parser.add_argument("address")
     parser.add_argument("--staying", type=int, default=8, help="clients of each protocol that never reconnect")
     parser.add_argument("--visiting", type=int, default=0, help="clients of each protocol that keep opening new flows")
+    parser.add_argument("--port", type=int, default=PORT)
+    parser.add_argument("--tcp-only", action="store_true")
     arguments = parser.parse_args()
+    kinds = [socket.SOCK_STREAM] if arguments.tcp_only else [socket.SOCK_STREAM, socket.SOCK_DGRAM]
     lifetimes = [math.inf] * arguments.staying + [VISIT_S] * arguments.visiting
-    flows = [(kind, lifetime_s) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM) for lifetime_s in lifetimes]
-    clients = Clients(arguments.address)
+    flows = [(kind, lifetime_s) for kind in kinds for lifetime_s in lifetimes]
+    clients = Clients(arguments.address, arguments.port)
     with ThreadPoolExecutor(len(flows)) as pool:
         results = [pool.submit(clients.run_flows, *flow) for flow in flows]
         while len(clients.backends) + len(clients.errors) < len(flows):

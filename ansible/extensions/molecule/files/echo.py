@@ -1,11 +1,13 @@
-"""A TCP and UDP backend on port 7000. Each response identifies this process, so that a client notices any move."""
+"""A TCP and UDP backend on the given port. Each response identifies this process, so that a client notices any move."""
 
 import contextlib
 import os
 import socket
 import socketserver
+import sys
 import threading
 
+PORT = int(sys.argv[1])
 IDENTITY = f"{socket.gethostname()} {os.getpid()}\n".encode()
 
 
@@ -23,5 +25,5 @@ class DatagramHandler(socketserver.DatagramRequestHandler):
 
 socketserver.ThreadingTCPServer.allow_reuse_address = True
 socketserver.ThreadingTCPServer.request_queue_size = 128
-threading.Thread(target=socketserver.UDPServer(("", 7000), DatagramHandler).serve_forever).start()
-socketserver.ThreadingTCPServer(("", 7000), StreamHandler).serve_forever()
+threading.Thread(target=socketserver.UDPServer(("", PORT), DatagramHandler).serve_forever).start()
+socketserver.ThreadingTCPServer(("", PORT), StreamHandler).serve_forever()

@@ -7,7 +7,7 @@
 
 - name: Write its unit
   ansible.builtin.copy:
-    content: "[Service]\nExecStart=/usr/bin/python3 /opt/echo.py\n"
+    content: "[Service]\nExecStart=/usr/bin/python3 /opt/echo.py {{ echo_port | default(7000) }}\n"
     dest: /etc/systemd/system/echo.service
     mode: "0644"
 

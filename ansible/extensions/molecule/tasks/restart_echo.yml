@@ -7,4 +7,4 @@
 
 - name: Wait until it listens
   ansible.builtin.wait_for:
-    port: 7000
+    port: "{{ echo_port | default(7000) }}"

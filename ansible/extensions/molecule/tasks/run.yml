@@ -3,7 +3,8 @@
 - name: "Run {{ run_playbook }}"
   ansible.builtin.command:
     argv: >-
-      {{ ['ansible-playbook', run_directory ~ '/playbooks/' ~ run_playbook] + run_options | default([])
+      {{ run_command if run_command is defined
+         else ['ansible-playbook', run_directory ~ '/playbooks/' ~ run_playbook] + run_options | default([])
          + run_inventories | default(lab_inventories) | map('regex_replace', '^(.+)$', '--inventory=extensions/molecule/inventory/\1.yml') | list
          + ['--extra-vars', run_play_vars | default({}) | combine(run_vars | default({})) | to_json] }}
     chdir: "{{ lab_source }}/ansible"
