@@ -9,6 +9,7 @@ from typing import Any
 from ansible.errors import AnsibleError
 from ansible.plugins.action import ActionBase
 
+from ..modules.secrets import OPTIONS
 from ..plugin_utils.secrets import run_step
 from ..plugin_utils.secure_inventory import SecureInventory
 from ..plugin_utils.services import Inventory
@@ -18,19 +19,12 @@ from ..plugin_utils.variables import UndefinedValue
 
 class ActionModule(ActionBase):  # type: ignore[misc]
     _requires_connection = False
-    _VALID_ARGS = frozenset(("step", "reports", "is_rotation", "are_lost"))
+    _VALID_ARGS = frozenset(OPTIONS)
 
     def run(self, tmp: None = None, task_vars: Mapping[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         variables = task_vars or {}
-        _, options = self.validate_argument_spec(
-            {
-                "step": {"type": "str", "required": True, "choices": ["load", "generate", "rotate", "finish"]},
-                "reports": {"type": "list", "elements": "dict", "default": []},
-                "is_rotation": {"type": "bool", "default": False},
-                "are_lost": {"type": "bool", "default": False},
-            }
-        )
+        _, options = self.validate_argument_spec(OPTIONS)
         reports = {item["item"]: json.loads(item["stdout"]) for item in options.pop("reports") if item.get("rc") == 0}
         try:
             inventory = SecureInventory(Inventory(variables["groups"], variables["hostvars"]), self._loader)

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""The documentation of the internal action `rocinante.cluster.secrets`."""
+"""The options and the documentation of the internal action `rocinante.cluster.secrets`."""
 
 from __future__ import annotations
 
@@ -53,3 +53,9 @@ hosts:
   returned: otherwise
   type: dict
 """
+OPTIONS = {
+    "step": {"type": "str", "required": True, "choices": ["load", "generate", "rotate", "finish"]},
+    "reports": {"type": "list", "elements": "dict", "default": []},
+    "is_rotation": {"type": "bool", "default": False},
+    "are_lost": {"type": "bool", "default": False},
+}

@@ -39,7 +39,9 @@ def test_ansible_doc_shows_options_that_modules_accept(tmp_path):
     result = run_ansible(tmp_path, str(BIN / "ansible-doc"), "--json", *MODULES)
     assert result.returncode == 0, result.stderr
     documents = json.loads(result.stdout)
-    assert list(documents) == [f"rocinante.cluster.{name}" for name in ("backend", "backend_info", "balancer_host")]
+    assert list(documents) == [
+        f"rocinante.cluster.{name}" for name in ("backend", "backend_info", "balancer_host", "secrets")
+    ]
     for name, document in documents.items():
         module = import_plugin(f"modules.{name.rpartition('.')[2]}")
         assert summarize_options(document["doc"]["options"]) == summarize_options(module.OPTIONS)
