@@ -209,7 +209,7 @@ class FormLab:
             # The template is the source of the manual's file, and mutants can change it.
             text = load_documented_config("nginx").partition("# The rate limiter")[0]
             limiter = render_template("nginx/limiter.conf.j2").replace("100ms", "60s")
-            limiter = limiter.replace("127.0.0.1:8079", re.search(r"server (\S+);", text)[1])
+            limiter = limiter.replace("127.0.0.1:8079", re.findall(r"server (\S+);", text)[0])
             limiter = limiter.replace(":8081;", f":{self._limits.port};").replace("server 127.0.0.1:8000;", servers)
             target = "backends" if form.mode is Mode.LIMITER else "rocinante_web"
             limiter = limiter.replace(
