@@ -1,7 +1,10 @@
 """Tracks how far the kernel has followed one service's plan. Performs no I/O, and takes the time as an argument.
 
 The report of a balancer describes its rules, and not its intentions. For example, a backend is drained at 0 s, and the
-plan without it is applied at 0.1 s. The balancer confirms the drain then, and counts its connections from 0.6 s on."""
+plan without it is applied at 0.1 s. The balancer confirms the drain then, and counts its connections from 0.6 s on.
+
+While the rules lack a backend that is new or has recovered, nothing is confirmed, so that the backend is not
+reported as ready."""
 
 from __future__ import annotations
 

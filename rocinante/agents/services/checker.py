@@ -2,7 +2,11 @@
 
 Checks of one backend overlap, and a round is recorded only when its slowest check ends. A result is *outdated* if a
 recorded check that ended after it began had another outcome, or if the backend has been enabled since. A round discards
-such a result. Any other check is repeated once, because a caller waits for it."""
+such a result. Any other check is repeated once, because a caller waits for it.
+
+A successful connection attempt outdates nothing, because it proves no health. The second failure of a repeated check
+always counts, because the service's check may use a port that still works. Regular checks start in small batches, so
+an overloaded agent checks less often and still serves requests."""
 
 from __future__ import annotations
 

@@ -14,7 +14,9 @@ be revoked, and the agent does not see those requests. The rules are therefore:
 For example, a lease that is granted at 12:00:00.3 ends at 12:00:05. If its backend is disabled at 12:00:01, the agent
 confirms that after 12:00:05, and then counts the connections.
 
-docs/internals/affinity.md describes the cookie in which nginx receives a lease."""
+docs/internals/affinity.md describes the cookie in which nginx receives a lease.
+
+A stopping agent whose proxy has no connection waits for its leases, and then scans once more."""
 
 from __future__ import annotations
 
