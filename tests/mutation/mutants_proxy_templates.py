@@ -152,14 +152,24 @@ _RULES: Final = {
     ),
 }
 
-PROXY_TEMPLATES: Final = tuple(
+PROXY_TEMPLATES: Final = (
+    *(
+        agent_mutant(
+            "affinity",
+            f"template {file}: {name}",
+            "docs/internals/affinity.md",
+            (f"agents/affinity/proxy_config/templates/{file}", old, new),
+            script=f"tests/differential/proxies/test_guarantees.py::test_{test}",
+        )
+        for file, rules in _RULES.items()
+        for name, old, new, test in rules
+    ),
     agent_mutant(
         "affinity",
-        f"template {file}: {name}",
-        "docs/internals/affinity.md",
-        (f"agents/affinity/proxy_config/templates/{file}", old, new),
-        script=f"tests/differential/proxies/test_guarantees.py::test_{test}",
-    )
-    for file, rules in _RULES.items()
-    for name, old, new, test in rules
+        "the check accepts a Caddy error page before the retry",
+        "docs/caddy.md",
+        ("agents/affinity/caddy_check.py", "if services & recovered and _has_early_error_page(errors):", "if False:"),
+        script="tests/differential/proxies/test_guarantees.py::"
+        "test_check_finds_a_caddy_error_page_that_runs_before_the_retry[caddy-fallback]",
+    ),
 )

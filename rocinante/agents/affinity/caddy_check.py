@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from typing import IO, Any, Final
 
@@ -17,6 +18,9 @@ _RULES: Final = {
     "reverse_proxy": "reverse_proxy",
 }
 """The directives that Caddy runs after a `handle` block, by the name of their handler."""
+_ERROR_PAGE_HANDLERS: Final = ("rewrite", "static_response", "error", "file_server", "reverse_proxy")
+_GATEWAY_ERROR: Final = re.compile(r"status_code\}.*(?:(?:==|[\[,]) *50[234]\b|>= *500\b)")
+"""Finds an expression that selects the status of a failed lookup, such as that of `handle_errors 5xx`."""
 
 
 def check_site(stream: IO[bytes]) -> list[str]:
@@ -33,12 +37,44 @@ def check_site(stream: IO[bytes]) -> list[str]:
 
 def _check_server(server: Any) -> Iterator[str]:
     for site in server.get("routes", ()):
-        hosts = [host for matcher in site.get("match", ()) for host in matcher.get("host", ())]
+        hosts = _list_hosts(site)
         name = ", ".join(hosts or server.get("listen", ()))
         yield from (f"{name}: {problem}" for problem in _find_skipped_rules([site]))
-        errors = [item for item in server.get("errors", {}).get("routes", ()) if item.get("match") == site.get("match")]
-        for service in sorted(_list_services(site, "step") - _list_services({"routes": errors}, "attempt")):
+        errors = {"routes": [item for item in server.get("errors", {}).get("routes", ()) if _list_hosts(item) == hosts]}
+        services, recovered = _list_services(site, "step"), _list_services(errors, "attempt")
+        for service in sorted(services - recovered):
             yield f"{name}: retries and the fallback need `import rocinante_{service}:recover` in handle_errors"
+        if services & recovered and _has_early_error_page(errors):
+            yield (
+                f"{name}: an error page runs before the retry and the fallback: move it to the end of the `route` "
+                "block that imports `recover`"
+            )
+
+
+def _list_hosts(route: Any) -> list[str]:
+    return [host for matcher in route.get("match", ()) for host in matcher.get("host", ())]
+
+
+def _has_early_error_page(errors: Any) -> bool:
+    """Returns whether a failed lookup gets a response or another URI before it reaches `:recover`."""
+    for handler in _list_gateway_error_handlers(errors):
+        if handler["handler"] == "vars" and _list_services(handler, "step"):
+            break
+        if handler["handler"] in _ERROR_PAGE_HANDLERS:
+            return True
+    return False
+
+
+def _list_gateway_error_handlers(node: Any) -> Iterator[Any]:
+    """Yields the handlers in their order, without those of the site that apply only to other errors or some paths."""
+    for route in node.get("routes", ()):
+        matchers = route.get("match", ())
+        conditions = json.dumps(matchers)
+        is_general = all(matcher.keys() <= {"host"} for matcher in matchers)
+        if is_general or "rocinante." in conditions or _GATEWAY_ERROR.search(conditions):
+            for handler in route.get("handle", ()):
+                yield handler
+                yield from _list_gateway_error_handlers(handler)
 
 
 def _list_services(route: Any, variable: str) -> set[str]:

@@ -243,6 +243,20 @@ def test_fallback_ignores_a_directory_that_knows_no_backend_of_its_file(lab, pro
     assert exchange.header("X-Affinity-Guess") is None
 
 
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
+def test_caddy_fallback_skips_a_dead_backend_only_with_the_generated_proxy(lab, form):
+    user = User(lab, lab.newer)
+    lab.deploy(form)
+    lab.newer.stop()
+    try:
+        exchange = user.send(form, ClientRequest("/form", "POST", body=b"order"))
+    finally:
+        lab.newer.start()
+    bodies = [request.body for request in exchange.received]
+    assert (exchange.status, bodies) == ((200, [b"order"]) if form.recipe else (502, []))
+    assert user.send(form).request.backend == (exchange.request.backend if form.recipe else lab.newer.address)
+
+
 def test_envoy_falls_back_without_repeating_its_call(lab):
     lab.dead_agent.requests.clear()
     assert User(lab).send(Form("envoy", Mode.FALLBACK)).status == 200
@@ -302,6 +316,26 @@ def test_check_finds_caddy_rules_that_never_apply_and_a_missing_handler(lab, cap
     problems = capsys.readouterr().err
     assert "/secret" in problems
     assert "rocinante_web:recover" in problems
+
+
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy" and not form.recipe)
+def test_check_finds_a_caddy_error_page_that_runs_before_the_retry(lab, capsys, form):
+    def is_found(place, lines):
+        status = check_caddy(lab, form, lambda text: text.replace(place, f"{lines}\n{place}", 1))
+        assert ("an error page runs before" in capsys.readouterr().err) == bool(status)
+        return bool(status)
+
+    page = "rewrite * /error.html\nfile_server"
+    start = "        route {\n            import rocinante_web:recover"
+    assert not is_found("# Your error page", page)
+    assert is_found(start, page)
+    for status in 404, 502:
+        lines = f"@page expression `{{http.error.status_code}} == {status}`\nhandle @page {{\nrespond sorry\n}}"
+        assert is_found(start, lines) == (status == 502)
+    if form.program != "caddy":  # Caddy 2.6 has only one handle_errors
+        for statuses in "4xx", "5xx", "500 502":
+            lines = f"handle_errors {statuses} {{\nrespond sorry\n}}"
+            assert is_found("    handle_errors {", lines) == (statuses != "4xx")
 
 
 def check_caddy(lab, form, edit):
