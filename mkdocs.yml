@@ -23,3 +23,12 @@ plugins:
   - offline
 markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
+extra:
+  # Former pages, and the sections that replace them.
+  redirects:
+    cookbook.html: client.html#start-from-an-example
+    demo.html: tutorial.html#watch-a-failover
+    envoy.html: sessions.html#configure-envoy
+    proxy-stickiness.html: sessions.html#when-the-proxy-alone-is-enough
+    reliability.html: concepts.html#guarantees
+    storage.html: operations.html#storage

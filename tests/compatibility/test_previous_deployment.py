@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeou
 def release(request, tmp_path, monkeypatch):
     """Makes the harness use the manual and the generator of a release, and returns its version."""
     export_release(request.param, tmp_path, "docs")
-    pages = (tmp_path / "docs" / page.name for page in harness.MANUALS)
+    names = [*(page.name for page in harness.MANUALS), "envoy.md"]  # releases up to 0.9 have that page
+    pages = (tmp_path / "docs" / name for name in names)
     monkeypatch.setattr(harness, "MANUALS", [page for page in pages if page.exists()])
     monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, request.param))
     return request.param

@@ -24,9 +24,9 @@ KINDS: Final = ("mqtt", "turn")
 _POLL_S: Final = 0.2
 
 
-def load_example(title: str) -> str:
+def load_example(title: str, page: str = "tcp-udp.md") -> str:
     """Returns the manual's block that begins with this comment, with the lab's addresses."""
-    return read_example(title).replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
+    return read_example(title, page).replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
 
 
 class ClientState(NamedTuple):

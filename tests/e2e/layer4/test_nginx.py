@@ -65,7 +65,7 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     command = ["-m", "rocinante", "-c", lab.endpoint(f"dc{number}"), "agent", "affinity", "--timeout=20", "--wait=60"]
     command += [f"--services={lab.services_file}", f"--control={proxy.control_socket}"]
     host.start_python(*command, log=directory / "agent.log")
-    for line in load_example("on each proxy").splitlines():
+    for line in load_example("on each proxy", "tcp-udp-proxies.md").splitlines():
         words = shlex.split(line.replace(SERVICES_PATH, str(lab.services_file)).replace("/etc/nginx", str(directory)))
         if words[0] == "rocinante":
             Path(words[-1]).write_text(generate(lab.services_file, *words[4:-2], "--agent-timeout=60"))
@@ -74,7 +74,8 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     modules = "".join(f"load_module {NGINX_MODULES}/ngx_{name}_module.so;\n" for name in ("stream", "stream_js"))
     main = f"user root; daemon off; worker_processes 2; pid {directory}/nginx.pid; error_log stderr warn; events {{}}\n"
     config = directory / "nginx.conf"
-    config.write_text(modules + main + load_example("/etc/nginx/nginx.conf").replace("/etc/nginx", str(directory)))
+    stream = load_example("/etc/nginx/nginx.conf", "tcp-udp-proxies.md")
+    config.write_text(modules + main + stream.replace("/etc/nginx", str(directory)))
     host.start("nginx", "-p", str(directory), "-e", "stderr", "-c", str(config), log=directory / "nginx.log")
     return proxy
 

@@ -28,8 +28,8 @@ from tests.support.tools import ROOT, requires
 __all__ = ["client", "cluster"]
 
 
-def test_cookbook_lists_every_example() -> None:
-    page = (ROOT / "docs" / "cookbook.md").read_text()
+def test_client_guide_lists_every_example() -> None:
+    page = (ROOT / "docs" / "client.md").read_text()
     assert {"README.md", "client.md"} <= {name.partition(":")[0] for name in INLINE_EXAMPLES}
     assert set(re.findall(r"\(examples/([\w.-]+)\)", page)) == {
         path.name for path in EXAMPLES_DIRECTORY.iterdir() if path.is_file()

@@ -30,7 +30,7 @@ def render_services() -> Iterator[str]:
     yield "## `services.yaml`"
     yield (
         "This file describes the services of a proxy ([nginx](../sessions.md), Envoy or Caddy), a\n"
-        "[gateway](../conntrack.md#balance-services) or an [IPVS director](../ipvs.md#follow-drains-and-health).\n"
+        "[gateway](../tcp-udp.md#balance-services) or an [IPVS director](../ipvs.md#follow-drains-and-health).\n"
         "Gateways and directors serve only `tcp` and `udp`. A director uses `ttl` as its persistence timeout."
     )
     yield escape(introduction)

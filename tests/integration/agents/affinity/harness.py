@@ -30,7 +30,7 @@ from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-PAGES = """sessions session-keys nginx caddy envoy services affinity-agent tcp-udp-proxies backends haproxy
+PAGES = """sessions session-keys nginx caddy services affinity-agent tcp-udp-proxies backends haproxy
 reference/proxy-forms"""
 MANUALS = [ROOT / "docs" / f"{name}.md" for name in PAGES.split()]
 PROXIES = ("nginx", "envoy", "caddy")
