@@ -1,4 +1,4 @@
-"""Serves the example of docs/tcp-udp.md with nginx. A connection ends with its proxy, but the client keeps its
+"""Serves the services of docs/tcp-udp.md with nginx. A connection ends with its proxy, but the client keeps its
 backend."""
 
 from __future__ import annotations
