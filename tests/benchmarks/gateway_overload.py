@@ -84,9 +84,11 @@ class Observer:
 
 
 def describe(sock: socket.socket) -> ConntrackEntry:
-    hosts, ports = zip(sock.getsockname(), sock.getpeername(), strict=True)
+    (source, source_port), (target, target_port) = sock.getsockname(), sock.getpeername()
     protocol = socket.IPPROTO_TCP if sock.type == TCP else socket.IPPROTO_UDP
-    return ConntrackEntry(*map(socket.inet_aton, hosts), *ports, protocol=protocol)
+    return ConntrackEntry(
+        socket.inet_aton(source), socket.inet_aton(target), source_port, target_port, protocol=protocol
+    )
 
 
 def flood(observer: Observer, seconds: float) -> int:

@@ -90,7 +90,7 @@ class SilentFleet(ExitStack):
                 self.write_ms_max = max(self.write_ms_max, 1000 * (time.monotonic() - started_s))
 
     def read_term(self) -> int:
-        return max(int(status["term"]) for status in self._cluster.cluster.statuses().values())
+        return max(int(str(status["term"])) for status in self._cluster.cluster.statuses().values())
 
     def write_reports(self) -> None:
         for records in self._requests:
