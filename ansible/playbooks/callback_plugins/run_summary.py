@@ -38,7 +38,7 @@ def list_warnings(values: dict[str, Any]) -> Iterable[str]:
     for item in (values, *values.get("results", ())):
         messages = item.get("msg") if isinstance(item, dict) else None
         for message in messages if isinstance(messages, list) else [messages]:
-            if str(message).startswith(WARNING):
+            if isinstance(message, str) and message.startswith(WARNING):
                 yield " ".join(message.split())
 
 
