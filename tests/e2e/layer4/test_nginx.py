@@ -68,8 +68,9 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     for line in load_example("on each proxy", "tcp-udp-proxies.md").splitlines():
         words = shlex.split(line.replace(SERVICES_PATH, str(lab.services_file)).replace("/etc/nginx", str(directory)))
         if words[0] == "rocinante":
-            assert words[1:3] == ["proxy", "config"]  # only the long command has the timeout
-            Path(words[-1]).write_text(generate(lab.services_file, *words[3:-2], "--agent-timeout=60"))
+            assert words[1:3] == ["proxy", "config"]  # it implies these options, but has no timeout
+            implied = ("--fallback", "--no-guess") if "stream" in words else ()
+            Path(words[-1]).write_text(generate(lab.services_file, *words[3:-2], *implied, "--agent-timeout=60"))
         else:
             host.run(*words)
     modules = "".join(f"load_module {NGINX_MODULES}/ngx_{name}_module.so;\n" for name in ("stream", "stream_js"))
