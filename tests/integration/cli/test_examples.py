@@ -26,6 +26,7 @@ SKIPPED_COMMAND: Final = re.compile(
     r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"
     r"|rocinante backend (?:drain|enable) \"\$backend"  # tests/integration/agents/affinity/deployment.py runs these
     r"|rocinante backend (?:drain|enable) \S+:\$1"  # lines of a shell function, which test_tutorial.py runs
+    r"|rocinante proxy config nginx --services services\.yaml"  # part of a loop, which test_tutorial.py runs
     r"|curl .*(?:--unix-socket|--netrc-file|\?links|192\.0\.2\.)"
 )
 """Matches commands that need several hosts, datacenters or load balancers, or that start their own cluster."""
