@@ -237,6 +237,8 @@ class RetryingCall:
     ticket: InFlightWrite | None = field(default=None, init=False)
     last_error: RocinanteError | None = field(default=None, init=False)
     _tried: set[str] = field(default_factory=set, init=False)
+    _accepting: set[str] = field(default_factory=set, init=False)
+    """The nodes that have accepted the credentials, but could not serve the call yet, as during an election."""
     _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
     """The last error message from each node."""
     _replaced_error: str = field(default="", init=False)
@@ -310,7 +312,17 @@ class RetryingCall:
             self._unavailable_reason = failed.error.reason or self._unavailable_reason
         self.outcome_unknown |= failed.outcome_unknown
         self._tried.add(endpoint)
-        action = resolve_retry_action(failed, router, router.endpoints if is_pinned else self._tried)
+        # A starting node responds without checking the token.
+        if (
+            failed.node_down
+            or failed.action is RetryAction.TRY_EACH_NODE_ONCE
+            or failed.error.reason == Reason.NOT_READY
+        ):
+            self._accepting.discard(endpoint)
+        else:
+            self._accepting.add(endpoint)
+        tried = self._tried - self._accepting if isinstance(failed.error, Unauthenticated) else self._tried
+        action = resolve_retry_action(failed, router, router.endpoints if is_pinned else tried)
         router.record_failure(endpoint, failed.__cause__) if failed.node_down else router.record_success(endpoint)
         if action is RetryAction.STOP or failed.error.reason == self.final_reason:
             raise resolve_final_error(failed.error, outcome_unknown=self.outcome_unknown and self.ticket is not None)

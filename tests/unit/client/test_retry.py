@@ -36,6 +36,7 @@ from rocinante.errors import (
 
 DOWN = AttemptFailed(Unavailable("connection refused"), RetryAction.TRY_OTHER_NODE, node_down=True)
 NO_LEADER = AttemptFailed(Unavailable("no leader"), RetryAction.TRY_OTHER_NODE)
+STARTING = AttemptFailed(Unavailable("the node is starting", reason="NOT_READY"), RetryAction.TRY_OTHER_NODE)
 LOST = AttemptFailed(
     Unavailable("the connection was closed"), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True
 )
@@ -123,6 +124,9 @@ class ScriptedTransport:
         # a node that rejects the credentials is assumed to be misconfigured, unless all nodes do
         ("write", [UNAUTHENTICATED, "ok"], "ok", 2),
         ("write", [DOWN, UNAUTHENTICATED, "ok"], "ok", 3),
+        ("write", [NO_LEADER, NO_LEADER, UNAUTHENTICATED, "ok"], "ok", 4),
+        ("read", [NO_LEADER, UNAUTHENTICATED], Unauthenticated, 6),
+        ("read", [DOWN, STARTING, UNAUTHENTICATED], Unauthenticated, 3),
         ("read", [UNAUTHENTICATED], Unauthenticated, 3),
         ("single-node read", [UNAUTHENTICATED], Unauthenticated, 1),
         ("write", [LOST, UNAUTHENTICATED], OutcomeUnknown, 3),
