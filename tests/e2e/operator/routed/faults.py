@@ -17,7 +17,7 @@ from tests.e2e.layer4.routed_lab import GATEWAY_NUMBERS, RoutedLab, read_site_se
 from tests.e2e.layer4.sites import TIMEOUT_S, Gateway, drop_packets, pass_packets
 
 from .guarantees import FlowGuarantee
-from .load import describe_load_service
+from .load import describe_load_service, shorten_time_wait
 from .outages import WAN, Component, OutageLog, Part
 from .paths import find_site
 
@@ -191,6 +191,8 @@ class FaultCatalog:
         gateway = self._lab.add_gateway(site, number)
         gateway.write_services(describe_site(site, has_load=self._has_load))
         gateway.shorten_timeouts(ENTRY_TIMEOUT_S)
+        if self._has_load:
+            shorten_time_wait(gateway)
         self._lab.start_rocinante(gateway)
 
     def _reboot(self, gateway: Gateway) -> Fault:
