@@ -8,6 +8,7 @@ coalesced, so only the latest state is written. flow_removals.py handles the ent
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
@@ -67,6 +68,12 @@ _HANDSHAKE_EVENTS = 2
 _SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
 _SEEN_REPLY = int(ConntrackStatus.SEEN_REPLY)
 _TCP: Final = 6
+
+
+@lru_cache(maxsize=256)
+def _intern(time_ms: int) -> int:
+    """Returns a shared object for a time. The copies of a batch have the same deadlines, and each takes 32 bytes."""
+    return time_ms
 
 
 class LocalFlows(FlowRemovals):
@@ -408,8 +415,8 @@ class LocalFlows(FlowRemovals):
             elif not has_newer_seqadj(flow.value, value):
                 self._dirty.pop(key, None)
         deadline_ms = compute_installed_deadline_ms(key, value, self._default_timeouts_s, self.now_ms)
-        flow.installed_deadline_ms = deadline_ms + self.grace_ms
-        flow.quiet_deadline_ms = deadline_ms if timeout_s is None else min(deadline_ms, self.now_ms + 1000 * timeout_s)
+        quiet_ms = deadline_ms if timeout_s is None else min(deadline_ms, self.now_ms + 1000 * timeout_s)
+        flow.installed_deadline_ms, flow.quiet_deadline_ms = _intern(deadline_ms + self.grace_ms), _intern(quiet_ms)
         if created:
             flow.base_counters = get_counters(flow.value)
         if flow.epoch < 0:
