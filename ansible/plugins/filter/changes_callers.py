@@ -8,7 +8,7 @@ from ..plugin_utils.callers import changes_callers
 
 DOCUMENTATION = """
 name: changes_callers
-short_description: Tells whether a step would change an access file (internal)
+short_description: Reports whether a step would change an access file (internal)
 version_added: 0.10.0
 author: The Rocinante developers
 description:

@@ -1,4 +1,4 @@
-"""Asks the cluster whether the other gateways could continue the connections of this one."""
+"""Checks whether the other gateways could continue the connections of this one."""
 
 from __future__ import annotations
 

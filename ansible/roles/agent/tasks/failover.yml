@@ -1,6 +1,6 @@
 ---
 # Runs before a gateway's agent restarts, or one of its daemons reloads or stops.
-- name: Ask whether other gateways could continue the connections
+- name: Check whether other gateways could continue the connections
   rocinante.cluster.balancer_host:
     step: check_failover
   register: agent_failover
