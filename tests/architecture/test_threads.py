@@ -1,4 +1,4 @@
-"""Checks that the thread table in docs/internals/decisions.md matches the thread names in the code."""
+"""Checks that the thread table in docs/internals/threads.md matches the names of a node's threads."""
 
 from __future__ import annotations
 
@@ -55,12 +55,16 @@ def read_documented_thread_names() -> set[str]:
 
 
 def test_documented_thread_names_match_code() -> None:
+    """Searching the whole package also checks that the threads of clients and agents have names."""
     documented = {re.sub(r"<[^>]*>", "<>", name) for name in read_documented_thread_names()}
-    in_code = {name for source in package_sources() for name in find_thread_names(source)}
-    expanded = set()
-    for name in in_code:  # expand f"{kind}-{peer.name}" to append-… and heartbeat-…
-        if name == "<>-<>":
-            expanded |= {candidate for candidate in documented if candidate in {"append-<>", "heartbeat-<>"}}
-        else:
-            expanded.add(name)
-    assert documented == expanded
+    in_package, in_server = set(), set()
+    for source in package_sources():
+        names = find_thread_names(source)
+        if "<>-<>" in names:  # f"{kind}-{peer.name}"
+            names = names - {"<>-<>"} | {"append-<>", "heartbeat-<>"}
+        in_package |= names
+        if source.path.is_relative_to(ROOT / "rocinante" / "server"):
+            in_server |= names
+    assert "driver" in in_server
+    assert in_server - documented == set()
+    assert documented - in_package == set()
