@@ -37,7 +37,9 @@ def format_public_name(service_name: str) -> str:
 
 def derive_listener(service_name: str, role: str, base: LocalAddress) -> str:
     """Returns the address of an internal listener: one in 127.0.0.0/8 with the port of `base`, or a Unix socket next to
-    `base` if that is a path. Raises InvalidArgument."""
+    `base` if that is a path. Raises InvalidArgument.
+
+    An address needs no writable directory, and leaves no file that would keep nginx from starting after a crash."""
     digest = sha256(f"{format_local_address(base, '')} {role} {service_name}".encode()).digest()
     if isinstance(base, Path):
         return f"unix:{base}.{digest[:4].hex()}"
