@@ -2,7 +2,7 @@
 
 For each key, every datacenter keeps the write with the greatest stamp. Deletions are writes too, but only a limited
 number of tombstones is retained. This is safe because each cluster tracks, for every other writer, the sequence number
-up to which it has merged that writer's writes (docs/internals/decisions.md). If an older write arrives again and its
+up to which it has merged that writer's writes (K2 in docs/internals/links.md). If an older write arrives again and its
 key is missing locally, the key has since been deleted. The write is therefore ignored, whichever datacenter sends
 it."""
 
