@@ -1,7 +1,7 @@
 """Measures the shared status of backends in a fleet: `python -m tests.benchmarks.backends`.
 
 Six agents are real processes: the four that check in every round, and two that take turns with the others. The others
-are simulated (simulated_agents.py). docs/benchmarks.md describes the method.
+are simulated (simulated_agents.py). docs/internals/benchmarks.md describes the method.
 
     idle_cpu         CPU of the three nodes while nothing changes, in % of a core
     checks           checks that the backends receive from the whole fleet, per backend and second

@@ -1,7 +1,7 @@
 """Measures the leader while a fleet falls silent at once and returns: `python -m tests.benchmarks.silent_fleet`.
 
-One client writes the reports of all hosts, and another a key four times a second. docs/benchmarks.md describes the
-method. The exit status is 1 if there was an election.
+One client writes the reports of all hosts, and another a key four times a second. The hosts get 30 s to fall silent,
+and each other phase lasts 8 s. The exit status is 1 if there was an election.
 
     elections       terms that began during the run
     *_cpu_s         CPU time of the leader in a phase, minus what it needs for the same time without reports
