@@ -85,6 +85,33 @@ def test_pages_referenced_in_sources_exist() -> None:
     assert not missing
 
 
+def list_linked_files(page: Path) -> set[Path]:
+    return {(page.parent / link.partition("#")[0]).resolve() for link in LINK_PATTERN.findall(page.read_text())}
+
+
+def test_each_example_is_linked_by_a_page_and_used_by_a_test() -> None:
+    linked = {path for page in list_tracked_files("docs/*.md") for path in list_linked_files(page)}
+    tests = "".join(path.read_text() for path in list_tracked_files("tests/*.py"))
+    tutorials = "".join(path.read_text() for path in list_tracked_files("docs/tutorial*.md"))  # tests run these too
+    used = set(re.findall(r'"(?:docs/examples/)?([\w./-]+)"', tests))
+    used.update(re.findall(r"docs/examples/(\S+)", tutorials))
+    examples = {path: path.relative_to(ROOT / "docs/examples") for path in list_tracked_files("docs/examples")}
+    assert examples
+    assert [name for path, name in examples.items() if path not in linked] == []
+    assert [name for name in examples.values() if str(name) not in used] == []
+
+
+def test_pages_link_to_the_files_that_they_include() -> None:
+    """Only the site expands an include, so a reader of the Markdown needs the link."""
+    includes = [
+        (page, name)
+        for page in list_tracked_files("docs/*.md")
+        for name in re.findall(r'^ *--8<-- "(.+)"$', page.read_text(), re.M)
+    ]
+    assert includes
+    assert [(page, name) for page, name in includes if ROOT / name not in list_linked_files(page)] == []
+
+
 def test_node_package_docstring_lists_all_subpackages() -> None:
     package = ROOT / "rocinante" / "server" / "node"
     listed = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)

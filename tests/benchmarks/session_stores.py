@@ -68,7 +68,7 @@ def start_nginx(site: Site, store: Server | None, backends: Sequence[str]) -> Pr
     text = f"upstream hashed {{ hash $cookie_sid consistent; {servers} keepalive 64; }}\n"
     for backend in backends:
         text += f"upstream {name_upstream(backend)} {{ server {backend}; keepalive 64; }}\n"
-    headers = "".join(re.findall("proxy_set_header .*", load_recipe("site.conf"))).replace(
+    headers = "".join(re.findall("proxy_set_header .*", load_recipe("nginx/site.conf"))).replace(
         "$rocinante_connection", '""'
     )
     lookup = REDIS_LOOKUP % store.port if store else "proxy_pass http://hashed;"

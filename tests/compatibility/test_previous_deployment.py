@@ -24,13 +24,20 @@ from tests.support.tools import requires
 pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeout(400)]
 
 
+def read_released_example(docs: Path, name: str) -> str:
+    """Returns an example of a release. Up to 0.9, each is a block of a page, and its first line has the file's name."""
+    if (docs / "examples" / name).exists():
+        return (docs / "examples" / name).read_text()
+    pages = "".join(page.read_text() for page in sorted(docs.glob("*.md")))
+    (text,) = re.findall(rf"^```\w+\n(# (?:\S*/)?{re.escape(Path(name).name)}\n.*?)^```", pages, re.M | re.S)
+    return text
+
+
 @pytest.fixture(params=defer_old_releases("0.8.0", PREVIOUS_RELEASE))
 def release(request, tmp_path, monkeypatch):
     """Makes the harness use the manual and the generator of a release, and returns its version."""
     export_release(request.param, tmp_path, "docs")
-    names = [*(page.name for page in harness.MANUALS), "envoy.md"]  # releases up to 0.9 have that page
-    pages = (tmp_path / "docs" / name for name in names)
-    monkeypatch.setattr(harness, "MANUALS", [page for page in pages if page.exists()])
+    monkeypatch.setattr(harness, "read_example", partial(read_released_example, tmp_path / "docs"))
     monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, request.param))
     return request.param
 
@@ -76,7 +83,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         for process in agent, checks:
             process.process.terminate()
 
-        script = load_recipe("deploy.sh", backend_ports=[app.port for app in apps])
+        script = load_recipe("services/deploy.sh", backend_ports=[app.port for app in apps])
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = os.environ | {"ROCINANTE_CLUSTER": cluster.endpoint(1), "PATH": path}
         command = ["timeout", "180", "sh", "-c", f"restart_app() {{ :; }}\n{script}"]

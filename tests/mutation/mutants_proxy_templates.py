@@ -95,7 +95,7 @@ _RULES: Final = {
             "a rejected request takes the fallback",
             "vars_regexp {http.reverse_proxy.upstream.max_requests} ^1000000009$",
             "",
-            f"{_REFUSED}[caddy-fallback-Caddyfile.route]",
+            f"{_REFUSED}[caddy-fallback-caddy/Caddyfile.route]",
         ),
         (
             "the service's snippet is a route",
@@ -119,7 +119,7 @@ _RULES: Final = {
         ),
     ),
     "caddy/blocks.j2": (
-        ("the marker is cacheable", "+Cache-Control private", "", f"{_PRIVATE}[caddy-fallback-Caddyfile.route]"),
+        ("the marker is cacheable", "+Cache-Control private", "", f"{_PRIVATE}[caddy-fallback-caddy/Caddyfile.route]"),
     ),
     "caddy/handover.caddy.j2": (
         (

@@ -28,6 +28,10 @@ TUTORIAL = """\
        rocinante status
 
 2. Read the [policy](../SECURITY.md#scope-1) and the [example](../example.yaml).
+
+   ```text
+   --8<-- "example.yaml"
+   ```
 """
 
 
@@ -51,11 +55,18 @@ def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
     assert 'id="get-v1kv--more"' in page
     assert re.search(r"<p>Run:</p>\s*<div[^\n]*<code>rocinante status\n</code></pre></div>\s*</li>\s*<li>", page)
     assert 'href="repository/SECURITY.html#scope-1"' in page
+    assert re.search(r"<code>electionMs: 1000\n+</code></pre></div>\s*</li>", page)
     assert "electionMs" in (tmp_path / "site" / "repository" / "example.yaml.html").read_text()
     assert 'href="tutorial.html#watch-a-failover"' in (tmp_path / "site" / "demo.html").read_text()
     resources = re.findall(r'<(?:script|link|img)\b[^>]* (?:src|href)="([^"]+)"', page)
     assert "assets/search-worker.js" in resources
     assert not [url for url in resources if not (tmp_path / "site" / url).is_file()]
+
+
+def test_missing_example_fails_build(tmp_path: Path) -> None:
+    result = build_site(tmp_path, tutorial=TUTORIAL.replace('"example.yaml"', '"absent.yaml"'))
+    assert result.returncode == 1
+    assert "absent.yaml" in result.stderr
 
 
 def test_broken_links_and_unlisted_pages_fail_build(tmp_path: Path) -> None:

@@ -28,10 +28,10 @@ from tests.differential.proxies.scenarios import crash
 from tests.integration.agents.affinity.generated import find_current, generate, generate_with_release
 from tests.integration.agents.affinity.harness import Proxy, Site, load_recipe, send
 from tests.integration.agents.affinity.own_stickiness import remove_caddy_handover
-from tests.integration.agents.ratelimit.harness import load_documented_config, run_agent
+from tests.integration.agents.ratelimit.harness import load_limited_site, run_agent
+from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.tools import ROOT
 
 _LIMITS: Final = (
     "domain: shop\ndescriptors: [{key: user, value: greedy, rate_limit: {unit: day, requests_per_unit: 0}}]"
@@ -207,7 +207,7 @@ class FormLab:
         short = f"proxy_read_timeout {_SHORT_TIMEOUT};"
         if form.mode in LIMITED:
             # The template is the source of the manual's file, and mutants can change it.
-            text = load_documented_config("nginx").partition("# The rate limiter")[0]
+            text = load_limited_site().partition("# The rate limiter")[0]
             limiter = render_template("nginx/limiter.conf.j2").replace("100ms", "60s")
             limiter = limiter.replace("127.0.0.1:8079", re.findall(r"server (\S+);", text)[0])
             limiter = limiter.replace(":8081;", f":{self._limits.port};").replace("server 127.0.0.1:8000;", servers)
@@ -219,9 +219,9 @@ class FormLab:
             text = text.replace("proxy_set_header", "proxy_set_header Host $http_host; proxy_set_header")
             short = ""
         else:
-            text = load_recipe("site.conf")
+            text = load_recipe("nginx/site.conf")
             others = f"upstream app {{ {servers} }}\n"
-            others += load_recipe("no-cookie.conf").replace("/var/log/nginx", str(directory))
+            others += load_recipe("nginx/no-cookie.conf").replace("/var/log/nginx", str(directory))
             if form.mode is Mode.HANDOVER:  # as the check advises for a site with an add_header
                 text = text.replace("listen 80;", "listen 80; add_header Set-Cookie $rocinante_marker always;")
             if form.mode is Mode.CONTROL:
@@ -237,7 +237,7 @@ class FormLab:
 
     def _format_caddy(self, form: Form, directory: Path, port: int) -> str:
         is_own = form.mode in (Mode.CONTROL, Mode.HANDOVER)
-        recipe = form.recipe or ("Caddyfile.handover" if is_own else "caddy/Caddyfile")
+        recipe = form.recipe or ("caddy/Caddyfile.handover" if is_own else "caddy/Caddyfile")
         text = load_recipe(recipe, backend_ports=[int(item.address.partition(":")[2]) for item in self.backends])
         text = remove_caddy_handover(text) if form.mode is Mode.CONTROL else text.replace("import /etc/caddy/", "#")
         text = text.replace("lb_policy cookie", "lb_policy ip_hash")
@@ -274,7 +274,7 @@ class FormLab:
 
     def _add_envoy_limiter(self, resources: Any, host: Any) -> list[Any]:
         """Copies the cluster and the actions of the manual's example, and returns its filters."""
-        (text,) = re.findall(r"(?ms)^```yaml\n(static_resources.*?)^```", (ROOT / "docs/limits.md").read_text())
+        text = read_example("limits/envoy.yaml")
         example = yaml.safe_load(text.replace("8081", str(self._limits.port)))["static_resources"]
         cluster = example["clusters"][-1]
         del cluster["health_checks"], cluster["load_assignment"]["endpoints"][1:]  # those lead to another host

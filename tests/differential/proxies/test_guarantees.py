@@ -29,7 +29,7 @@ FORMS = [
         for mode in (*COMMON, Mode.LEASE, Mode.HANDOVER, *LIMITED)
     ),
     *(Form(name, mode) for name in ("caddy", "current-caddy") for mode in (*COMMON, Mode.HANDOVER)),
-    *(Form(name, mode, "Caddyfile.route") for name in ("caddy", "current-caddy") for mode in COMMON[1:]),
+    *(Form(name, mode, "caddy/Caddyfile.route") for name in ("caddy", "current-caddy") for mode in COMMON[1:]),
     *(Form("envoy", mode) for mode in (*COMMON, Mode.LEASE, Mode.LIMITED_AGENT)),
 ]
 CURRENT_IN_CI = [Form("current-caddy", Mode.FALLBACK)]

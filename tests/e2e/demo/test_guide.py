@@ -4,25 +4,21 @@ other examples."""
 from __future__ import annotations
 
 import runpy
-from pathlib import Path
 
 import pytest
 
 from rocinante.client import Client
 from tests.integration.client.servers import in_process_cluster
-from tests.support.doc_examples import INLINE_EXAMPLES
+from tests.support.doc_examples import EXAMPLES_DIRECTORY
 
 pytestmark = pytest.mark.slow
 
 
-def test_sharding_example_stores_each_flow_in_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (program,) = [text for text in INLINE_EXAMPLES.values() if "CLUSTER_A" in text]
-    script = tmp_path / "example.py"
-    script.write_text(program)
+def test_sharding_example_stores_each_flow_in_one_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     with in_process_cluster() as a, in_process_cluster() as b:
         monkeypatch.setenv("CLUSTER_A", a.endpoints[0])
         monkeypatch.setenv("CLUSTER_B", b.endpoints[0])
-        cluster_of = runpy.run_path(str(script))["cluster_of"]
+        cluster_of = runpy.run_path(str(EXAMPLES_DIRECTORY / "sharding.py"))["cluster_of"]
         stored = []
         for name, cluster in (("a", a), ("b", b)):
             with Client(cluster.endpoints) as client:

@@ -19,7 +19,6 @@ import signal
 import socket
 import subprocess
 import sys
-import textwrap
 import traceback
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +30,7 @@ from rocinante.tools.netns import gateway
 from rocinante.tools.netns import network as netns
 from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNetwork, run_command
 from tests.e2e.guest import traffic
+from tests.support.doc_examples import read_example
 
 VIP, VIP6, CLIENT, CLIENT6 = "192.0.2.1", "2001:db8:f::1", "192.0.2.2", "2001:db8:f::2"
 OTHER_CLIENTS: Final = [f"192.0.2.{number}" for number in range(100, 116)]
@@ -121,9 +121,7 @@ def _render_service(service: Service) -> str:
 
 
 def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool) -> str:
-    match = re.search(r"^ {7}global_defs.*?\n\n", (_ROOT / "docs/ipvs.md").read_text(), re.MULTILINE | re.DOTALL)
-    assert match is not None
-    text = textwrap.dedent(match[0])
+    text = read_example("director/keepalived.conf")
     addresses6 = f"{VIP6}/64 dev wan0\n2001:db8:1::1/64 dev lan0"
     for old, new in {
         "priority 110": f"priority {120 - 10 * number}",

@@ -18,6 +18,7 @@ from rocinante.config import load_config
 from rocinante.kubernetes import constants
 from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.kustomize import MANIFESTS_DIR
+from tests.support.doc_examples import read_example
 
 KUBERNETES_VERSIONS: Final = ("1.29", "1.35")
 """Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
@@ -79,13 +80,11 @@ def test_documented_kustomization_overrides_files_and_image(tmp_path: Path) -> N
     if reason := kustomize.unavailable_reason():
         pytest.skip(reason)
     root = MANIFESTS_DIR.parents[1]
-    blocks = re.findall(
-        r"^ +(?:apiVersion: kustomize|configMapGenerator).*?(?=\n\n)",
-        (root / "docs/kubernetes.md").read_text(),
-        re.M | re.S,
-    )
+    (overrides,) = re.findall(r"(?ms)^ +configMapGenerator.*?\n\n", (root / "docs/kubernetes.md").read_text())
     (tmp_path / "rocinante").symlink_to(root)
-    (tmp_path / "kustomization.yaml").write_text("\n".join(map(textwrap.dedent, blocks)))
+    (tmp_path / "kustomization.yaml").write_text(
+        read_example("cluster/kustomization.yaml") + textwrap.dedent(overrides)
+    )
     (tmp_path / "haproxy.cfg").write_text("# mine\n")
     (tmp_path / "rocinante.yaml").write_text("# mine\n")
     objects = kustomize.build_overlay(str(tmp_path))

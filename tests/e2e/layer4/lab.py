@@ -14,8 +14,9 @@ import yaml
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4 import clients
-from tests.e2e.layer4.sites import TIMEOUT_S, print_logs, read_example
+from tests.e2e.layer4.sites import TIMEOUT_S, print_logs
 from tests.support.balancer_lab import BalancerLab
+from tests.support.doc_examples import read_commands, read_example
 from tests.support.polling import wait_until
 
 SERVICES_PATH: Final = "/etc/rocinante/services.yaml"
@@ -24,9 +25,8 @@ KINDS: Final = ("mqtt", "turn")
 _POLL_S: Final = 0.2
 
 
-def load_example(title: str, page: str = "tcp-udp.md") -> str:
-    """Returns the manual's block that begins with this comment, with the lab's addresses."""
-    return read_example(title, page).replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
+def use_lab_addresses(example: str) -> str:
+    return example.replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
 
 
 class ClientState(NamedTuple):
@@ -145,7 +145,7 @@ class ServiceLab(BalancerLab):
         try:
             self.add_datacenters("dc1", "dc2")
             self.services_file = self.directory / "services.yaml"
-            self.services_file.write_text(load_example(SERVICES_PATH))
+            self.services_file.write_text(use_lab_addresses(read_example("gateway/services.yaml")))
             entries = yaml.safe_load(self.services_file.read_text())["services"]["mqtt"]["backends"]
             self.backends = [self._start_backend(entry.partition(":")[0]) for entry in entries]
             self.clients = Clients(self._user, self.directory / "clients.log", VIRTUAL_ADDRESSES[0], "10.1.0.")
@@ -161,7 +161,10 @@ class ServiceLab(BalancerLab):
 
     def _start_backend(self, address: str) -> Backend:
         backend = Backend(
-            self.add_backend_host(address), address, self.directory / address, load_example("on a backend")
+            self.add_backend_host(address),
+            address,
+            self.directory / address,
+            use_lab_addresses(read_commands("on a backend")),
         )
         backend.start()
         return backend

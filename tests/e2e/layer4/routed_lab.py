@@ -21,18 +21,9 @@ import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4.echo import EchoServer, describe_services
-from tests.e2e.layer4.sites import (
-    DOCS,
-    SERVICE,
-    SERVICE_V6,
-    TIMEOUT_S,
-    Gateway,
-    Node,
-    SiteLab,
-    enable_forwarding,
-    read_example,
-)
+from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, Gateway, Node, SiteLab, enable_forwarding
 from tests.support.delayed_link import DelayedLink
+from tests.support.doc_examples import read_commands, read_example
 
 CLIENT_PREFIX: Final = "10.100.0."
 SOURCES: Final = [f"{CLIENT_PREFIX}{number}" for number in range(20, 44)]
@@ -61,7 +52,7 @@ def _attach(bridge: str, address: str) -> tuple[str, ...]:
 
 def read_router_config(router_id: str, local_as: int) -> str:
     """Returns the manual's configuration of a router, without the sessions to its two gateways."""
-    config = re.sub(r"(?m)^protocol bgp .*\n", "", (DOCS / "examples" / "bird-router.conf").read_text())
+    config = re.sub(r"(?m)^protocol bgp .*\n", "", read_example("bird-router.conf"))
     return config.replace("10.1.1.1;", f"{router_id};").replace("65001", str(local_as))
 
 
@@ -75,7 +66,7 @@ def _format_sessions(name: str, address: str, remote_as: int, export: str) -> st
 
 def read_site_settings() -> dict[str, Any]:
     """Returns the settings that the manual adds to a service if there are two datacenters."""
-    (service,) = yaml.safe_load(read_example("/etc/rocinante/services.yaml in dc2"))["services"].values()
+    (service,) = yaml.safe_load(read_example("gateway/services-dc2.yaml"))["services"].values()
     return {name: value for name, value in service.items() if name not in ("protocol", "listen", "backends")}
 
 
@@ -175,11 +166,11 @@ class RoutedLab(SiteLab):
     def add_gateway(self, site: int, number: int) -> Gateway:
         """Boots a gateway with BIRD, but without Rocinante's processes."""
         address = f"10.{site}.1.1{number}"
-        *_, option, own = shlex.split(read_example("/etc/default/rocinante-conntrack on a routed gateway"))
+        *_, option, own = shlex.split(read_commands("/etc/default/rocinante-conntrack on a routed gateway"))
         own = own.replace(".1.1", f".{site}.{number}")
         host = self._add_host(f"gateway{site}{number}", f"gate{site}", address)
         gateway = Gateway(host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)])
-        config = (DOCS / "examples" / "bird.conf").read_text().replace("65001", str(65000 + site))
+        config = read_example("bird.conf").replace("65001", str(65000 + site))
         config = config.replace("10.1.1.11;", f"{address};").replace("10.1.1.1;", f"10.{site}.1.1;")
         self.start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
         self.gateways.append(gateway)

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -17,25 +16,18 @@ from typing import Any, Final, Self
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
+from tests.support.doc_examples import ROOT, read_example
 from tests.support.polling import wait_until
 
-DOCS: Final = Path(__file__).parents[3] / "docs"
 SERVICE: Final = "192.0.2.1"
 SERVICE_V6: Final = "2001:db8:80::1"
 TIMEOUT_S: Final = 120.0
 _LOG_TAIL_LINES: Final = 25
 
 
-def read_example(title: str, page: str = "tcp-udp.md") -> str:
-    """Returns the block of a page of the manual that begins with this comment."""
-    (text,) = re.findall(rf"^```\w+\n# {re.escape(title)}\n(.*?)^```", (DOCS / page).read_text(), re.M | re.S)
-    return str(text)
-
-
-def _read_setup_step(beginning: str) -> str:
-    match = re.search(rf"^( +){beginning}.*\n(\1.*\n)+", (DOCS / "conntrack.md").read_text(), re.M)
-    assert match is not None
-    return textwrap.dedent(match[0])
+def read_firewall() -> str:
+    """Returns the firewall of a gateway that is its backends' default route on `wan0`."""
+    return (ROOT / "ansible/examples/nftables.conf").read_text().replace('# iifname "eth1"', 'iifname "wan0"')
 
 
 def print_logs(directory: Path) -> None:
@@ -121,10 +113,10 @@ class Gateway:
         self.options = list(options)
         self.reload_firewall()
         enable_forwarding(host)
-        self.set_sysctls(_read_setup_step("net.ipv4.ip_forward"))
+        self.set_sysctls(read_example("gateway/sysctl.conf"))
 
     def reload_firewall(self) -> None:
-        self.host.run("nft", "-f", "-", text="flush ruleset\n" + read_example("/etc/nftables.conf"))
+        self.host.run("nft", "-f", "-", text="flush ruleset\n" + read_firewall())
 
     def set_sysctls(self, text: str) -> None:
         self.host.run("sysctl", "-qp", "-", text=re.sub(" *#.*", "", text))
@@ -159,7 +151,7 @@ class Gateway:
         assert self.agent.wait(TIMEOUT_S) == 0
 
     def start_keepalived(self, priority: int) -> None:
-        text = _read_setup_step("global_defs").replace("/run/rocinante-conntrack/control", str(self.control))
+        text = read_example("gateway/keepalived.conf").replace("/run/rocinante-conntrack/control", str(self.control))
         # On a busy machine, a shorter interval would cause takeovers of its own.
         text = text.replace("priority 110", f"priority {priority}").replace("advert_int 0.1", "advert_int 0.5")
         (self.directory / "keepalived.conf").write_text(text)

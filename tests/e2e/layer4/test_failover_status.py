@@ -13,7 +13,8 @@ import pytest
 
 from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, assert_all_work, open_flows
 from tests.e2e.layer4.routed_lab import SOURCES, RoutedLab, describe_echo, start_echo_servers
-from tests.e2e.layer4.sites import SERVICE, TIMEOUT_S, read_example
+from tests.e2e.layer4.sites import SERVICE, TIMEOUT_S
+from tests.support.doc_examples import read_commands
 from tests.support.polling import wait_until
 from tests.support.tools import requires
 
@@ -37,7 +38,7 @@ for source_port in range(1024, 65536):
 def run_procedure(lab, title):
     """Runs the manual's commands against dc1's cluster."""
     gateways = {gateway.host.name: gateway for gateway in lab.gateways}
-    for line in read_example(title, "failover.md").splitlines():
+    for line in read_commands(title, "failover.md").splitlines():
         match [HOSTS.get(word, word) for word in shlex.split(line)]:
             case ["rocinante", *arguments]:
                 assert lab.nodes[1].start_command(*arguments).wait(3 * TIMEOUT_S) == 0

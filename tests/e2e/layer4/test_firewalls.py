@@ -16,8 +16,7 @@ pytestmark = [pytest.mark.root, requires("ip", "nft")]
 FILES: Final = (
     "ansible/examples/nftables.conf",
     "ansible/extensions/molecule/upgrade/converge.yml",
-    "docs/conntrack.md",
-    "docs/tcp-udp.md",
+    "docs/examples/gateway/nat.nft",
     "rocinante/tools/netns/gateway.py",
 )
 SCENARIO: Final = """

@@ -10,7 +10,9 @@ import pytest
 
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
 from rocinante.tools.netns.topology import is_agent_ready
-from tests.e2e.layer4.lab import KINDS, SERVICES_PATH, TIMEOUT_S, Backend, ServiceLab, load_example
+from tests.e2e.layer4.lab import KINDS, SERVICES_PATH, TIMEOUT_S, Backend, ServiceLab, use_lab_addresses
+from tests.e2e.layer4.sites import read_firewall
+from tests.support.doc_examples import read_commands
 from tests.support.tools import requires
 
 pytestmark = [
@@ -72,9 +74,9 @@ def test_only_clients_of_killed_backend_reconnect(tmp_path: Path) -> None:
 
 def start_gateway(lab: ServiceLab, number: int) -> LabGateway:
     gateway = lab.add_balancer_host(number)
-    gateway.host.run("nft", "-f", "-", text=load_example("/etc/nftables.conf"))
+    gateway.host.run("nft", "-f", "-", text=read_firewall())
     gateway.host.run("sysctl", "-qw", *SYSCTLS)
-    options = load_example("/etc/default/rocinante-conntrack").removeprefix("CONNTRACK_OPTIONS=")
+    options = use_lab_addresses(read_commands("/etc/default/rocinante-conntrack")).removeprefix("CONNTRACK_OPTIONS=")
     gateway.start_agent(
         lab.endpoint(f"dc{number}"), *shlex.split(options.replace(SERVICES_PATH, str(lab.services_file)))
     )
@@ -84,7 +86,7 @@ def start_gateway(lab: ServiceLab, number: int) -> LabGateway:
 
 def deploy(lab: ServiceLab, backend: Backend) -> None:
     """Runs the manual's commands. The clients leave one service after the other, and the drain must outlast both."""
-    script = load_example("deploy one backend").replace(lab.backends[0].address, backend.address)
+    script = use_lab_addresses(read_commands("deploy one backend")).replace(lab.backends[0].address, backend.address)
     drain, enable = (line for line in script.splitlines() if line.startswith("rocinante"))
     remaining = lab.clients.list_clients_of(backend.address)
     command = lab.start_example_command(drain)

@@ -23,7 +23,8 @@ from tests.e2e.layer4.echo import (
     open_flows,
     open_socket,
 )
-from tests.e2e.layer4.sites import TIMEOUT_S, Gateway, Node, SiteLab, enable_forwarding, read_example
+from tests.e2e.layer4.sites import TIMEOUT_S, Gateway, Node, SiteLab, enable_forwarding
+from tests.support.doc_examples import read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "curl", "conntrack")]
@@ -71,11 +72,11 @@ class InlineLab(SiteLab):
                 # The agent extends an entry that has less than 200 s left.
                 gateway.set_sysctls("net.netfilter.nf_conntrack_tcp_timeout_unacknowledged = 100")
             else:
-                rules = read_example("/etc/nftables.conf, to keep the client's address")
+                rules = read_example("gateway/client-address.nft")
                 gateway.host.run(
                     "nft", "-f", "-", text=rules.replace("10.1.", f"10.{site}.").replace("3478", str(PORT))
                 )
-                gateway.set_sysctls(read_example("/etc/sysctl.d/gateway.conf, to keep the client's address"))
+                gateway.set_sysctls(read_example("gateway/client-address.conf"))
             gateway.shorten_timeouts(15)
             gateway.write_services(describe_services([f"10.{site}.0.21"], failover=True))
             gateway.start_agent()

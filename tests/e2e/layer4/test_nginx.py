@@ -10,9 +10,10 @@ import pytest
 
 from rocinante.tools.netns.gateway import LabGateway
 from rocinante.tools.netns.topology import is_agent_ready
-from tests.e2e.layer4.lab import SERVICES_PATH, ServiceLab, load_example
+from tests.e2e.layer4.lab import SERVICES_PATH, ServiceLab
 from tests.integration.agents.affinity.generated import generate
 from tests.integration.agents.affinity.harness import NGINX_MODULES
+from tests.support.doc_examples import read_commands, read_example
 from tests.support.tools import requires
 
 pytestmark = [
@@ -65,7 +66,7 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     command = ["-m", "rocinante", "-c", lab.endpoint(f"dc{number}"), "agent", "affinity", "--timeout=20", "--wait=60"]
     command += [f"--services={lab.services_file}", f"--control={proxy.control_socket}"]
     host.start_python(*command, log=directory / "agent.log")
-    for line in load_example("on each proxy", "tcp-udp-proxies.md").splitlines():
+    for line in read_commands("on each proxy", "tcp-udp-proxies.md").splitlines():
         words = shlex.split(line.replace(SERVICES_PATH, str(lab.services_file)).replace("/etc/nginx", str(directory)))
         if words[0] == "rocinante":
             assert words[1:3] == ["proxy", "config"]  # it implies these options, but has no timeout
@@ -76,7 +77,7 @@ def start_proxy(lab: ServiceLab, number: int) -> LabGateway:
     modules = "".join(f"load_module {NGINX_MODULES}/ngx_{name}_module.so;\n" for name in ("stream", "stream_js"))
     main = f"user root; daemon off; worker_processes 2; pid {directory}/nginx.pid; error_log stderr warn; events {{}}\n"
     config = directory / "nginx.conf"
-    stream = load_example("/etc/nginx/nginx.conf", "tcp-udp-proxies.md")
+    stream = read_example("nginx/stream.conf")
     config.write_text(modules + main + stream.replace("/etc/nginx", str(directory)))
     host.start("nginx", "-p", str(directory), "-e", "stderr", "-c", str(config), log=directory / "nginx.log")
     return proxy

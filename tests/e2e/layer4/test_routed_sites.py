@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, EchoServer, assert_all_work, describe_services, open_flows
-from tests.e2e.layer4.lab import KINDS, SERVICES_PATH, Backend, Clients
+from tests.e2e.layer4.lab import KINDS, Backend, Clients
 from tests.e2e.layer4.routed_lab import (
     CLIENT_PREFIX,
     SOURCES,
@@ -20,7 +20,8 @@ from tests.e2e.layer4.routed_lab import (
     start_echo_servers,
     to_ipv6,
 )
-from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, drop_packets, pass_packets, read_example
+from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, drop_packets, pass_packets
+from tests.support.doc_examples import read_commands, read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", "bird", "curl", "conntrack")]
@@ -31,7 +32,7 @@ SIP_PORT = 5060
 
 def describe_example(site):
     """Returns the manual's services, and those of an echo server."""
-    services = yaml.safe_load(read_example(SERVICES_PATH).replace("198.51.100.", f"10.{site}.0."))["services"]
+    services = yaml.safe_load(read_example("gateway/services.yaml").replace("198.51.100.", f"10.{site}.0."))["services"]
     services |= describe_services([f"10.{site}.0.22"])
     return {name: service | read_site_settings() for name, service in services.items()}
 
@@ -102,7 +103,7 @@ def move_route(lab, clients, site):
 
 def deploy(lab, clients, backend):
     """Runs the manual's commands while the requests pass dc2's gateway, and the responses those of dc1."""
-    script = read_example("deploy one backend").replace("198.51.100.21", backend.address)
+    script = read_commands("deploy one backend").replace("198.51.100.21", backend.address)
     drain, enable = (shlex.split(line)[1:] for line in script.splitlines() if line.startswith("rocinante"))
     node = lab.nodes[2]
     remaining = clients.list_clients_of(backend.address)

@@ -15,7 +15,8 @@ import pytest
 from rocinante.agents.balancer.serving import RouteMetric
 from tests.e2e.ansible.directory_host import import_part
 from tests.e2e.layer4.routed_lab import RoutedLab
-from tests.e2e.layer4.sites import DOCS, SERVICE, SERVICE_V6, drop_packets
+from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, drop_packets
+from tests.support.doc_examples import read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.extended, requires("ip", "nft", "bird")]
@@ -36,12 +37,12 @@ class RouterLab(RoutedLab):
         self.gateway.run_ip_batch(ANNOUNCE)
 
     def start(self, *, has_bfd):
-        config = (DOCS / "examples/bird-router.conf").read_text()
+        config = read_example("bird-router.conf")
         if not has_bfd:
             drop_packets(self.router, "bfd", arriving="udp dport 3784", leaving="udp dport 3784")
             config = config.replace("    bfd;\n", "")
         self.start_bird(self.router, config)
-        self.bird = self.start_bird(self.gateway, (DOCS / "examples/bird.conf").read_text())
+        self.bird = self.start_bird(self.gateway, read_example("bird.conf"))
         self.wait_for_route(self.router, SERVICE, "10.1.1.11")
 
     def list_routers_without_bfd(self):
@@ -118,7 +119,7 @@ def test_networkd_keeps_the_announced_routes_only_with_the_setting(lab, has_sett
         (directory / name).mkdir(parents=True)
     (directory / "network/new.network").write_text("[Match]\nName=new0\n[Network]\nAddress=10.7.0.1/24\n")
     if has_setting:
-        (directory / "networkd.conf.d/gateway.conf").write_text((DOCS / "examples/networkd.conf").read_text())
+        (directory / "networkd.conf.d/gateway.conf").write_text(read_example("networkd.conf"))
     # Private mounts hide the host's configuration and bus. With a read-only /sys, networkd does not wait for udev.
     script = (
         f"mount -t tmpfs none /run; mount -t tmpfs none /etc/systemd; cp -r {directory}/. /etc/systemd; "

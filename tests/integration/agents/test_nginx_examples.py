@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.agents.affinity.generated import PASSWORD, generate
 from tests.integration.agents.affinity.harness import RELEASED_RECIPES, Site, send
-from tests.integration.agents.ratelimit.harness import LIMITS_TEMPLATE, load_documented_config, run_agent
+from tests.integration.agents.ratelimit.harness import LIMITS_TEMPLATE, load_limited_site, run_agent
 from tests.integration.client.servers import in_process_cluster
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
@@ -17,7 +17,7 @@ from tests.support.tools import ROOT, requires
 pytestmark = [pytest.mark.slow, requires("nginx")]
 
 SOURCE = "<?php $password = 1;"
-LIMITED_SITE = "docs/limits.md"
+LIMITED_SITE = "docs/examples/limits/limited-site.conf"
 SITE_PATTERN = re.compile(r"^( *)server \{\n.*?^\1\}", re.M | re.S)
 
 
@@ -67,7 +67,7 @@ class Lab:
         options = [self._agent.directory / "services.yaml", "nginx", f"--agent={self._agent.address}"]
         options += [f"--relay={directory}/relay", "--agent-timeout=60"]
         if file == LIMITED_SITE:
-            text = load_documented_config("nginx", p8081=str(self._limiter.port), p8000=str(self._app))
+            text = load_limited_site(p8081=str(self._limiter.port), p8000=str(self._app))
             text = text.replace("100ms", "60s")
         elif "rocinante-server.conf" in text:
             (directory / "rocinante-server.conf").write_text(generate(*options, "--service=web", "--part=server"))
@@ -109,7 +109,7 @@ def forge_user(lab, example):
 
 
 def test_search_finds_the_known_examples():
-    pages = {f"docs/{name}.md" for name in ("limits", "services", "sessions", "tutorial-login")}
+    pages = {LIMITED_SITE, "docs/examples/nginx/grpc.conf", "docs/examples/nginx/site.conf", "docs/tutorial-login.md"}
     assert dict(EXAMPLES).keys() >= {*pages, "packaging/kubernetes/nginx/nginx.conf"}
 
 

@@ -8,6 +8,7 @@ import jinja2
 import pytest
 
 from rocinante.tools.netns import gateway
+from tests.support.doc_examples import read_example
 from tests.support.tools import ROOT
 
 
@@ -19,7 +20,7 @@ def parse_scripts(text: str) -> dict[str, list[str]]:
 @pytest.mark.parametrize(("agent", "role"), [("conntrack", "gateway"), ("ipvs", "director")])
 def test_manual_and_role_have_tested_track_scripts(agent: str, role: str) -> None:
     tested = gateway._AGENT_CHECK_CONFIG.format(control=f"/run/rocinante-{agent}/control", address="192.0.2.1")
-    manual = (ROOT / f"docs/{agent}.md").read_text()
+    manual = read_example(f"{role}/keepalived.conf")
     scripts = parse_scripts(manual)
     *common, last = scripts
     assert [scripts[name] for name in common] == list(parse_scripts(tested).values())

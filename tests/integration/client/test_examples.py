@@ -20,34 +20,32 @@ from rocinante.client import Client
 from rocinante.flows import FlowRecord, TcpState
 from tests.integration.client.example_runner import FLOW, assert_flow_stored, client, cluster, cluster_env, run_command
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
-from tests.support.doc_examples import EXAMPLES_DIRECTORY, INLINE_EXAMPLES
+from tests.support.doc_examples import EXAMPLES_DIRECTORY, INLINE_EXAMPLES, read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, requires
 
 __all__ = ["client", "cluster"]
 
+SNIPPETS = INLINE_EXAMPLES | {"grpc_balancer.py": read_example("grpc_balancer.py")}
 
-def test_client_guide_lists_every_example() -> None:
-    page = (ROOT / "docs" / "client.md").read_text()
+
+def test_search_finds_the_inline_examples() -> None:
     assert {"README.md", "client.md"} <= {name.partition(":")[0] for name in INLINE_EXAMPLES}
-    assert set(re.findall(r"\(examples/([\w.-]+)\)", page)) == {
-        path.name for path in EXAMPLES_DIRECTORY.iterdir() if path.is_file()
-    }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", INLINE_EXAMPLES)
+@pytest.mark.parametrize("name", SNIPPETS)
 def test_doc_snippet_runs_unmodified(cluster: InProcessCluster, client: Client, name: str, tmp_path: Path) -> None:
     """The `# → …` comments in a snippet specify its expected output."""
     script = tmp_path / "example.py"
-    script.write_text(INLINE_EXAMPLES[name])
+    script.write_text(SNIPPETS[name])
     command = [sys.executable, "-W", "error", str(script)]
     result = subprocess.run(
         command, cwd=tmp_path, env=cluster_env(cluster), capture_output=True, text=True, check=False
     )
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
-    expected = re.findall(r"# → (.+)$", INLINE_EXAMPLES[name], re.M)
+    expected = re.findall(r"# → (.+)$", SNIPPETS[name], re.M)
     assert not expected or result.stdout.splitlines() == expected
 
 
@@ -56,7 +54,8 @@ def test_write_stream_example_runs_with_generated_stubs(
     cluster: InProcessCluster, client: Client, tmp_path: Path
 ) -> None:
     section = (ROOT / "docs" / "balancer.md").read_text().partition("### Send writes on a stream")[2]
-    generate, program = re.findall(r"^```\w+\n(.*?)^```", section, re.M | re.S)
+    (generate,) = re.findall(r"^```sh\n(.*?)^```", section, re.M | re.S)
+    program = read_example("grpc_stream.py")
     (tmp_path / "proto").symlink_to(ROOT / "proto")
     run_command(cluster, "bash", "-ec", f'cd "$0"; PATH=$1:$PATH; {generate}', tmp_path, Path(sys.executable).parent)
     script = tmp_path / "stubs" / "stream.py"

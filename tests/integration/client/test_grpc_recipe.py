@@ -11,11 +11,11 @@ from rocinante.errors import Unavailable
 from rocinante.flows import FlowColumns, FlowRecord, FlowTuple
 from rocinante.formats.flow_messages import tuple_to_message
 from rocinante.server.api.grpc.watch.flows import FlowView
-from tests.support.doc_examples import INLINE_EXAMPLES
+from tests.support.doc_examples import read_example
 from tests.support.forwarder import Network
 
 pytestmark = pytest.mark.slow
-(PROGRAM,) = [text for text in INLINE_EXAMPLES.values() if "def flow_id" in text]
+PROGRAM = read_example("grpc_balancer.py")
 FLOW = "tcp 192.0.2.1:0 > 198.51.100.7:443"
 
 

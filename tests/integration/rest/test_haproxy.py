@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import re
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
@@ -16,10 +15,10 @@ import pytest
 from rocinante.client import Client
 from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
+from tests.support.doc_examples import read_example
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operations.md"
 CHECK = "option httpchk GET /readyz"
 ALL_SERVERS = {(proxy, f"node{number}") for proxy in ("rocinante", "rocinante-rest") for number in (1, 2, 3)}
 pytestmark = [pytest.mark.slow, requires("haproxy")]
@@ -35,9 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def build_config(cluster: Cluster, grpc: int, rest: int) -> str:
     """Returns the documented configuration with this cluster's ports and a shorter check interval."""
-    section = re.search(r"^## Load balancers\n(.*?)^## ", DOCUMENT.read_text(), re.M | re.S)
-    assert section
-    text = "\n".join(line[4:] for line in section[1].splitlines() if line.startswith("    ") or not line)
+    text = read_example("cluster/load-balancer.cfg")
     for number in (1, 2, 3):
         grpc_address, rest_address = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
         check = f"check port {rest_address.rpartition(':')[2]}"

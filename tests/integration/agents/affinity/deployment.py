@@ -210,7 +210,7 @@ class Deployment:
 
     def _run_script(self) -> Iterator[Server]:
         """Yields each backend that the script wants restarted, and then lets the script continue."""
-        script = load_recipe("deploy.sh", backend_ports=[server.port for server in self.servers])
+        script = load_recipe("services/deploy.sh", backend_ports=[server.port for server in self.servers])
         script = re.sub(r"--wait \w+", "--wait 3m", script)
         requests = {f"restart {server.address}\n": server for server in self.servers}
         with subprocess.Popen(

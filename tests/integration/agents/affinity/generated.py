@@ -74,7 +74,9 @@ def start_generated(
         text = generate(services, *arguments, f"--service={service}", f"--bind=127.0.0.1:{port}")
         text = re.sub("# The site's transport_socket.*", _format_envoy_tls(tls) if tls else "", text)
         return site.start_envoy(directory, port, _insert_access(text, access))
-    text = _insert_access(load_recipe(recipe or ("site.conf" if name == "nginx" else "Caddyfile.route")), access)
+    text = _insert_access(
+        load_recipe(recipe or ("nginx/site.conf" if name == "nginx" else "caddy/Caddyfile.route")), access
+    )
     target = format_public_name(service) if name == "nginx" and not is_named else f"rocinante_{service}"
     text = text.replace("rocinante_web", target).replace(f"/etc/{name}", str(directory))
     if name == "caddy":

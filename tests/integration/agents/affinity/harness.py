@@ -26,13 +26,11 @@ from tests.integration.agents.affinity.apps.echo import App
 from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.integration.agents.ratelimit.harness import NGINX_TEMP_PATHS
 from tests.support import forkserver
+from tests.support.doc_examples import read_example
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
-PAGES = """sessions session-keys nginx caddy services affinity-agent tcp-udp-proxies backends haproxy
-reference/proxy-forms"""
-MANUALS = [ROOT / "docs" / f"{name}.md" for name in PAGES.split()]
 PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
@@ -200,12 +198,8 @@ def run_agent(client, directory, services, *, reloads=False):
 
 
 def load_recipe(file: str, port: int = 0, agent_port: int = 0, backend_ports: Sequence[int] = ()) -> str:
-    """Returns a released recipe, or the manual's block whose first line names `file`, with the test's addresses."""
-    if (RELEASED_RECIPES / file).exists():
-        text = (RELEASED_RECIPES / file).read_text()
-    else:
-        manuals = "".join(path.read_text() for path in MANUALS)
-        (text,) = re.findall(rf"^```\w+\n((?:#|//) \S*{re.escape(file)}\n.*?)^```", manuals, re.M | re.S)
+    """Returns a released recipe, or a file of docs/examples, with the test's addresses."""
+    text = (RELEASED_RECIPES / file).read_text() if (RELEASED_RECIPES / file).exists() else read_example(file)
     for number, backend_port in enumerate(backend_ports, 5):
         text = re.sub(rf"10\.0\.0\.{number}(:|, port_value: )8000", rf"127.0.0.1\g<1>{backend_port}", text)
     return re.sub(r"\b808[02]\b", lambda match: str(port if match[0] == "8080" else agent_port), text)
@@ -274,7 +268,7 @@ class Site(ExitStack):
     ) -> LoadBalancer:
         """Starts HAProxy with the manual's configuration."""
         directory, _ = self.allocate()
-        text = load_recipe("haproxy.cfg", backend_ports=backend_ports)
+        text = load_recipe("haproxy/haproxy.cfg", backend_ports=backend_ports)
         text = text.replace("35011", str(agent.port), 1).replace('"web ', f'"{service} ').replace("30m", ttl)
         frontend = "frontend web\n  bind {address}:{port}\n  default_backend app\n"
         haproxy = LoadBalancer(directory, f"lb{peer_port}", peer_port, frontend + text, {})

@@ -140,7 +140,7 @@ def start_stream(site: Site, agent: Agent, *options: str, access: str = "", work
     for part, suffix in (("stream", "conf"), ("script", "js")):
         text = generate(agent.directory / "services.yaml", "nginx", f"--part={part}", *arguments * (part == "stream"))
         (directory / f"rocinante-stream.{suffix}").write_text(text)
-    main = re.sub("# The site's .*", access, load_recipe("nginx/nginx.conf").replace("/etc/nginx", str(directory)))
+    main = re.sub("# The site's .*", access, load_recipe("nginx/stream.conf").replace("/etc/nginx", str(directory)))
     http = f"server {{ listen 127.0.0.1:{port}; return 200; }}"
     modules = ["ngx_stream", "ngx_stream_js"]
     proxy = site.start_nginx(directory, port, main=main, http=http, modules=modules, workers=workers)

@@ -18,7 +18,7 @@ def start_own(site, kind, method, backends, handover=None):
     if kind == "envoy":
         return site.start_envoy(directory, port, _format_envoy(port, backends))
     if kind == "caddy":
-        text = load_recipe("Caddyfile.handover", backend_ports=[item.port for item in backends])
+        text = load_recipe("caddy/Caddyfile.handover", backend_ports=[item.port for item in backends])
         text = text.replace("www.example.com", f"http://:{port}").replace("lb_policy cookie", f"lb_policy {method}")
         if handover:
             (directory / "rocinante.caddy").write_text(generate(handover, "caddy", "--handover"))
@@ -26,7 +26,9 @@ def start_own(site, kind, method, backends, handover=None):
             text = remove_caddy_handover(text)
         return site.start_caddy(directory, port, text.replace("/etc/caddy", str(directory)))
     text = f"upstream app {{ {method}; {''.join(f'server {item.address}; ' for item in backends)}}}\n"
-    text += "set_real_ip_from 127.0.0.1;\n" + load_recipe("site.conf").replace("listen 80", f"listen 127.0.0.1:{port}")
+    text += "set_real_ip_from 127.0.0.1;\n" + load_recipe("nginx/site.conf").replace(
+        "listen 80", f"listen 127.0.0.1:{port}"
+    )
     if handover:
         text = generate(handover, "nginx", "--handover", "--upstream=app") + text
     else:

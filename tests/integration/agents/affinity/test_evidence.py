@@ -134,7 +134,9 @@ def test_agent_that_is_paused_during_its_checks_blames_no_backend(site, client):
 
 def test_manuals_settings_keep_sessions_through_a_restart_and_a_removal(site, client):
     restarted, other = apps = site.start_apps(2)
-    services = yaml.safe_load(load_recipe("patient.yaml", backend_ports=[app.port for app in apps]))["services"]
+    services = yaml.safe_load(load_recipe("services/patient.yaml", backend_ports=[app.port for app in apps]))[
+        "services"
+    ]
     services["web"] |= {"cookie": "sid", "issued": False, "moveAfter": "1h", "check": FAST_CHECK}
     agents = [site.start_agent(client.endpoints, services) for _ in range(2)]
     tracker = site.enter_context(client.backends.track("web", [other.address]))

@@ -191,7 +191,7 @@ def test_caddy_site_keeps_its_error_page_and_the_retry(site, client, kind):
     dead, other = site.start_apps(2)
     backends = [dead.address, {"address": other.address, "draining": True}]
     agent = site.start_agent(client.endpoints, web_service([], backends=backends, check=RARE_CHECKS, issued=True))
-    port = start_generated(site, kind, agent, recipe="Caddyfile.errors").port
+    port = start_generated(site, kind, agent, recipe="caddy/Caddyfile.errors").port
     user = Browser()
     assert user.open(port, "/crash")[:2] == (500, "Please try again later.")
     dead.stop()
@@ -203,8 +203,8 @@ def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
     backends = "['[2001:db8:1111:2222:3333:4444:5555:6666]:65535', 'localhost:1']"
     names = ("API", "agent", "backend", "a.b-c_" + "d" * 57)
     services.write_text(
-        load_recipe("learned.yaml")
-        + load_recipe("known.yaml").partition("services:\n")[2]
+        load_recipe("services/learned.yaml")
+        + load_recipe("services/known.yaml").partition("services:\n")[2]
         + "".join(f"  {name}: {{backends: {backends}}}\n" for name in names)
     )
     http, server, upstreams = (

@@ -301,7 +301,7 @@ def test_haproxy_tcp_example_follows_a_drain_and_health(site, client) -> None:
     balancers = []
     for _ in range(2):
         agent, peer_port = site.start_haproxy_agent(client.endpoints)
-        text = load_recipe("haproxy-tcp.cfg").replace("35011", str(agent.port))
+        text = load_recipe("haproxy/tcp.cfg").replace("35011", str(agent.port))
         text = text.replace("192.0.2.1:1883", "{address}:{port}")
         for number, backend in enumerate(backends, 5):
             text = text.replace(f"10.0.0.{number}:1883", backend.address)

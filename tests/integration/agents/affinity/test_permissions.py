@@ -132,7 +132,7 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
     wait_until(lambda: list_balancers() == expected, lambda: str(list_balancers()), poll_s=0.2)
 
     pipeline = connect("pipeline")
-    script = re.sub(r"in 10\.0\.0\.5:8000 .*;", f"in {addresses[0]};", load_recipe("deploy.sh"))
+    script = re.sub(r"in 10\.0\.0\.5:8000 .*;", f"in {addresses[0]};", load_recipe("services/deploy.sh"))
     script = 'restart_app() { echo "restarted $1"; }\n' + re.sub(r"--wait \w+", "--wait 2m", script)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"ROCINANTE_CLUSTER": cluster.endpoint(1), "PATH": path}

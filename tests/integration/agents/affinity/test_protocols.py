@@ -85,7 +85,7 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, t
     site_tls = ca.files("site").key.with_suffix("")
     nginx = "current-nginx" if protocol.uses_http2 and not protocol.is_grpc else "nginx"
     proxies = [
-        start_generated(site, nginx, agent, tls=site_tls, recipe="grpc.conf" if protocol.is_grpc else ""),
+        start_generated(site, nginx, agent, tls=site_tls, recipe="nginx/grpc.conf" if protocol.is_grpc else ""),
         *(start_generated(site, kind, agent, tls=site_tls) for kind in ("caddy", "envoy")),
     ]
     for proxy in proxies:

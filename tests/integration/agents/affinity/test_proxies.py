@@ -207,9 +207,9 @@ def test_udp_client_keeps_its_source_port_behind_several_nginx_workers(site: Sit
 def test_documented_file_and_curl_commands_work(site: Site, client: Client, tmp_path: Path) -> None:
     apps = site.start_apps(3)
     ports = [app.port for app in apps]
-    (tmp_path / "services.yaml").write_text(load_recipe("services.yaml", backend_ports=ports))
+    (tmp_path / "services.yaml").write_text(load_recipe("services/web.yaml", backend_ports=ports))
     agent = site.start_agent(client.endpoints, {}, f"--services={tmp_path}/services.yaml")
-    script = "export no_proxy='*'\n" + load_recipe("sessions.sh", 0, agent.port, ports)
+    script = "export no_proxy='*'\n" + load_recipe("services/sessions.sh", 0, agent.port, ports)
     script += f"curl -fsS --unix-socket {agent.directory}/http -H 'X-Affinity-Key: ann' $agent/lookup/web"
     ann, *others = subprocess.check_output(["sh", "-ec", script], text=True).split()
     assert others in ([apps[0].address, app.address, app.address, ann] for app in apps[1:])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-import textwrap
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -24,8 +23,9 @@ from tests.integration.agents.haproxy.processes import (
     create_backend_servers,
     wait_until,
 )
+from tests.support.doc_examples import read_example
 from tests.support.ports import free_ports
-from tests.support.tools import ROOT, requires
+from tests.support.tools import requires
 
 pytestmark = requires("haproxy")
 
@@ -114,11 +114,11 @@ def test_missing_haproxy_is_reported_without_blocking_startup(
     wait_until(is_reported, "HAProxy is reported missing")
     assert not agent.health_reports[-1].ready
     assert send_control_request(tmp_path / "control", "GET", "/ready", 20) == (200, "ready\n")
-    (config,) = re.findall(r"^ +global\n.*?(?=^ +server )", (ROOT / "docs/haproxy.md").read_text(), re.M | re.S)
+    config = re.sub(r" +server .*\n", "", read_example("haproxy/peers.cfg"))
     config = config.replace("35010", str(agent.port)).replace("10000", str(free_ports(1)[0]))
     balancer = HaproxyProcess(tmp_path, "lb1", "")
     config_header = f"global\n  stats socket {balancer.socket}\n"
-    (tmp_path / "lb1.cfg").write_text(f"{config_header}{textwrap.dedent(config)}frontend web\n  bind {tmp_path}/web\n")
+    (tmp_path / "lb1.cfg").write_text(f"{config_header}{config}frontend web\n  bind {tmp_path}/web\n")
     start_processes(stack, balancer)
     wait_until(lambda: agent.health_reports[-1].ready, "the agent is ready")
     balancer.stop()

@@ -17,9 +17,9 @@ from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptio
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
+from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.tools import ROOT
 
 NGINX_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 LIMITS_TEMPLATE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: %s}}]"
@@ -63,17 +63,18 @@ def get_status(port: int, path: str, **headers: str) -> int:
         connection.close()
 
 
-def load_documented_config(language: str, **ports: str) -> str:
-    """Returns a configuration block from docs/limits.md with its ports replaced. Each keyword names a documented port,
-    such as `p8081`."""
-    (text,) = re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / "limits.md").read_text(), re.M | re.S)
-    if language == "nginx":
-        text += (ROOT / "docs" / "examples" / "limiter.conf").read_text()
-        ports["p8079"] = str(free_port())
+def load_limited_site(**ports: str) -> str:
+    """Returns the manual's nginx site with its limiter."""
+    text = read_example("limits/limited-site.conf") + read_example("limiter.conf")
+    return replace_ports(text, p8079=str(free_port()), **ports)
+
+
+def replace_ports(text: str, **ports: str) -> str:
+    """Replaces the ports of an example. Each keyword names one, such as `p8081`."""
     for old, new in ports.items():
         text, count = re.subn(rf"\b{old[1:]}\b", new, text)
         assert count
-    return str(text)
+    return text
 
 
 @contextmanager

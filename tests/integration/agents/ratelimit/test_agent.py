@@ -30,14 +30,16 @@ from tests.integration.agents.ratelimit.harness import (
     LIMITS_TEMPLATE,
     RunningAgent,
     get_status,
-    load_documented_config,
+    load_limited_site,
+    replace_ports,
     run_agent,
     run_nginx,
 )
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster, in_process_cluster
+from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
-from tests.support.tools import ROOT, requires
+from tests.support.tools import requires
 
 
 @pytest.fixture
@@ -140,7 +142,7 @@ def test_documented_envoy_config_enforces_limits(cluster: InProcessCluster, tmp_
         run_agent(cluster, limits, "lb1") as agent,
         run_agent(cluster, limits, "lb2") as backup,
     ):
-        text = load_documented_config("yaml\nstatic_resources:", p8080=str(port), p8000=str(app.server_port))
+        text = replace_ports(read_example("limits/envoy.yaml"), p8080=str(port), p8000=str(app.server_port))
         local_endpoint, remote_endpoint = "127.0.0.1, port_value: 8081", "192.0.2.22, port_value: 8081"
         assert local_endpoint in text
         assert remote_endpoint in text
@@ -151,12 +153,10 @@ def test_documented_envoy_config_enforces_limits(cluster: InProcessCluster, tmp_
         assert replacements == 1
         default_route = '{match: {prefix: "/"}, route: {cluster: app}}'
         assert default_route in text
-        token_route = yaml.safe_load(
-            "typed_per_filter_config:\n" + load_documented_config("yaml\ntyped_per_filter_config:")
-        )
+        token_route = yaml.safe_load(read_example("limits/envoy-budget.yaml"))
         token_route |= {"match": {"prefix": "/", "headers": [{"name": "x-tokens"}]}, "route": {"cluster": "app"}}
         text = text.replace(default_route, f"{json.dumps(token_route)}, {default_route}")
-        config.write_text(f"static_resources:\n{text}")
+        config.write_text(text)
         threading.Thread(target=app.serve_forever, name="test-app").start()
         command = ["-c", str(config), "--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"]
         envoy = ChildProcess("envoy", command, tmp_path / "envoy.log", find_envoy() or "envoy")
@@ -202,7 +202,7 @@ CLIENT_KEY_BY_ADDRESS = {
 
 @requires("nginx")
 def test_documented_nginx_map_groups_ipv6_by_prefix(tmp_path: Path) -> None:
-    (text,) = re.findall(r"^ +map \$remote_addr.*?^ +}$", (ROOT / "docs" / "limits.md").read_text(), re.M | re.S)
+    text = read_example("limits/client-network.conf")
     (port,) = free_ports(1)
     echo_server = (
         f"server {{ listen 127.0.0.1:{port}; set_real_ip_from 127.0.0.1; real_ip_header X-From; return 200 $client; }}"
@@ -221,7 +221,7 @@ def test_documented_nginx_config_enforces_limits(cluster: InProcessCluster, tmp_
     limits.write_text(LIMITS_TEMPLATE % 3)
     port, app = free_ports(2)
     with run_agent(cluster, limits, "lb1") as agent:
-        text = load_documented_config("nginx", p8081=str(agent.port), p8080=str(port), p8000=str(app))
+        text = load_limited_site(p8081=str(agent.port), p8080=str(port), p8000=str(app))
         assert "100ms" in text
         text = text.replace("100ms", "60s")  # a busy host may exceed the documented timeout
         backend = f"server {{ listen 127.0.0.1:{app}; return 200 hello; }}"
