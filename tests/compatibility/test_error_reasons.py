@@ -216,4 +216,5 @@ def test_full_link_is_recognized_in_status_of_any_release(fields, is_full):
 
 
 def test_manual_lists_every_reason():
-    assert re.findall(r"^\| `([A-Z_]+)` \|", (ROOT / "docs/stability.md").read_text(), re.MULTILINE) == list(Reason)
+    section = (ROOT / "docs/reference/python.md").read_text().partition("### `Reason`\n")[2].partition("\n#")[0]
+    assert re.findall(r"^\| `([A-Z_]+)` \|", section, re.MULTILINE) == list(Reason)
