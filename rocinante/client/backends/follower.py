@@ -81,6 +81,10 @@ class _StatusMirror(ServiceMirror):
         super()._publish_table(table)
         self._loaded = table, self._streams_votes
 
+    def _drop_table(self) -> None:
+        super()._drop_table()
+        self._loaded = None, False
+
 
 class StatusFollower:
     """Keeps `view` current. `on_change` runs on the thread `backend-status`. `instance` identifies the own votes.

@@ -1,8 +1,9 @@
-"""Tests that threads using a client get a Rocinante error when another thread closes it."""
+"""Tests the effects of closing: concurrent calls fail with a Rocinante error, and mirrored tables are freed."""
 
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -10,9 +11,11 @@ from functools import partial
 import pytest
 
 from rocinante.client import Client, RestClient
+from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.errors import Closed, OutcomeUnknown, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
+from tests.support.polling import wait_until
 
 RECORD = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:41234", "198.51.100.7:443"))
 
@@ -52,3 +55,27 @@ def test_close_fails_concurrent_calls_with_client_error(rest_cluster: InProcessC
     for call in [*calls[:5], *(partial(len, mirror) for mirror in mirrors)]:
         with pytest.raises(Closed, match=r"closed: create a new (client|one)"):
             call()
+
+
+@pytest.mark.parametrize(
+    "open_user",
+    [
+        lambda client: client.flows.mirror(),
+        lambda client: client.flows.affinity(),
+        lambda client: client.backends.track("web", ["127.0.0.1:1"]),
+    ],
+    ids=["mirror", "affinity", "tracker"],
+)
+def test_close_frees_the_mirrored_table_without_the_garbage_collector(client, monkeypatch, open_user):
+    """An agent replaces these at each change of its token or endpoints, and its first ones are never collected."""
+    tables = []
+    publish = LocalFlowMirror._publish_table
+
+    def record(mirror, table):
+        publish(mirror, table)
+        tables.append((mirror, weakref.ref(table)))  # the reference to the mirror stands in for its cycles
+
+    monkeypatch.setattr(LocalFlowMirror, "_publish_table", record)
+    with open_user(client):
+        wait_until(lambda: tables)
+    wait_until(lambda: all(table() is None for _, table in tables))
