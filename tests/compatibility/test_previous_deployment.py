@@ -69,11 +69,11 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         for process in agent, checks:  # they crash, and return as this release
             process.kill()
             process.start()
+        if release == "0.8.0":  # its agents had other IDs, so they count twice until they are silent
+            wait_until(lambda: client.backends.list()[0].balancers > 2, poll_s=0.2)
         new_nginx, *_ = add_hosts()
         for proxy in nginx, new_nginx:
             assert send(proxy.port, "/", cookie).headers["X-Served-By"] == first["X-Served-By"]
-        if release == "0.8.0":  # its agents had other IDs, so they count twice until they are silent
-            wait_until(lambda: client.backends.list()[0].balancers > 4, poll_s=0.2)
         wait_until(lambda: client.backends.list()[0].balancers == 4, poll_s=0.5)
 
         # The hosts share a kernel, so the retired agent would take the other proxy's idle connections for its own.
