@@ -80,7 +80,7 @@ class Reason(StrEnum):
     BACKEND_HAS_OTHER_OWNER = "BACKEND_HAS_OTHER_OWNER"
     """The request has an owner, and the backend's state was set with another one, or with none."""
     BACKEND_STATE_CHANGED = "BACKEND_STATE_CHANGED"
-    """Somebody else changed a backend's state during the request, or during `--wait`."""
+    """Another caller changed a backend's state during the request, or during `--wait`."""
     WAIT_TIMED_OUT = "WAIT_TIMED_OUT"
     """The duration of a command's `--wait` has passed. The change itself remains in effect."""
     FAILOVER_NOT_SAFE = "FAILOVER_NOT_SAFE"

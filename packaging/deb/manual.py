@@ -26,7 +26,7 @@ EXIT_STATUS: Final = (
     ("1", "Failure."),
     ("2", "Invalid usage or configuration."),
     ("3", "Temporarily unavailable. Try again."),
-    ("4", "The condition of a flow write was not met."),
+    ("4", "A condition was not met: that of a write, a wait, or a safe failover."),
     ("65", "The data directory is corrupt, belongs to another node, or has a newer format (rocinante node)."),
     ("74", "Disk I/O error (rocinante node)."),
     (

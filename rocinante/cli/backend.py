@@ -160,7 +160,7 @@ def drain_backend(
 
     With --wait, the exit status is 0 when all balancers have confirmed the drain, and no session or connection remains.
     It is also 0 at most 15 s after --deadline. The result then lists what was cut, and a warning names silent hosts.
-    It is 4 if the wait ends first, or somebody else enables the backend or takes it from its --owner. While the backend
+    It is 4 if the wait ends first, or another user enables the backend or takes it from its --owner. While the backend
     is the last usable one, --wait retries the drain. Progress is printed on standard error.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments. --wait
@@ -233,7 +233,7 @@ def enable_backend(
     """End the drain of backends, or enable disabled ones. `draining: true` in an agent's file still applies.
 
     With --wait, the exit status is 0 when every live balancer that lists the backend can send it new sessions. It is 4
-    if the wait ends first, or somebody else drains or disables the backend.
+    if the wait ends first, or another user drains or disables the backend.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
     request = _Request(address, BackendState.ENABLED, service, owner=owner or "")

@@ -91,7 +91,7 @@ def affinity(
 ) -> None:
     """Keep each session on one backend across nginx, Envoy, Caddy and other proxies.
 
-    The proxy asks the agent over HTTP for the backend of each request. If the cluster does not respond within
+    The proxy queries the agent over HTTP for the backend of each request. If the cluster does not respond within
     --timeout (here 0.25 s by default), the agent decides locally. It reloads a changed file once it is complete, and
     keeps the previous services if the file is invalid. SIGHUP also reloads the access token and the cluster
     configuration.
@@ -177,7 +177,7 @@ starts with a letter. The settings are:
 `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
 `SameSite=None; Secure` with TLS).
 
-`protocol`: what the backends speak: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
+`protocol`: the protocol of the backends: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
 A `tcp` or `udp` service identifies a client by its address, and has no cookie or header.
 
 `listen`: for `tcp` and `udp`, the IP:PORT that clients connect to, or a list of up to 16 (required). A gateway or
