@@ -8,11 +8,11 @@ all:
       balance: connection
       failover: true
       backends: [{group: "{{ rocinante_datacenter }}_app", port: "{{ routed_port | default(7000) }}"}]
+    rocinante_secure: true
+    rocinante_agent_allow_outage: false
 rocinante:
   vars:
-    rocinante_tokens: [nodes-0123456789abcdef]
     rocinante_access:
-      - {name: gateways, secret: gateways-0123456789abcdef, may: "flows: write"}
       - {name: deploy, secret: deploy-0123456789abcdef, may: "backends: write"}
   hosts:
     dc1a: {ansible_host: 10.81.1.11, rocinante_datacenter: dc1}
@@ -20,12 +20,13 @@ rocinante:
 rocinante_gateways:
   vars:
     rocinante_datacenter: dc1
-    rocinante_agent_token: gateways-0123456789abcdef
+    rocinante_gateway_group: edge # the generated token then has only its zone and its services
     rocinante_gateway_bgp:
       as: 65010
       neighbors: [{address: "{{ ansible_host | regex_replace('[0-9]+$', '1') }}", as: "{{ routed_as | default(65001) }}"}]
       networks: [10.82.0.1, 10.255.0.0/16]
-    rocinante_gateway_services:
+    rocinante_gateway_services: "{{ routed_services | combine(routed_more | default({})) }}"
+    routed_services:
       stream: "{{ routed_service | combine({'protocol': 'tcp'}) }}"
       datagram: "{{ routed_service | combine({'protocol': 'udp', 'check': {'send': '?'} }) }}"
   hosts:
@@ -40,3 +41,7 @@ dc2_app:
   hosts:
     dc2appa: {ansible_host: 10.81.4.11}
     dc2appb: {ansible_host: 10.81.4.12}
+# The host that replaces dc1a.
+spare:
+  hosts:
+    dc1d: {ansible_host: 10.81.1.14}

@@ -45,7 +45,19 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: site.yml
-        run_prints: ["Next: nothing to do"]
+        run_prints: ["Next: nothing to do", "Web UI of dc2: https://10.81.3.11:7401/"]
+        run_omits: [Write the configuration with plaintext disabled]
+
+    - name: Wait until the links are live
+      ansible.builtin.uri:
+        url: https://{{ item }}:7401/readyz?links
+        ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+        use_proxy: false
+      loop: [10.81.1.11, 10.81.3.11]
+      register: routed_links
+      until: routed_links.status == 200
+      retries: 60
+      delay: 1
 
     - name: Wait for the routes
       ansible.builtin.import_tasks: ../tasks/route.yml

@@ -14,7 +14,8 @@
         run_playbook: ../examples/deploy.yml
         run_vars:
           deploy_hosts: dc1_app
-          deploy_endpoints: [http://10.81.1.11:7401]
+          deploy_endpoints: [https://10.81.1.11:7401]
+          deploy_ca_path: "{{ rocinante_tls_directory }}/authority.crt"
           deploy_token: deploy-0123456789abcdef
           deploy_tasks: "{{ lab_source }}/ansible/extensions/molecule/tasks/restart_echo.yml"
           deploy_deadline_s: 300

@@ -1,5 +1,6 @@
 ---
-# Gateways with BGP in two routed datacenters. Their clients stay connected through mistakes, reboots and a retirement.
+# Gateways with BGP in two secure routed datacenters. Their clients stay connected through mistakes, maintenance, reboots and
+# a retirement.
 scenario:
   name: routed
   test_sequence:
@@ -8,6 +9,7 @@ scenario:
     - converge
     - verify mistakes.yml
     - verify deploy.yml
+    - verify procedures.yml
     - verify
     - destroy
 ansible:

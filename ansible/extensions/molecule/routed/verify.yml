@@ -46,12 +46,50 @@
 
     - name: Verify that it blocks no drain, also in the other datacenter
       rocinante.cluster.backend:
-        endpoints: [http://10.81.3.11:7401]
+        endpoints: [https://10.81.3.11:7401]
+        ca_path: "{{ rocinante_tls_directory }}/authority.crt"
         token: deploy-0123456789abcdef
         host: 10.81.4.12
         state: draining
         wait: true
         wait_timeout: 60
+
+    - name: Add a node to dc1, and remove its first one
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: "{{ verify_change.0 }}"
+        run_inventories: [routed, routed_spare]
+        run_vars: {membership_host: "{{ verify_change.1 }}"}
+      loop: [[add_node.yml, dc1d], [remove_node.yml, dc1a]]
+      loop_control:
+        loop_var: verify_change
+
+    - name: Delete the retired hosts from the inventory
+      ansible.builtin.copy:
+        content: "{{ lookup('ansible.builtin.file', '../inventory/routed.yml') | regex_replace('(?m)^    dc1[ab]:.*$', '') }}"
+        dest: "{{ lab_directory }}/remaining.yml"
+        mode: "0644"
+
+    - name: Link dc2 with the new node
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+        run_inventories: [routed_spare]
+        run_options: ["--inventory={{ lab_directory }}/remaining.yml"]
+
+    - name: Upgrade the package of each gateway with apt
+      ansible.builtin.include_tasks: ../tasks/apt_upgrade.yml
+      loop: [dc1c, dc2a]
+      loop_control:
+        loop_var: apt_host
+
+    - name: Restart their agents
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: agents.yml
+        run_inventories: [routed_spare]
+        run_options: ["--inventory={{ lab_directory }}/remaining.yml"]
+        run_prints: ["Changed on dc1c, dc2a: - Restart or reload the outdated agents"]
 
     - name: Disconnect the last gateway of dc1, so that only BFD notices its loss
       ansible.builtin.command:

@@ -1,0 +1,4 @@
+---
+rocinante:
+  hosts:
+    dc1d: {rocinante_datacenter: dc1}
