@@ -50,6 +50,8 @@ def _build_packages(arguments: argparse.Namespace) -> None:
         packages.build_later("bad")
     if arguments.next:
         packages.build_later("next")
+    if arguments.raised:
+        packages.build_later("raised")
 
 
 def _print_raised_versions(arguments: argparse.Namespace) -> None:
@@ -96,6 +98,7 @@ def main() -> int:
     )
     packages_parser.add_argument("--bad", action="store_true", help="also build a package whose node cannot start")
     packages_parser.add_argument("--next", action="store_true", help="also build a package with a higher version")
+    packages_parser.add_argument("--raised", action="store_true", help="also build one with a newer cluster version")
     packages_parser.set_defaults(do=_build_packages)
     collection_parser = subparsers.add_parser("previous-collection", help="extract the previous release's ansible/")
     collection_parser.add_argument("directory", type=Path)

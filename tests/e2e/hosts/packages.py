@@ -1,8 +1,9 @@
-"""Builds the packages that scenarios install: the current one, the previous release, and two later ones.
+"""Builds the packages that scenarios install: the current one, the previous release, and three later ones.
 
 The next package is the current one, repacked with a higher version. The bad package also has an extra line
-that aborts node startup. Everything else in it works, as with a real bug. The package of the previous release is built
-from the git history with that release's build script."""
+that aborts node startup. Everything else in it works, as with a real bug. The raised package supports a newer cluster
+version than the previous release, so that an upgrade to it can be held, even if this release adds none. The package of
+the previous release is built from the git history with that release's build script."""
 
 from __future__ import annotations
 
@@ -100,7 +101,7 @@ def _build_release(version: str, commit: str, path: Path) -> None:
         next(Path(scratch).glob("*.deb")).rename(path)
 
 
-def build_later(name: Literal["bad", "next"]) -> None:
+def build_later(name: Literal["bad", "next", "raised"]) -> None:
     """Builds rocinante_NAME.deb from rocinante_now.deb, unless it is newer."""
     current = PACKAGE_DIR / "rocinante_now.deb"
     later = PACKAGE_DIR / f"rocinante_{name}.deb"
@@ -110,7 +111,10 @@ def build_later(name: Literal["bad", "next"]) -> None:
         tree = Path(scratch, "tree")
         run_command("dpkg-deb", "--raw-extract", current, tree, timeout_s=BUILD_TIMEOUT_S)
         control = tree / "DEBIAN" / "control"
-        control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
+        if name != "raised":
+            control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
+        elif "cluster" not in list_raised_versions():
+            _raise_cluster_version(tree / _PYTHON_PACKAGE_DIR)
         (tree / "DEBIAN" / "md5sums").unlink()
         if name == "bad":
             command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
@@ -118,6 +122,23 @@ def build_later(name: Literal["bad", "next"]) -> None:
             offset = text.index("    raise SystemExit(run(config")
             command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
         _build_deb(tree, later)
+
+
+def _raise_cluster_version(package: Path) -> None:
+    """Adds a cluster version without new rules, and the data format and the protocol version that belong to it."""
+    for file, pattern, replacement in (
+        (
+            "state/cluster_versions.py",
+            r"LATEST_CLUSTER_VERSION: Final = ",
+            r"_ALL_VERSIONS += (_ALL_VERSIONS[-1]._replace(number=len(_ALL_VERSIONS) + 1),)\n\g<0>",
+        ),
+        ("version.py", r"DATA_FORMAT: Final = \d+", f"DATA_FORMAT: Final = {DATA_FORMAT + 1}"),
+        ("version.py", r"PROTOCOL_VERSION_NEWEST: Final = .*", r"\g<0> + 1"),
+    ):
+        text, count = re.subn(f"(?m)^{pattern}", replacement, (package / file).read_text())
+        if count != 1:
+            raise LabError(f"cannot raise the cluster version: {file} has {count} lines that match {pattern}")
+        (package / file).write_text(text)
 
 
 def _is_outdated(path: Path, source: Path) -> bool:

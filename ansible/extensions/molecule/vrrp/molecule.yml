@@ -7,6 +7,7 @@ scenario:
     - create
     - converge
     - verify upgrade.yml
+    - verify secure.yml
     - verify
     - destroy
 ansible:

@@ -4,7 +4,7 @@
   gather_facts: false
   vars:
     run_playbook: upgrade.yml
-    run_play_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
+    run_play_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
   tasks:
     - name: Connect clients, of which some keep opening new flows
       ansible.builtin.import_tasks: ../tasks/start_clients.yml
@@ -15,7 +15,7 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_vars: {rocinante_hold_upgrades: true}
-        run_prints: "{{ lab_hold_messages + ['and run site.yml'] }}"
+        run_prints: [The upgrade of dc1 is held, and run site.yml]
 
     - name: Update the generated files, which must also work after a rollback
       ansible.builtin.include_tasks: ../tasks/run.yml
@@ -39,6 +39,14 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_vars: {rocinante_finalize_upgrade: true}
+
+    - name: Verify that the previous release is now rejected before any node stops
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_previous.deb"}
+        run_fails: true
+        run_changes: false
+        run_prints: [cannot read the data]
 
     - name: Check the clients
       ansible.builtin.import_tasks: ../tasks/stop_clients.yml

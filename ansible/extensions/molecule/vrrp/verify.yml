@@ -5,7 +5,8 @@
   vars:
     run_playbook: gateways.yml
     run_play_vars:
-      rocinante_package: "{{ lab_packages }}/rocinante_now.deb"
+      rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"
+      rocinante_secure: true
       rocinante_gateway_unicast_peers: [10.81.1.12, 10.81.1.13]
   tasks:
     - name: Connect the clients
