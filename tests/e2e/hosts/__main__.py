@@ -54,10 +54,6 @@ def _build_packages(arguments: argparse.Namespace) -> None:
         packages.build_later("raised")
 
 
-def _print_raised_versions(arguments: argparse.Namespace) -> None:
-    print(*packages.list_raised_versions())
-
-
 def _run_on_host(arguments: argparse.Namespace) -> None:
     machine = lab.find(arguments.lab).machine(arguments.host)
     init_pid = machine.init_pid()
@@ -86,9 +82,6 @@ def main() -> int:
         do=_build_tree
     )
     subparsers.add_parser("list", help="list existing labs and their resources").set_defaults(do=_list_labs)
-    subparsers.add_parser("raised", help="list the versions that exceed the previous release's").set_defaults(
-        do=_print_raised_versions
-    )
     packages_parser = subparsers.add_parser(
         "packages", help="build the packages that scenarios install and print their directory"
     )

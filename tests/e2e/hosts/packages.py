@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import fcntl
 import re
-import runpy
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Literal
 
@@ -41,10 +42,8 @@ def build_from_newest(dist: Path) -> Path:
 
 def use_package(source_package: Path) -> None:
     """Copies a package to rocinante_now.deb, unless that is newer."""
-    PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
     current = PACKAGE_DIR / "rocinante_now.deb"
-    with (PACKAGE_DIR / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios may run concurrently
+    with _locked():
         if _is_outdated(current, source_package):
             shutil.copy(source_package, current)
 
@@ -55,9 +54,7 @@ def build_previous() -> None:
 
     version, commit = list(COMMITS.items())[-1]
     cached = PACKAGE_DIR / f"release-{commit}.deb"
-    PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
-    with (PACKAGE_DIR / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with _locked():
         if not cached.exists():
             _build_release(version, commit, cached)
         link = PACKAGE_DIR / "rocinante_previous.deb"
@@ -73,15 +70,6 @@ def extract_collection(directory: Path) -> None:
     with tempfile.NamedTemporaryFile() as archive:
         run_command("git", "-C", ROOT, "archive", f"--output={archive.name}", list(COMMITS.values())[-1], "ansible")
         run_command("tar", "-C", directory, "-xf", archive.name)
-
-
-def list_raised_versions() -> list[str]:
-    """Returns "cluster" if the cluster version is newer than the previous release's, and "data" if the format is."""
-    from tests.compatibility.released import HELD_RELEASE, PREVIOUS_RELEASE, extract_release
-
-    previous = runpy.run_path(str(extract_release(PREVIOUS_RELEASE) / "rocinante/version.py"))
-    raised = {"cluster": HELD_RELEASE == PREVIOUS_RELEASE, "data": previous["DATA_FORMAT"] < DATA_FORMAT}
-    return [name for name, is_raised in raised.items() if is_raised]
 
 
 def _build_release(version: str, commit: str, path: Path) -> None:
@@ -103,17 +91,19 @@ def _build_release(version: str, commit: str, path: Path) -> None:
 
 def build_later(name: Literal["bad", "next", "raised"]) -> None:
     """Builds rocinante_NAME.deb from rocinante_now.deb, unless it is newer."""
+    from tests.compatibility.released import HELD_RELEASE, PREVIOUS_RELEASE
+
     current = PACKAGE_DIR / "rocinante_now.deb"
     later = PACKAGE_DIR / f"rocinante_{name}.deb"
-    if not _is_outdated(later, current):
-        return
-    with tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
+    with _locked(), tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
+        if not _is_outdated(later, current):
+            return
         tree = Path(scratch, "tree")
         run_command("dpkg-deb", "--raw-extract", current, tree, timeout_s=BUILD_TIMEOUT_S)
         control = tree / "DEBIAN" / "control"
         if name != "raised":
             control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
-        elif "cluster" not in list_raised_versions():
+        elif HELD_RELEASE != PREVIOUS_RELEASE:
             _raise_cluster_version(tree / _PYTHON_PACKAGE_DIR)
         (tree / "DEBIAN" / "md5sums").unlink()
         if name == "bad":
@@ -139,6 +129,15 @@ def _raise_cluster_version(package: Path) -> None:
         if count != 1:
             raise LabError(f"cannot raise the cluster version: {file} has {count} lines that match {pattern}")
         (package / file).write_text(text)
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
+    """Excludes concurrent scenarios from the package directory."""
+    PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
+    with (PACKAGE_DIR / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _is_outdated(path: Path, source: Path) -> bool:

@@ -17,7 +17,7 @@
     - name: Finalize without a restart
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
         run_changes: true
         run_omits: [Stop the node]
 

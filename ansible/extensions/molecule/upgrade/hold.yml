@@ -11,15 +11,15 @@
       vars:
         run_playbook: upgrade.yml
         run_options: [--limit=dc1b]
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb", rocinante_hold_upgrades: true}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_hold_upgrades: true}
 
     - name: Verify that the hold also applies to a run without the option
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: upgrade.yml
         run_options: ["--limit=!dc2"]
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
-        run_prints: "{{ lab_hold_messages }}"
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
+        run_prints: [The upgrade of dc1 is held]
 
     - name: Check the key writers
       ansible.builtin.include_tasks: ../tasks/stop_writers.yml
@@ -34,7 +34,7 @@
     - name: Compare the node's version with the package's
       ansible.builtin.import_tasks: ../tasks/runs_package.yml
       vars:
-        runs_package: now
+        runs_package: raised
 
     - name: List the agents
       ansible.builtin.import_tasks: ../tasks/agents.yml

@@ -57,7 +57,6 @@
         run_fails: true
         run_prints: [cannot read the data]
         run_omits: [Queue the nodes]
-      when: "'data' in lab_raised_versions"
 
 - name: Verify the versions and the links
   hosts: rocinante
@@ -67,7 +66,7 @@
     - name: Verify that only the upgraded datacenter runs the current package
       ansible.builtin.import_tasks: ../tasks/runs_package.yml
       vars:
-        runs_package: "{{ 'now' if rocinante_datacenter == 'dc1' else 'previous' }}"
+        runs_package: "{{ 'raised' if rocinante_datacenter == 'dc1' else 'previous' }}"
 
     - name: Verify that the node has the flows of the other datacenter
       ansible.builtin.uri:

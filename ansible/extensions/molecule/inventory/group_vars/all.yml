@@ -8,11 +8,8 @@ lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
 # A scenario that needs the previous release starts on it.
 lab_package_options: >-
-  {{ {'smoke': ['--previous'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'], 'sessions': ['--previous', '--next'],
-      'upgrade': ['--previous', '--bad']}.get(lab_scenario, []) }}
-# Only an upgrade that raises the cluster version can be held, and only a newer data format prevents a downgrade.
-lab_raised_versions: "{{ lookup('ansible.builtin.pipe', 'cd ' ~ lab_source | quote ~ ' && .venv/bin/python -m tests.e2e.hosts raised').split() }}"
-lab_hold_messages: "{{ ['The upgrade of dc1 is held'] if 'cluster' in lab_raised_versions else [] }}"
+  {{ {'smoke': ['--previous'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'],
+      'sessions': ['--previous', '--raised', '--next'], 'upgrade': ['--previous', '--raised', '--bad']}.get(lab_scenario, []) }}
 lab_inventories: "{{ {'recovery': ['one', 'recovery'], 'vrrp': ['vrrp', 'vrrp_active']}.get(lab_scenario, [lab_scenario]) }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
 lab_namespace: /run/netns/rocl-{{ lab_name }}-operator
