@@ -14,6 +14,7 @@ import ansible.constants
 from ansible.plugins import loader
 from ansible.plugins.callback import CallbackBase
 from ansible.release import __version__
+from ansible.utils.collection_loader import AnsibleCollectionConfig
 
 PAYLOAD_CACHE_DIR: Final = Path(__file__).resolve().parents[4] / ".molecule" / f"payloads-{__version__}"
 POLL_INTERVAL_S: Final = 0.01
@@ -23,7 +24,7 @@ POLL_INTERVAL_S: Final = 0.01
 def _hash_modules() -> str:
     """Identifies the version of the collection's modules, because Ansible finds a payload by its name alone."""
     digest = hashlib.sha256()
-    for root in ansible.constants.COLLECTIONS_PATHS:
+    for root in AnsibleCollectionConfig.collection_paths:  # includes those beside the playbook
         for path in sorted(Path(root, "ansible_collections/rocinante/cluster/plugins").glob("module*/**/*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()[:16]
