@@ -8,9 +8,9 @@
 
 - name: Wait until the cluster has the counter
   ansible.builtin.command:
-    argv: [rocinante, limit, list, --output, json]
+    argv: [rocinante, limit, get, shop.user, "user={{ limit_user }}-{{ inventory_hostname }}", --output, json]
   register: limit_counters
-  until: limit_user ~ '-' ~ inventory_hostname in limit_counters.stdout
+  until: (limit_counters.stdout | from_json) | map(attribute='used') | list == [1]
   retries: 30
   delay: 1
   changed_when: false
