@@ -28,7 +28,8 @@ ROOT: Final = Path(__file__).resolve().parents[3]
 COLLECTION: Final = ROOT / "ansible"
 SCENARIO_DIR: Final = COLLECTION / "extensions" / "molecule"
 LOG_DIR: Final = ROOT / ".molecule"
-TIMEOUT_S: Final = 2400.0
+TIMEOUT_S: Final = 5400.0
+"""`security` and `routed` can take more than 40 minutes on two slow cores."""
 POLL_INTERVAL_S: Final = 0.2
 FAILURE_LINES_MAX: Final = 60
 FAILURE_COLUMNS_MAX: Final = 400
