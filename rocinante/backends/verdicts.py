@@ -46,7 +46,7 @@ class ServiceVerdict(NamedTuple):
     sole_observer: int = 0
     """The service's only observer in all datacenters, counting silent ones, or 0 if it has several."""
     self_drained: frozenset[str] = frozenset()
-    """The backends whose health endpoint asks for a drain, according to any live observer that checks regularly."""
+    """The backends whose health endpoint requests a drain, according to any live observer that checks regularly."""
     cookie_scopes: frozenset[int] = frozenset()
     """Those of all reports, so that an agent recognizes the logout of a user who logged in at another host."""
     flapping: frozenset[str] = frozenset()

@@ -76,7 +76,7 @@ class BackendEntry(NamedTuple):
     connections: int | None = None
     """The balancer's open connections to it. None if they are not counted yet, or it may still get new sessions."""
     drains_itself: bool = False
-    """Whether its health endpoint asks for a drain. `is_draining` is then set too, unless it is the last resort."""
+    """Whether its health endpoint requests a drain. `is_draining` is then set too, unless it is the last resort."""
     loss: int = Loss.NONE
     idle_sessions: int = 0
     """Its sessions that only other users' connections keep alive. They are no load."""

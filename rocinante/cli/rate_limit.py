@@ -105,7 +105,7 @@ def show_usage(
 ) -> None:
     """Show a client's used and remaining quota for a limit in the current window.
 
-    The cluster knows a limit's size only while that limit is rejecting requests. At other times, the LEFT column
+    The cluster stores a limit's size only while that limit is rejecting requests. At other times, the LEFT column
     requires the agent's limits file.
 
     JSON output: a list of `{name, key, window_s, used, limit, left, resets_ms}`."""

@@ -238,8 +238,8 @@ def put_entry(
     """Write an entry to every HAProxy instance that has the table, in all datacenters. Columns that are not specified
     keep their values.
 
-    The cluster knows a table only while it has entries. If the table is unknown, the command creates it, taking the key
-    type from --type or from the address. The type must match the HAProxy configuration.
+    The cluster stores a table only while it has entries. If the table is unknown, the command creates it, taking the
+    key type from --type or from the address. The type must match the HAProxy configuration.
 
     JSON output: `{table, key, index}`."""
     if not table:

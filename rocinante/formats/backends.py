@@ -87,7 +87,7 @@ class BackendStatus:
         int, "Time at which its last session expires if no user returns (Unix ms); 0 if none"
     ] = 0
     gets_new_sessions: Annotated[bool, "Whether every live balancer that lists it can send it new sessions"] = False
-    drains_itself: Annotated[bool, "Whether its health endpoint asks for a drain"] = False
+    drains_itself: Annotated[bool, "Whether its health endpoint requests a drain"] = False
     owner: Annotated[str, "The name with which its state was set; empty if none"] = ""
     deadline_ms: Annotated[int, "Time at which its drain becomes, or became, `disabled` (Unix ms); 0 if none"] = 0
     cut_sessions: Annotated[
@@ -117,10 +117,10 @@ class ServiceStatus:
     name: str
     balancers: Annotated[int, "Number of balancers that follow the states of its backends"]
     unconfirmed: Annotated[
-        tuple[str, ...], "The balancers and datacenters that may not know these states, each with the cause"
+        tuple[str, ...], "The balancers and datacenters that may lack these states, each with the cause"
     ]
     backends: tuple[BackendStatus, ...]
-    warnings: Annotated[tuple[str, ...], "What a drain cannot know, and does not wait for"] = ()
+    warnings: Annotated[tuple[str, ...], "What a drain cannot detect, and does not wait for"] = ()
     excluded: Annotated[
         tuple[str, ...], "The names in `exclude` that match a host of the service, or a datacenter"
     ] = ()
