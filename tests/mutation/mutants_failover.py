@@ -102,6 +102,13 @@ FAILOVER: Final = (
         f"{_AGENT}gateway_whose_routes_stay_after_a_fault_still_attracts_traffic",
     ),
     _mutant(
+        "a stopped announcer is ignored",
+        "agents/gateway/upkeep",
+        "announced == decided and self._queries.has_announcer()",
+        "announced == decided",
+        f"{_AGENT}gateway_is_degraded_while_nothing_could_withdraw_its_routes",
+    ),
+    _mutant(
         "a standby needs no keepalived",
         "backends/failover_members",
         "if not readiness.has_vrrp_daemon and",

@@ -111,6 +111,7 @@ class Gateway(Host):
         self.shared = self.retired = ()
         self.links = []
         self.frozen_routes = set()
+        self.is_announcer_running = True
         self.bgp = BgpState.ESTABLISHED
         self.strays = []
         self.resets = []
@@ -147,6 +148,9 @@ class Gateway(Host):
 
     def list_announced_routes(self):
         return self.frozen_routes
+
+    def has_announcer(self):
+        return self.is_announcer_running
 
     def has_vrrp_daemon(self):
         return True

@@ -15,7 +15,7 @@ from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
 BGP_STOPPED: Final = "BGP is stopped or disabled"
-STALE_ROUTES: Final = "its announced routes do not follow its state: start rocinante-announce"
+STALE_ROUTES: Final = "its announced routes do not follow its state: restart rocinante-announce"
 _NO_BGP_SESSION: Final = "no BGP session is established"
 
 
@@ -48,7 +48,7 @@ class TakeoverFacts(NamedTuple):
     shared_addresses: frozenset[bytes] | None = frozenset()
     """The addresses that a successor needs apart from the service's, or None if it must be in this datacenter."""
     has_stale_routes: bool = False
-    """Whether it announces other routes than it has decided on."""
+    """Whether it announces other routes than it has decided on, or could not withdraw them."""
     has_vrrp_daemon: bool = False
     down_interface: str = ""
     """One that is down, and on which a virtual address belongs."""

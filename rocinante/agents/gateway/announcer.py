@@ -26,6 +26,7 @@ from rocinante.agents.gateway.announcements import (
     read_routes,
 )
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.routing_daemons import register_announcer
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.state_file import AgentStateStorage
 
@@ -56,7 +57,7 @@ def announce_routes(control: Path, table: int, report: Callable[[str], None]) ->
     installed = _read_routes(table)
     verified_s = time.monotonic()
     selector = RouteSelector(open_route_file(control), verified_s, has_routes=bool(installed))
-    with closing(NftablesSocket()) as nftables:
+    with closing(NftablesSocket()) as nftables, register_announcer(table):
         while True:
             now_s = time.monotonic()
             desired = selector.select(now_s, has_rules=_has_rules(nftables))

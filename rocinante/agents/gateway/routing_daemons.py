@@ -1,21 +1,25 @@
-"""Reads whether the host's BGP and VRRP daemons can work, from their sockets and interfaces. Needs no privileges."""
+"""Reads whether the host's BGP and VRRP daemons and `announce` can work, from their sockets and interfaces. Needs no
+privileges."""
 
 from __future__ import annotations
 
 import ipaddress
 import socket
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import psutil
 
 from rocinante.agents.balancer.readiness import BgpState
+from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE
 from rocinante.agents.socket_table import has_tcp_socket
 
 _BGP_PORT: Final = 179
 _VRRP_PROTOCOL: Final = 112
+_ANNOUNCER_ADDRESS: Final = "\0rocinante-announce-{table}"
+"""An abstract socket address, which belongs to the network namespace as the routing table does."""
 
 
 def read_bgp_state() -> BgpState:
@@ -35,6 +39,21 @@ def has_vrrp_daemon() -> bool:
             if any(row.split()[1].endswith(f":{_VRRP_PROTOCOL:04X}") for row in rows):
                 return True
     return False
+
+
+@contextmanager
+def register_announcer(table: int) -> Iterator[None]:
+    """Holds the socket that `has_announcer` looks for. The kernel closes it however the process ends."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        with suppress(OSError):  # another announcer holds it
+            sock.bind(_ANNOUNCER_ADDRESS.format(table=table))
+        yield
+
+
+def has_announcer() -> bool:
+    """Returns whether `announce` runs for its default table. Raises OSError."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        return sock.connect_ex(_ANNOUNCER_ADDRESS.format(table=ANNOUNCED_ROUTES_TABLE)) == 0
 
 
 def find_down_interface(virtual_addresses: Iterable[bytes]) -> str:

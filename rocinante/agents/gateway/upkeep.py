@@ -45,6 +45,8 @@ class UpkeepQueries(Protocol):
 
     def list_announced_routes(self) -> set[tuple[bytes, int]]: ...
 
+    def has_announcer(self) -> bool: ...
+
     def find_down_interface(self, virtual_addresses: Iterable[bytes]) -> str: ...
 
     def has_vrrp_daemon(self) -> bool: ...
@@ -85,7 +87,7 @@ class GatewayUpkeep:
         self._strays = StrayTracker()
         self._gaps = SyncGapDetector()
         self._differing_routes: object = None
-        """The announced and the decided routes, if they differed in the last round."""
+        """The announced and the decided routes, if the former did not follow the latter in the last round."""
         self.problem = ""
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
@@ -118,7 +120,8 @@ class GatewayUpkeep:
     def _check_announced_routes(self) -> None:
         """Finds routes that no longer follow the decision. A host without any does not use `announce`."""
         announced, decided = self._queries.list_announced_routes(), set(self._host.serving.routes.items())
-        differing = (announced, decided) if announced and announced != decided else None
+        is_following = announced == decided and self._queries.has_announcer()
+        differing = (announced, decided) if announced and not is_following else None
         self._host.has_stale_routes = differing is not None and differing == self._differing_routes
         self._differing_routes = differing
 

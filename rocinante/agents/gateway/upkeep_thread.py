@@ -13,7 +13,7 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.routes import find_transit_interfaces, list_announced_routes
-from rocinante.agents.gateway.routing_daemons import find_down_interface, has_vrrp_daemon, read_bgp_state
+from rocinante.agents.gateway.routing_daemons import find_down_interface, has_announcer, has_vrrp_daemon, read_bgp_state
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.client import Client
@@ -38,6 +38,9 @@ class SystemQueries:
 
     def list_announced_routes(self) -> set[tuple[bytes, int]]:
         return list_announced_routes()
+
+    def has_announcer(self) -> bool:
+        return has_announcer()
 
     def find_down_interface(self, virtual_addresses: Iterable[bytes]) -> str:
         return find_down_interface(virtual_addresses)

@@ -41,10 +41,17 @@ def test_routes_are_announced_while_the_gateway_has_its_rules(host):
         routes = json.loads(host.sh("ip -json route show table all"))
         return {route["dst"]: route["metric"] for route in routes if route.get("table") == "167"}
 
+    def is_announcer_missed():
+        return "rocinante-announce" in host.sh("rocinante agent list --output json")
+
     announced = {"192.0.2.1": 1, "10.255.1.1": 1}
     host.sh(GATEWAY_SETUP)
     host.sh(f"systemctl start {UNIT} rocinante-conntrack rocinante-announce")
     host.wait(lambda: read_routes() == announced, "the routes are announced")
+    host.sh("systemctl stop rocinante-announce")
+    host.wait(is_announcer_missed, "the agent reports the stopped unit")
+    host.sh("systemctl start rocinante-announce")
+    host.wait(lambda: not is_announcer_missed(), "the agent finds the unit again")
     host.sh("systemctl stop rocinante-conntrack rocinante-announce; ip route flush table 167")
     host.sh("systemctl start rocinante-announce")
     host.wait(lambda: read_routes() == announced, "the routes are announced without the agent")

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -195,6 +195,8 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "list_announced_routes": on_host(
             lambda host: {(net.network_address.packed, metric) for net, metric in host.networks}
         ),
+        "register_announcer": nullcontext,
+        "has_announcer": lambda: True,
         "has_vrrp_daemon": lambda: True,
         "find_down_interface": lambda _addresses: "",
         "read_bgp_state": on_host(lambda host: host.bgp_state),

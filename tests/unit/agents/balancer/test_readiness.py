@@ -80,6 +80,23 @@ def test_gateway_is_withdrawn_as_soon_as_its_daemon_stops(tmp_path):
     assert states == ["active", "withdrawn"]
 
 
+def test_gateway_is_degraded_while_nothing_could_withdraw_its_routes(tmp_path):
+    def read_readiness():
+        gateway.run(2)
+        return decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "")
+
+    gateway = RoutedGateway(tmp_path)
+    gateway.is_announcer_running = False
+    gateway.run()
+    assert read_readiness().state == "active", "a host without routes in the table announces them in another way"
+    gateway.frozen_routes = set(gateway.serving.routes.items())
+    stopped = read_readiness()
+    assert stopped.state == "degraded"
+    assert "rocinante-announce" in stopped.reason
+    gateway.is_announcer_running = True
+    assert read_readiness().state == "active"
+
+
 def test_gateway_whose_routes_stay_after_a_fault_still_attracts_traffic(tmp_path):
     def read_state():
         return decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "").state
