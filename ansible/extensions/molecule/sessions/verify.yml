@@ -29,7 +29,7 @@
           - "{{ sessions_services }}"
           - "{{ lab_directory }}/browsing"
         chdir: "{{ lab_source }}"
-      async: 1500
+      async: "{{ lab_load_s }}"
       poll: 0
       register: sessions_users
       changed_when: true

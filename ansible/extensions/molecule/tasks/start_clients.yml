@@ -3,7 +3,7 @@
   ansible.builtin.command:
     argv: "{{ [lab_tool_python, '-m', 'tests.e2e.hosts.echo_clients', lab_directory ~ '/connected', lab_service] + clients_options | default([]) }}"
     chdir: "{{ lab_source }}"
-  async: 2400
+  async: "{{ lab_load_s }}"
   poll: 0
   register: clients_job
   changed_when: true

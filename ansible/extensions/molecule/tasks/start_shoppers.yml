@@ -4,7 +4,7 @@
     argv: >-
       {{ [lab_tool_python, '-m', 'tests.e2e.hosts.shoppers', lab_directory ~ '/shopping', '10.81.1.11', '10.81.1.12'] }}
     chdir: "{{ lab_source }}"
-  async: 2400
+  async: "{{ lab_load_s }}"
   poll: 0
   register: shoppers_job
   changed_when: true

@@ -15,10 +15,11 @@
       - tests.e2e.hosts.load
       - 10.81.1.11:7400,10.81.1.12:7400,10.81.1.13:7400
       - --rest=10.81.1.11:7401,10.81.1.12:7401,10.81.1.13:7401
+      - --seconds={{ lab_load_s }}
       - --stop-file={{ lab_directory }}/stop
       - --report={{ lab_report }}
     chdir: "{{ lab_source }}"
   environment: "{{ writers_environment | default({}) }}"
-  async: 1900
+  async: "{{ lab_load_s }}"
   poll: 0
   changed_when: true

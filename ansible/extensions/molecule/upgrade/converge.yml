@@ -67,7 +67,7 @@
           - serve
           - 10.81.0.3
           - "8080"
-      async: 3000
+      async: "{{ lab_load_s }}"
       poll: 0
       changed_when: true
 

@@ -47,7 +47,7 @@
           - --report
           - "{{ lab_directory }}/flows.json"
         chdir: "{{ lab_source }}"
-      async: 1200
+      async: "{{ lab_load_s }}"
       poll: 0
       register: datacenters_writers
       changed_when: true

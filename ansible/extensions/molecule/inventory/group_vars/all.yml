@@ -13,6 +13,8 @@ lab_package_options: >-
 lab_inventories: "{{ {'recovery': ['one', 'recovery'], 'vrrp': ['vrrp', 'vrrp_active']}.get(lab_scenario, [lab_scenario]) }}"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
 lab_namespace: /run/netns/rocl-{{ lab_name }}-operator
+# A background load must not end before its scenario, so this is the time limit of a scenario.
+lab_load_s: 5400
 # Every connection needs the user, so outside the lab Ansible fails before it sends a packet.
 ansible_user: >-
   {{ 'admin' if inventory_hostname == 'localhost' or lab_namespace is exists and lab_namespace is same_file('/proc/self/ns/net')
