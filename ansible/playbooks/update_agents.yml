@@ -33,6 +33,7 @@
   hosts: "{{ hostvars['localhost'].agent_queue | default(['!all'], true) + [agent_scope | default('&all')] }}"
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   serial: 1
   any_errors_fatal: true
   max_fail_percentage: 0
