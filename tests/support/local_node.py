@@ -462,6 +462,7 @@ class LocalNode:
 
     def _commit_config_change(self) -> Future[int]:
         self._index += 1
+        self.state_machine.apply(self._index, self.term, b"")  # a node publishes only what it has applied
         self._log_entries.append(LogEntrySummary(self._index, self.term, "config", 32, (), True))
         self._hub.advance_published_index(self._index)
         future: Future[int] = Future()
