@@ -91,7 +91,6 @@
         tasks_from: check_token
       when: agent_state.units | length > 0
 
-# The tokens of a cluster that this run has secured are new already.
 - name: Generate the next tokens
   hosts: *secure_nodes
   gather_facts: false
@@ -105,7 +104,6 @@
       vars:
         facts_rotates: true
         facts_secrets_step: rotate
-      when: ansible_play_hosts | map('extract', hostvars, 'rotate_is_unsecured') is not any
       run_once: true
 
 - name: Accept both the old and the new tokens, one node at a time

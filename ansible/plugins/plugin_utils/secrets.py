@@ -33,7 +33,8 @@ def run_step(
     if missing := [name for name in names if not directory.has(name)]:
         if step == "load":
             return {"missing": missing}
-        if not (is_rotation and are_lost):
+        # A dry run reaches `rotate` without the files of the tokens that it has generated.
+        if step != "rotate" and not (is_rotation and are_lost):
             _check_unused(missing, directory, access_files)
         for name in reversed(missing):  # the node's last, because it shows that the directory is complete
             directory.generate(name)

@@ -82,6 +82,12 @@ def test_first_run_generates_separate_private_tokens_that_git_ignores(site, tmp_
     assert site.list_permissions(site.read_tokens()["operator.token"]) == ["admin"]
 
 
+def test_dry_run_rotates_the_tokens_that_it_has_not_written(site):
+    site.run(is_dry_run=True, is_rotation=True)
+    assert site.run("rotate", dict.fromkeys("ab"), is_dry_run=True, is_rotation=True)["changed"]
+    assert not site.path.exists()
+
+
 def test_dry_run_writes_nothing(site):
     assert site.run(is_dry_run=True)["changed"]
     assert not site.path.exists()

@@ -18,6 +18,12 @@
         run_changes: false
         run_prints: [Copy that directory from the machine that last ran the playbooks]
 
+    - name: Accept plaintext, so that the rotation also has to finish a migration to TLS
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+        run_command: "{{ lab_operator + ['site.yml', '-e', 'rocinante_tls=both'] }}"
+
     - name: Copy the secrets, and encrypt the originals
       ansible.builtin.shell:
         cmd: |
