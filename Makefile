@@ -32,7 +32,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -362,6 +362,11 @@ checks: setup-dev
 
 current-proxies:
 	@[ -x .deps/proxies/bin/caddy ] || { $(call conda,.deps/proxies,$(PROXIES)); }
+
+# The container suites take the image from podman, so Docker must not build it.
+lab-image: setup
+	@$(BOOTSTRAP) apt podman runc debootstrap
+	@$(MAKE) --no-print-directory image ARGS="--base debootstrap"
 
 lab-tree: setup
 	@$(PY) -m tests.e2e.hosts tree

@@ -122,7 +122,7 @@ OPTIONAL: Final = {
     "failure-test": Suite(
         "make failure-test ARGS='--sample 2 --seed {seed}'", "the order or error handling of Ansible tasks"
     ),
-    "image": Suite("make image ARGS='--base debootstrap'", "the container image"),
+    "image": Suite("make lab-image", "the container image"),
     "installed": Suite("make installed", "the contents of the wheel or the image", needs=("image",)),
     "containers": Suite("make containers", "`rocinante pod`", needs=("image",)),
     "kubernetes": Suite("make kubernetes", "the manifests, drains or the etcd API", needs=("image",)),

@@ -33,6 +33,16 @@ def test_only_node_command_logs_to_stdout() -> None:
     assert "/nonexistent.yaml" in other.stderr
 
 
+def test_build_names_a_missing_docker_daemon(tmp_path):
+    docker = tmp_path / "docker"
+    docker.write_text("#!/bin/sh\necho 'Cannot connect to the Docker daemon' >&2\nexit 1\n")
+    docker.chmod(0o755)
+    command = [sys.executable, CONTAINER_DIR / "image.py"]
+    result = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert result.stderr.startswith("docker does not work: Cannot connect to the Docker daemon\nstart its daemon")
+
+
 def test_manifests_match_image_user_ports_and_volume() -> None:
     containerfile = (CONTAINER_DIR / "Containerfile").read_text()
     instructions = dict(re.findall(r"^(USER|VOLUME|EXPOSE) (.+)$", containerfile, re.M))
