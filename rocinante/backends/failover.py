@@ -238,13 +238,14 @@ class _Fleet:
         found.faults += faults
 
     def _list_used_backends(self, members: Iterable[Member]) -> Iterable[str]:
-        """Returns the backends that work for these balancers, and that their users would still need."""
+        """Returns the backends that work for these balancers, and that their users would still need. A datacenter
+        that loses only its uplink keeps its backends, and the connections to them must continue."""
         return dict.fromkeys(
             address
             for member in members
             for address, entry in member.entries.items()
-            if entry.vote < Vote.FAILING and address not in self._ending
-            if (entry.flows if member.keeps_connections else not entry.is_guest)
+            if entry.vote < Vote.FAILING
+            if (entry.flows if member.keeps_connections else not (entry.is_guest or address in self._ending))
         )
 
     def _explain_gap(self, member: Member) -> str:

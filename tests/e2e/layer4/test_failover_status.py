@@ -124,6 +124,11 @@ def test_other_datacenter_names_each_fault(tmp_path_factory):
         remote.set_sysctls("net.ipv4.ip_forward = 1")
         wait_until_safe(lab)
 
+        remote.host.run_ip_batch("route add blackhole 10.1.0.0/24")
+        wait_for_cause(lab, "dc1", "gateway21 in dc2 cannot use the backend 10.1.0.", FAULT_NAMED_S)
+        remote.host.run_ip_batch("route delete blackhole 10.1.0.0/24")
+        wait_until_safe(lab)
+
         lab.announcers[remote.host.name].send_signal(signal.SIGSTOP)
         remote.set_sysctls("net.ipv4.ip_forward = 0")
         wait_for_cause(lab, "gateway11", "gateway21 in dc2 is degraded: its announced routes", FAULT_NAMED_S)

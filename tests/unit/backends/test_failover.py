@@ -112,7 +112,8 @@ def test_successor_must_reach_the_backends_in_use(sites):
     sites.report_gateway(3, {A: DEAD._replace(is_guest=True)})
     assert sites.check("lb1", "lb2").services[0].scenarios[0].result == f"lb3 in dc2 cannot use the backend {A}"
     assert sites.find("lb1").outcome is SAFE
-    assert sites.find("dc1").outcome is SAFE, "that backend would be lost anyway"
+    assert sites.find("dc1").outcome is UNSAFE, "the loss of an uplink leaves the backends running"
+    assert sites.check().summary == f"web is unsafe if dc1 fails: lb3 in dc2 cannot use the backend {A}"
     assert sites.check("dc1").outcome is UNSAFE, "an evacuation leaves the backends running"
 
 
@@ -243,6 +244,15 @@ def test_haproxy_needs_the_servers_of_the_one_that_it_replaces():
         fleet.report(number, entries, kind=HAPROXY_AGENT, readiness=describe_proxy())
     first, second = fleet.directory.check_failover(None).services[0].scenarios
     assert (first.result, second.outcome) == (f"lb2 in dc1 cannot use the backend {B}", SAFE)
+
+
+def test_proxy_need_not_reach_the_backends_of_a_lost_datacenter():
+    fleet = Fleet()
+    fleet.link_views = [LINK]
+    fleet.report(1, {A: UP}, "dc1", kind=HAPROXY_AGENT, readiness=describe_proxy())
+    fleet.report(2, {B: UP}, "dc2", kind=HAPROXY_AGENT, readiness=describe_proxy())
+    outcomes = {item.place: item.outcome for item in fleet.directory.check_failover(None).services[0].scenarios}
+    assert (outcomes["lb1"], outcomes["dc1"]) == (UNSAFE, SAFE)
 
 
 def test_metric_follows_the_result(sites):
