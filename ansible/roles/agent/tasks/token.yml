@@ -13,6 +13,14 @@
   register: agent_written
   when: agent_token | length == 0
 
+- name: Check the removal of a generated token
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: secrets_ignored
+  when:
+    - agent_token | length == 0 and agent_written.matched > 0
+    - (agent_source | default(agent_state, true)).access is search('(?m)^- name. ansible-operator$')
+
 # Without a token only the header remains. The file is kept, because its change triggers the restart of each agent.
 - name: Write the access token of the agents
   ansible.builtin.copy:
