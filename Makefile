@@ -54,7 +54,7 @@ test: setup-dev ## Run the unit tests and a smoke test with real clusters (ARGS=
 	@$(BOOTSTRAP) apt-test fast
 	@$(PY) -m pytest $(PARALLEL) --group quick -m "not (slow or root or extended)" $(ARGS)
 
-test-all: setup-dev ## Run all tests that CI runs
+test-all: setup-dev ## Run all tests except the extended suites
 	@$(BOOTSTRAP) apt-test
 	@$(PY) -m pytest $(PARALLEL) $(ARGS)
 

@@ -120,7 +120,7 @@ def run_site(hosts: lab.Lab, collection: Path, log: Path) -> Measurement:
 
 
 def compare(hosts: lab.Lab, collections: dict[str, Path], runs: int, logs: Path) -> None:
-    """Prints the median of each collection's runs. A run that changes a host, such as the first, is repeated."""
+    """Prints the median and range of each collection's runs. A run that changes a host is repeated."""
     measured: dict[str, list[Measurement]] = {name: [] for name in collections}
     for _ in range(runs):
         for name, collection in collections.items():
@@ -132,10 +132,11 @@ def compare(hosts: lab.Lab, collections: dict[str, Path], runs: int, logs: Path)
             else:
                 raise LabError(f"a repeated run changed a host: see {log}")
             measured[name].append(measurement)
-    print(f"{'':14}", *(f"{name:>8}" for name in collections))
+    print(f"{'':14}", *(f"{name:>24}" for name in collections))
     for field in Measurement._fields:
-        medians = [statistics.median(getattr(run, field) for run in results) for results in measured.values()]
-        print(f"{field:14}", *(f"{median:8.0f}" for median in medians))
+        columns = [[getattr(run, field) for run in results] for results in measured.values()]
+        cells = (f"{statistics.median(values):.4g} ({min(values):.4g} to {max(values):.4g})" for values in columns)
+        print(f"{field:14}", *(f"{cell:>24}" for cell in cells))
 
 
 def main() -> None:
