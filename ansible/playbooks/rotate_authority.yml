@@ -1,6 +1,12 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    summary_next_step: "{{ '' if configure_clients_know | default(false) | bool else rotate_second_step }}"
+    rotate_second_step: >-
+      Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
+      clients other than the agents of the inventory. It now contains both CAs.
+      Then run rotate_authority.yml again with -e configure_clients_know=true
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -55,7 +61,7 @@
   ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
-    agent_update_token: false
+    agent_update_token: "{{ facts_caller is defined }}"
 
 - name: Install certificates from the next CA once all clients trust it
   hosts: rocinante_roll
@@ -107,16 +113,8 @@
           run_once: true
       when: configure_clients_know | default(false) | bool
 
-    - name: Record the next step
-      ansible.builtin.set_fact:
-        facts_next_step: >-
-          Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
-          clients other than the agents of the inventory. It now contains both CAs.
-          Then run rotate_authority.yml again with -e configure_clients_know=true
-      run_once: true
-      when: not configure_clients_know | default(false) | bool
-
+# Without the old CA's key, site.yml cannot run, so a host that has missed a rotation gets its generated token here.
 - name: Update the CA file of the agents
   ansible.builtin.import_playbook: update_agents.yml
   vars:
-    agent_update_token: false
+    agent_update_token: "{{ facts_caller is defined }}"

@@ -3,6 +3,8 @@
   ansible.builtin.import_playbook: inventory.yml
   vars:
     facts_rotates: true
+    summary_next_step: >-
+      {{ 'If the CA is lost too, run both steps of rotate_authority.yml. site.yml needs it.' if rocinante_secrets_lost | default(false) | bool else '' }}
 
 - name: Find the nodes to which rocinante_secure is new
   hosts: &secure_nodes >-

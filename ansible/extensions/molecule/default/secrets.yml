@@ -82,5 +82,26 @@
         run_changes: false
         run_omits: "{{ secrets_tokens.stdout_lines + [lookup('ansible.builtin.file', lab_directory ~ '/copy/authority.key').splitlines()[1]] }}"
 
+    - name: Lose all secrets
+      ansible.builtin.file:
+        path: "{{ lab_secrets }}"
+        state: absent
+
+    - name: Replace the tokens without one of the gateways
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: rotate_secrets.yml
+        run_command: "{{ lab_operator + ['playbooks/rotate_secrets.yml', '-e', 'rocinante_secrets_lost=true', '--limit=!gateway2'] }}"
+        run_prints: [run both steps of rotate_authority.yml]
+
+    - name: Replace the CA, which fails unless that gateway works again
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: rotate_authority.yml
+        run_command: "{{ lab_operator + ['playbooks/rotate_authority.yml', '-e', 'configure_clients_know=' ~ secrets_is_second_step] }}"
+      loop: [false, true]
+      loop_control:
+        loop_var: secrets_is_second_step
+
     - name: Check the clients
       ansible.builtin.import_tasks: ../tasks/stop_clients.yml
