@@ -192,6 +192,7 @@
   hosts: rocinante
   become: true
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   tasks:
     - name: Verify the access tokens
       ansible.builtin.import_role:

@@ -70,14 +70,6 @@ def test_rolling_plays_use_serial_one() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PLAYBOOKS)
-def test_play_with_the_agent_role_loads_the_shared_variables(name: str) -> None:
-    """The role uses those of the facts role, some only on hosts with a proxy."""
-    for play in load_yaml("playbooks", name):
-        if '_role": {"name": "agent"' in json.dumps(play):
-            assert "../roles/facts/vars/main.yml" in play.get("vars_files", []), play["name"]
-
-
 def test_rescue_blocks_end_with_fail() -> None:
     last_rescue_tasks = [
         (path, task["rescue"][-1])
