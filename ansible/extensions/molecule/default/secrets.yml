@@ -87,12 +87,24 @@
         path: "{{ lab_secrets }}"
         state: absent
 
-    - name: Replace the tokens without one of the gateways
+    - name: Power off gateway2, the standby
+      ansible.builtin.import_tasks: ../tasks/power.yml
+      vars:
+        power_state: "off"
+        power_hosts: [dc1e]
+
+    - name: Replace the tokens without it
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: rotate_secrets.yml
         run_command: "{{ lab_operator + ['playbooks/rotate_secrets.yml', '-e', 'rocinante_secrets_lost=true', '--limit=!gateway2'] }}"
         run_prints: [run both steps of rotate_authority.yml]
+
+    - name: Start it with its revoked token
+      ansible.builtin.import_tasks: ../tasks/power.yml
+      vars:
+        power_state: "on"
+        power_hosts: [dc1e]
 
     - name: Replace the CA, which fails unless that gateway works again
       ansible.builtin.include_tasks: ../tasks/run.yml
