@@ -3,8 +3,9 @@
     python -m tests.benchmarks.playbook_run --against COMMIT
 
 The lab has three nodes and two hosts with the affinity agent, with TLS and tokens. Both collections run in turn on the
-same hosts, each with its own ansible.cfg and Ansible's default output. The hosts share this machine's CPUs with
-Ansible, so the wall time includes their work. The package is the newest in dist/ (`make package`)."""
+same hosts, each with its own ansible.cfg and Ansible's default output. A second lab has `rocinante_secure` instead of
+its own tokens. The hosts share this machine's CPUs with Ansible, so the wall time includes their work. The package is
+the newest in dist/ (`make package`)."""
 
 from __future__ import annotations
 
@@ -27,9 +28,11 @@ from tests.e2e.hosts.names import USER, LabError, run_command
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 LAB_NAME: Final = "playbookrun"
+SECURE_LAB_NAME: Final = "securerun"
 NODES: Final = ["node1", "node2", "node3"]
 PROXIES: Final = ["proxy1", "proxy2"]
 TOKEN: Final = "benchmark-0123456789abcdef"
+OWN_SECRETS: Final = {"rocinante_tls": True, "rocinante_tokens": [TOKEN], "rocinante_agent_token": TOKEN}
 # The hosts' SSH server stands in for a backend that accepts connections.
 SERVICES: Final = "services:\n  web:\n    cookie: sid\n    backends: ['127.0.0.1:22']\n"
 
@@ -59,9 +62,7 @@ def write_inventory(hosts: lab.Lab, package: Path) -> None:
         "rocinante_cluster": "lab",
         "rocinante_datacenter": "dc1",
         "rocinante_package": str(shutil.copy(package, hosts.directory)),  # a scenario may replace the original
-        "rocinante_tls": True,
-        "rocinante_tokens": [TOKEN],
-        "rocinante_agent_token": TOKEN,
+        **({"rocinante_secure": True} if hosts.name == SECURE_LAB_NAME else OWN_SECRETS),
         "rocinante_affinity_services": str(hosts.directory / "services.yaml"),
     }
     inventory = {"all": {"vars": variables}, "rocinante": group(NODES), "rocinante_sticky_sessions": group(PROXIES)}
@@ -119,11 +120,11 @@ def run_site(hosts: lab.Lab, collection: Path, log: Path) -> Measurement:
     )
 
 
-def compare(hosts: lab.Lab, collections: dict[str, Path], runs: int, logs: Path) -> None:
+def compare(collections: dict[str, tuple[lab.Lab, Path]], runs: int, logs: Path) -> None:
     """Prints the median and range of each collection's runs. A run that changes a host is repeated."""
     measured: dict[str, list[Measurement]] = {name: [] for name in collections}
     for _ in range(runs):
-        for name, collection in collections.items():
+        for name, (hosts, collection) in collections.items():
             log = logs / f"{name}.log"
             for _ in range(2):
                 measurement = run_site(hosts, collection, log)
@@ -147,22 +148,23 @@ def main() -> None:
     arguments = parser.parse_args()
     logs = ROOT / ".molecule" / "playbook-run"
     logs.mkdir(parents=True, exist_ok=True)
-    hosts = lab.Lab(LAB_NAME, {"dc1": NODES + PROXIES})
+    own, secure = (lab.Lab(name, {"dc1": NODES + PROXIES}) for name in (LAB_NAME, SECURE_LAB_NAME))
     with tempfile.TemporaryDirectory() as scratch:
-        collections = {"current": ROOT / "ansible"}
+        collections = {"current": (own, ROOT / "ansible"), "rocinante_secure": (secure, ROOT / "ansible")}
         if arguments.against:
             run_command("git", "-C", ROOT, "archive", f"--output={scratch}/earlier.tar", arguments.against, "ansible")
             run_command("tar", "-C", scratch, "-xf", f"{scratch}/earlier.tar")
-            collections = {"earlier": Path(scratch, "ansible"), **collections}
+            collections = {"earlier": (own, Path(scratch, "ansible")), **collections}
         try:
-            if LAB_NAME not in lab.list_labs():
-                hosts.up()
-                write_inventory(hosts, packages.build_from_newest(ROOT / "dist") / "rocinante_now.deb")
-            report_synchronized_clocks(hosts)
-            compare(hosts, collections, arguments.runs, logs)
+            for hosts in own, secure:
+                if hosts.name not in lab.list_labs():
+                    hosts.up()
+                    write_inventory(hosts, packages.build_from_newest(ROOT / "dist") / "rocinante_now.deb")
+                report_synchronized_clocks(hosts)
+            compare(collections, arguments.runs, logs)
         finally:
-            if not arguments.keep:
-                lab.remove(LAB_NAME)
+            for hosts in () if arguments.keep else (own, secure):
+                lab.remove(hosts.name)
 
 
 if __name__ == "__main__":
