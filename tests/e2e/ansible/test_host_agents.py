@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import socket
 import time
@@ -105,6 +106,15 @@ def test_only_restart_of_running_agent_needs_operator_tasks(host: FakeHost) -> N
     assert host.script.inspect([])["restarts"]
     host.pid = 0
     assert not host.script.inspect([])["restarts"]
+
+
+@pytest.mark.root
+def test_token_file_counts_as_installed_only_while_it_is_private(host):
+    assert not host.script.inspect([])["private_token_file"]
+    host.write("etc/rocinante/agents.env", "secret")
+    for mode, expected in (0o600, hashlib.sha256(b"secret").hexdigest()), (0o644, ""):
+        (host.script.ROOT / "etc/rocinante/agents.env").chmod(mode)
+        assert host.script.inspect([])["private_token_file"] == expected
 
 
 def test_host_out_of_service_stays_queued(host: FakeHost) -> None:

@@ -83,10 +83,10 @@ def read_text(path: str) -> str:
         return ""
 
 
-def is_public(path: Path) -> bool:
-    """Returns whether a file has the owner and the mode that the role gives the cluster's configuration."""
-    status = path.stat()
-    return (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (0, 0, 0o644)
+def has_mode(path: str, mode: int) -> bool:
+    """Returns whether a file exists, belongs to root, and has this mode."""
+    status = (ROOT / path).stat() if (ROOT / path).exists() else None
+    return status is not None and (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (0, 0, mode)
 
 
 def changed_at_s(*paths: str | Path) -> float:
@@ -186,7 +186,8 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "config": read_text(CONFIG),
         "authority": read_text(AUTHORITY),
         "access": read_text("etc/rocinante/access.yaml"),
-        "files_are_public": all(is_public(ROOT / path) for path in (CONFIG, AUTHORITY) if (ROOT / path).exists()),
+        "files_are_public": all(has_mode(path, 0o644) for path in (CONFIG, AUTHORITY) if (ROOT / path).exists()),
+        "private_token_file": digests([read_text(TOKEN)])[0] if has_mode(TOKEN, 0o600) else "",
         "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),
         "presented_tokens": digests([token for unit in units for token in presented_tokens(unit)]),
     }

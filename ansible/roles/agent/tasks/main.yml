@@ -7,4 +7,4 @@
 - name: Install the access token
   ansible.builtin.include_tasks:
     file: "{{ 'early_token.yml' if agent_token | length > 0 and agent_token_is_early else 'token.yml' }}"
-  when: agent_has_config
+  when: agent_has_config and agent_state.private_token_file != agent_token_text | hash('sha256')

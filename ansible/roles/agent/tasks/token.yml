@@ -24,9 +24,7 @@
 # Without a token only the header remains. The file is kept, because its change triggers the restart of each agent.
 - name: Write the access token of the agents
   ansible.builtin.copy:
-    content: |
-      {{ agent_written_by }}
-      {{ 'ROCINANTE_TOKEN=' ~ agent_token if agent_token | length > 0 else '' }}
+    content: "{{ agent_token_text }}"
     dest: "{{ agent_directory }}/agents.env"
     owner: root
     group: root

@@ -1,6 +1,9 @@
 ---
 agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
+agent_token_text: |
+  {{ agent_written_by }}
+  {{ 'ROCINANTE_TOKEN=' ~ agent_token if agent_token | length > 0 else '' }}
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
 agent_virtual_addresses: >-
   {{ ((gateway_addresses | default([]) if facts_group_prefix ~ 'gateways' in group_names else [])
