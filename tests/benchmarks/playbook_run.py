@@ -20,9 +20,11 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
 from tests.e2e.hosts import lab, packages
 from tests.e2e.hosts.names import USER, LabError, run_command
 
@@ -33,6 +35,7 @@ NODES: Final = ["node1", "node2", "node3"]
 PROXIES: Final = ["proxy1", "proxy2"]
 TOKEN: Final = "benchmark-0123456789abcdef"
 OWN_SECRETS: Final = {"rocinante_tls": True, "rocinante_tokens": [TOKEN], "rocinante_agent_token": TOKEN}
+WAITING_TASK: Final = "Wait until the agents are connected and ready"
 # The hosts' SSH server stands in for a backend that accepts connections.
 SERVICES: Final = "services:\n  web:\n    cookie: sid\n    backends: ['127.0.0.1:22']\n"
 
@@ -48,6 +51,8 @@ class Measurement(NamedTuple):
     lines: float
     warnings: float
     wall_s: float
+    working_s: float
+    """The wall time without the task that waits for the next report of each agent."""
     control_cpu_s: float
 
 
@@ -109,6 +114,9 @@ def run_site(hosts: lab.Lab, collection: Path, log: Path) -> Measurement:
     if process.returncode:
         raise LabError(f"site.yml failed: see {log}")
     output = "".join(line for _, line in lines)
+    # Ansible prints a task's name with its first result, because the output omits skipped hosts.
+    printed = [item for item in lines if item[1].strip()]
+    wait_s = sum(end_s - start_s for (start_s, _), (end_s, line) in pairwise(printed) if WAITING_TASK in line)
     return Measurement(
         plays=len(re.findall(r"(?m)^PLAY \[", output)),
         tasks=len(re.findall(r"(?m)^TASK \[", output)),
@@ -116,6 +124,7 @@ def run_site(hosts: lab.Lab, collection: Path, log: Path) -> Measurement:
         lines=len(lines),
         warnings=output.count("WARNING"),
         wall_s=wall_s,
+        working_s=wall_s - wait_s,
         control_cpu_s=after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime,
     )
 
@@ -123,10 +132,13 @@ def run_site(hosts: lab.Lab, collection: Path, log: Path) -> Measurement:
 def compare(collections: dict[str, tuple[lab.Lab, Path]], runs: int, logs: Path) -> None:
     """Prints the median and range of each collection's runs. A run that changes a host is repeated."""
     measured: dict[str, list[Measurement]] = {name: [] for name in collections}
-    for _ in range(runs):
+    for number in range(runs):
+        # Runs without a pause would synchronize with the agents' reports, and one column would always wait longest.
+        phase_s = AFFINITY_REPORT_INTERVAL_S * number / runs
         for name, (hosts, collection) in collections.items():
             log = logs / f"{name}.log"
             for _ in range(2):
+                time.sleep((phase_s - time.monotonic()) % AFFINITY_REPORT_INTERVAL_S)
                 measurement = run_site(hosts, collection, log)
                 if not re.search(r"changed=[1-9]", log.read_text()):
                     break
@@ -143,7 +155,7 @@ def compare(collections: dict[str, tuple[lab.Lab, Path]], runs: int, logs: Path)
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", metavar="COMMIT", help="also measure the collection of this commit")
-    parser.add_argument("--runs", type=int, default=3, help="runs of each collection (default: 3)")
+    parser.add_argument("--runs", type=int, default=7, help="runs of each collection (default: 7)")
     parser.add_argument("--keep", action="store_true", help="keep the hosts, which the next call then uses")
     arguments = parser.parse_args()
     logs = ROOT / ".molecule" / "playbook-run"
