@@ -255,7 +255,7 @@ previous-tests: setup-dev ## Run the previous release's client, REST and CLI tes
 	$(PY) -m pytest -p no:cacheprovider -m "slow or extended" tests/compatibility/test_previous_suite.py $(ARGS)
 
 collection-test: setup-dev ## Test the Ansible playbooks without hosts
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/ansible $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider $(PARALLEL) -m extended tests/e2e/ansible $(ARGS)
 
 molecule: setup-dev current-proxies ## Run the molecule scenarios (root; SCENARIO="default upgrade" ARGS="--jobs 2")
 	@$(BOOTSTRAP) apt-test

@@ -243,7 +243,8 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
     probes = import_part("proxy_probes").list_probes(request["settings"])
     assert [probe.name for probe in probes] == ["the service web", f"tcp {tcp}", f"udp {udp}"]
     host.write_nginx_site(PROXY_PASS)
-    assert host.deploy(host.build_request({"web": web})) == []
+    (warning,) = host.deploy(host.build_request({"web": web}))
+    assert warning.startswith(f"this change removes {tcp}/tcp of the service mqtt")
     assert host.actions == [RELOAD]
     assert not list(host.root.glob("etc/nginx/rocinante-stream.*"))
 
