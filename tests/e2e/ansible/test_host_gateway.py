@@ -362,3 +362,9 @@ def test_gateway_is_not_retired_while_own_keepalived_could_hold_its_address(host
     host.enabled.add("keepalived")
     with pytest.raises(HostProblem, match="Your own keepalived"):
         retirement.check_retirement()
+
+
+def test_failover_check_only_warns_on_a_host_without_the_package(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (notice,) = import_part("failover").check_failover()["notices"]
+    assert notice.startswith("it is unknown whether its connections would survive: cannot run rocinante")

@@ -7,7 +7,7 @@ import socket
 from typing import Final
 
 from . import host
-from .host import Json, wait_until
+from .host import HostProblem, Json, wait_until
 
 RECOVERY_TIMEOUT_S = 15.0
 """Long enough for the gateway that the run has changed before this one to report that it is ready."""
@@ -29,18 +29,26 @@ def check_failover() -> Json:
 
 def _list_risks() -> list[tuple[str, bool]]:
     """Returns each warning, and whether waiting cannot end it."""
-    result = host.execute("rocinante", "failover", "status", "--output=json")
-    if result.returncode == _EXIT_USAGE:  # releases up to 0.9.0 lack the command
-        return []
-    if result.returncode:
-        return [(f"it is unknown whether its connections would survive: {result.stderr.strip()[-300:]}", True)]
+    try:
+        services = _read_services()
+    except (HostProblem, ValueError) as error:  # a damaged installation must not block its repair or its removal
+        return [(f"it is unknown whether its connections would survive: {error}", True)]
     return [
         (_describe_loss(service["name"], scenario), scenario["outcome"] == "unprotected")
-        for service in json.loads(result.stdout)["services"]
+        for service in services
         for scenario in service["scenarios"]
         if scenario["place"] == socket.gethostname() and not scenario["is_datacenter"]
         if scenario["outcome"] != "safe" and scenario["lost"] != 0
     ]
+
+
+def _read_services() -> list[Json]:
+    result = host.execute("rocinante", "failover", "status", "--output=json")
+    if result.returncode == _EXIT_USAGE:  # releases up to 0.9.0 lack the command
+        return []
+    if result.returncode:
+        raise HostProblem(result.stderr.strip()[-300:])
+    return list(json.loads(result.stdout)["services"])
 
 
 def _describe_loss(service: str, scenario: Json) -> str:
