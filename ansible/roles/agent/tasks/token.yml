@@ -19,7 +19,7 @@
     tasks_from: secrets_ignored
   when:
     - agent_token | length == 0 and agent_written.matched > 0
-    - (agent_source | default(agent_state, true)).access is search('(?m)^- name. ansible-operator$')
+    - (agent_source | default({}) or agent_state | default({})).get('access', '') is search('(?m)^- name. ansible-operator$')
 
 # Without a token only the header remains. The file is kept, because its change triggers the restart of each agent.
 - name: Write the access token of the agents
