@@ -115,6 +115,7 @@ def test_successor_must_reach_the_backends_in_use(sites):
     assert sites.find("dc1").outcome is UNSAFE, "the loss of an uplink leaves the backends running"
     assert sites.check().summary == f"web is unsafe if dc1 fails: lb3 in dc2 cannot use the backend {A}"
     assert sites.check("dc1").outcome is UNSAFE, "an evacuation leaves the backends running"
+    assert sites.check("dc1").services[0].scenarios[0].lost == 50
 
 
 @pytest.mark.parametrize("has_failover", [False, True])
