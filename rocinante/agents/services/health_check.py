@@ -211,6 +211,8 @@ async def _connect(connection: socket.socket, address: tuple[str, int], timeout_
     if (error := connection.connect_ex(address)) == errno.EINPROGRESS:
         await _wait_until_ready(connection, select.POLLOUT, time.monotonic() + timeout_s)
         error = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    if error == errno.EINVAL:  # Linux reports a blackhole route as "invalid argument"
+        error = errno.EHOSTUNREACH
     if error:
         raise OSError(error, os.strerror(error))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from unittest import mock
 
@@ -74,6 +75,12 @@ async def test_check_tells_a_refusal_from_a_hanging_application(listener):
         refused = await check_backend(Backend("127.0.0.1", int(endpoint.rpartition(":")[2])), HealthCheckConfig())
     assert refused == (CheckOutcome.REFUSED, "connection refused")
     assert await start_check(listener, 0.05) == (CheckOutcome.UNHEALTHY, "no response within 0.05 s")
+
+
+@on_event_loop
+async def test_blackhole_route_is_reported_as_a_routing_problem(listener, monkeypatch):
+    monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: errno.EINVAL)
+    assert await start_check(listener) == (CheckOutcome.UNREACHABLE, "no route to host")
 
 
 @on_event_loop
