@@ -24,6 +24,7 @@ from rocinante.flows import (
     unpacked_bytes,
     validate_batch,
 )
+from rocinante.flows.key import IPV4_MAPPED_PREFIX, unmap_key
 from rocinante.formats.flow_json import record_from_json, record_to_json
 from rocinante.formats.flow_messages import filter_from_message, records_from_messages
 from rocinante.pb.etcd import rpc_pb2
@@ -67,18 +68,19 @@ def fuzz_batch(data: bytes) -> None:
         return
     if strict_error is not None:
         return
-    # Records that pass the strict check must re-encode to the same bytes.
+    # Records that pass the strict check must re-encode to the same bytes, except that mapped addresses become IPv4.
     reencoded = encode_batch(decoded)
     flat = [pair for batch in reencoded for pair in iter_pairs(batch, validate_batch(batch, records_max=1000,
                                                                                   bytes_max=BYTES_MAX))]  # fmt: skip
     if len(reencoded) == 1 and reencoded[0][5] == data[5]:
-        assert reencoded[0] == data
+        assert decode_batch(reencoded[0], records_max=1000, bytes_max=BYTES_MAX) == decoded
+        assert reencoded[0] == data or IPV4_MAPPED_PREFIX in data
     assert sorted((bytes(k), unpack_record(k, v).updated_ms) for k, v in flat) == sorted(
-        (key, unpack_record(key, value).updated_ms) for key, value in pairs
+        (unmap_key(key), unpack_record(key, value).updated_ms) for key, value in pairs
     )
     for record, (key, value) in zip(decoded, pairs, strict=True):
         assert unpack_record(key, value) == record
-        assert record.key == record.original.turned().key() == key
+        assert record.key == record.original.turned().key() == unmap_key(key)
 
 
 def fuzz_packed_batch(data: bytes) -> None:
@@ -99,8 +101,7 @@ def fuzz_key(data: bytes) -> None:
     except FlowError:
         return
     original = unpack_key(data)
-    assert original.key() == data
-    assert original.turned().key() == data
+    assert original.key() == original.turned().key() == unmap_key(data)
     assert unpack_key(data, reverse=True) == original.turned()
 
 
