@@ -410,7 +410,6 @@ class LinkManager:
     async def _run_maintenance(self) -> None:
         """Runs the leader's link maintenance loop: starts the epoch of this term, updates the replicated key prefixes,
         deletes flows that were absent from the last full sync, and expires the keys of retired datacenters."""
-        config = self._config
         start_s = self._monotonic()
         state = self._node.state
         retired_keys = RetiredKeyExpiry(self._node, self._monotonic)
@@ -421,7 +420,7 @@ class LinkManager:
                     await propose_command(self._node, CommandKind.LINK_EPOCH, self._generate_random_id())
                     needs_epoch = False
                 if state.cluster_version.supports(CommandKind.LINK_IMPORT):
-                    await sync_replicated_prefixes(self._node, config, self._monotonic() - start_s)
+                    await sync_replicated_prefixes(self._node, self._config, self._monotonic() - start_s)
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
                         await self._sweep_stale_flows(origin)

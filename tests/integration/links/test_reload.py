@@ -1,10 +1,11 @@
-"""Tests of adding and removing datacenters at run time (SIGHUP). A datacenter that is down must not make a node
-unready."""
+"""Tests of changing the datacenters and the shared keys at run time (SIGHUP). A datacenter that is down must not make a
+node unready."""
 
 from __future__ import annotations
 
 import os
 import signal
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -34,7 +35,7 @@ def reload_config(cluster: Cluster, **options: object) -> None:
     for number in cluster.running():
         offset = log_size(cluster, number)
         os.kill(cluster.pid(number), signal.SIGHUP)
-        wait_log(cluster, number, "configuration reloaded: datacenters", offset)
+        wait_log(cluster, number, f"configuration reloaded: {next(iter(options))}", offset)
         assert "require a restart" not in log_since(cluster, number, offset)
 
 
@@ -73,3 +74,35 @@ def test_reload_adds_and_removes_datacenter(tmp_path: Path) -> None:
         dc2.wait_until(lambda: dc2_client.links()[0].out_state == "down", "dc2 has no subscriber any more")
         assert len(list_origin_flows(dc1_client, "dc2")) == 50, "replicated flows are kept"
         assert dc1_client.control_link("dc2", "forget").flows == 50
+
+
+def test_reload_shares_new_key_prefixes_over_a_live_link(tmp_path: Path) -> None:
+    with (
+        Cluster(tmp_path / "dc1", 1, timers=FAST_TIMERS, datacenter="dc1") as dc1,
+        Cluster(tmp_path / "dc2", 1, timers=FAST_TIMERS, datacenter="dc2") as dc2,
+        Client(dc1.endpoints()) as dc1_client,
+        Client(dc2.endpoints()) as dc2_client,
+    ):
+        clients = {"dc1": dc1_client, "dc2": dc2_client}
+        for cluster, remote, name in ((dc1, dc2, "dc2"), (dc2, dc1, "dc1")):
+            cluster.options["datacenters"] = [datacenter_by_host_name(remote, name)]
+            cluster.write_config(cluster.config)
+            cluster.start()
+        for name, client in clients.items():
+            client.kv.put(f"config/{name}", "earlier")
+            client.kv.put(f"orders/{name}", "earlier")
+
+        def are_links_live() -> bool:
+            return all(client.links()[0].state == "live" for client in clients.values())
+
+        def is_shared(prefix: str) -> bool:
+            return all(client.kv.get(prefix + name) for client in clients.values() for name in clients)
+
+        for prefixes in (["config/"], ["config/", "orders/"]):
+            dc1.wait_until(are_links_live, "both links are live")
+            assert not is_shared(prefixes[-1])
+            reload_config(dc1, links={"keys": prefixes})
+            dc1.wait_until(lambda: dc1_client.links()[0].keys_apart, "dc1 reports that only it lists the prefix")
+            reload_config(dc2, links={"keys": prefixes})
+            dc1.wait_until(partial(is_shared, prefixes[-1]), "both datacenters have each other's keys")
+            dc1.wait_until(lambda: not dc1_client.links()[0].keys_apart, "dc1 no longer reports a difference")
