@@ -47,6 +47,7 @@ RESTART_REQUIRED_OPTIONS: Final = frozenset(
         "timers.tickMs",
         "storage.engine",
         "storage.dataDir",
+        "storage.cacheBytes",
         "grpc.transport",
         "rest.threads",
         "tls.authority",

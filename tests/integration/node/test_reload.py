@@ -44,6 +44,7 @@ CASES = [
         ["storage.keepEntries"],
         ["storage.engine"],
     ),
+    (replace(BASE, storage=StorageOptions(cache_bytes=1 << 30)), [], ["storage.cacheBytes"]),
     (replace(BASE, rest=RestOptions(allowed_hosts=("proxy",), threads=3)), ["rest.allowedHosts"], ["rest.threads"]),
     (replace(BASE, name="other", datacenter="dc2"), [], ["name", "datacenter"]),
     (replace(BASE, controllers=()), [], ["controllers"]),
