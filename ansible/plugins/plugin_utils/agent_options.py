@@ -17,6 +17,13 @@ _ZONE_OPTION: Final = re.compile(r"--(group|zone)\b")
 _CREDENTIAL_OPTION: Final = re.compile(r"--(token-file|cert|config)\b")
 _ALL_FLOWS: Final = "flows: write"
 _ALL_SESSIONS: Final = "sessions: write"
+_PERMISSIONS_FOR_ANY_OPTIONS: Final = {
+    "affinity": [_ALL_SESSIONS],
+    "balancer": ["sticks: write", _ALL_SESSIONS],
+    "director": [_ALL_FLOWS],
+    "gateway": [_ALL_FLOWS],
+    "ratelimit": ["sticks: write"],
+}
 
 
 def select_balanced(role: str, services: Mapping[str, Any]) -> dict[str, Any]:
@@ -72,7 +79,9 @@ class AgentOptions:
     def list_permissions(self, role: str) -> list[str]:
         """Returns the least permissions that certainly suffice. What the inventory does not tell, such as a service in
         a file that only the host has, needs the permission for all of its kind. Raises nothing."""
-        try:
+        with suppress(UndefinedValue):
+            if not self._is_configured(role):
+                return _PERMISSIONS_FOR_ANY_OPTIONS[role]
             if role in ("balancer", "ratelimit"):
                 has_services = "--agent-check" in str(self.read_any_option(f"{role}_options"))
                 return [self.find_needed_permission(role), *[_ALL_SESSIONS] * has_services]
@@ -83,10 +92,12 @@ class AgentOptions:
                 return [flows]
             has_own_file = "--services" in str(self.read_any_option(f"{role}_options"))
             return [flows, *([_ALL_SESSIONS] if has_own_file else self._list_session_permissions(role))]
-        except UndefinedValue:
-            return {"affinity": [_ALL_SESSIONS], "balancer": ["sticks: write", _ALL_SESSIONS]}.get(
-                role, ["sticks: write" if role == "ratelimit" else _ALL_FLOWS]
-            )
+        return _PERMISSIONS_FOR_ANY_OPTIONS[role]
+
+    def _is_configured(self, role: str) -> bool:
+        """Returns whether site.yml writes the agent's options, as `agent_selected_roles` decides."""
+        prefixes = (f"{role}_", f"rocinante_{role}_")
+        return self._has_prefixed_groups or any(name.startswith(prefixes) for name in self._own)
 
     def _list_session_permissions(self, role: str) -> list[str]:
         services = self.read_any_option(f"{role}_services") or {}

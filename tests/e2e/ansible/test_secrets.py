@@ -120,6 +120,21 @@ def test_agent_token_has_the_least_permissions(site, tmp_path, groups, variables
     assert site.list_permissions(site.run()["hosts"]["lb"]["agent_token"]) == expected
 
 
+@pytest.mark.parametrize(
+    ("group", "variables", "expected"),
+    [
+        ("directors", {}, ["flows: write"]),
+        ("directors", {"director_priority": 150}, [f"flows: write zone {zone_for_group('ipvs')}"]),
+        ("load_balancers", {}, ["sessions: write", "sticks: write"]),
+        ("load_balancers", {"rocinante_balancer_listen": "127.0.0.1:1"}, ["sticks: write"]),
+    ],
+)
+def test_agent_that_no_role_configures_may_have_any_options(site, group, variables, expected):
+    site.groups = {"rocinante": ["a", "b"], group: ["lb"]}
+    site.hosts["lb"] |= variables
+    assert site.list_permissions(site.run()["hosts"]["lb"]["agent_token"]) == expected
+
+
 def test_prometheus_gets_only_the_metrics(site):
     site.groups["rocinante_prometheus"] = ["lb"]
     assert site.list_permissions(site.run()["hosts"]["lb"]["scrape_token"]) == ["metrics"]
