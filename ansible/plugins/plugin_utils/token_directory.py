@@ -5,6 +5,7 @@ may encrypt the files, and new ones are then encrypted too."""
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import tempfile
@@ -52,7 +53,7 @@ class TokenDirectory:
                 raise AnsibleError(
                     f"cannot decrypt {path}. Pass its vault password, as with --ask-vault-pass"
                 ) from None
-        if not is_token(token := content.decode(errors="replace").strip()):
+        if not is_token(token := content.decode(json.detect_encoding(content), "replace").strip()):
             raise AnsibleError(f"{path} contains no token. Restore the file")
         return token
 

@@ -211,6 +211,16 @@ def test_encrypted_tokens_are_read_and_their_successors_are_encrypted(site):
         site.run("load", is_rotation=True)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_token_that_windows_has_saved_is_read(site, encoding, is_encrypted):
+    expected = site.run()["hosts"]
+    for path in site.path.glob("*.token"):
+        content = f"{path.read_text()}\n".replace("\n", "\r\n").encode(encoding)
+        path.write_bytes(site.vault.encrypt(content).replace(b"\n", b"\r\n") if is_encrypted else content)
+    assert site.run("load")["hosts"] == expected
+
+
 def test_damaged_token_is_refused(site):
     site.run()
     (site.path / "node.token").write_text("anonymous\n")
