@@ -160,6 +160,14 @@ def test_failover_check_waits_only_for_a_gateway_that_can_recover(host, outcome,
     assert len(import_part("failover").check_failover()["notices"]) == warnings
 
 
+@pytest.mark.parametrize(("options", "warnings"), [("--group edge", 0), (f"--group edge --services {SERVICES}", 1)])
+def test_failover_check_skips_a_gateway_without_services(host, options, warnings):
+    """The token of such a gateway may read no service, so the command fails."""
+    host.write("/etc/default/rocinante-conntrack", f"CONNTRACK_OPTIONS={options}\n")
+    host.failover = [complete(status=1)]
+    assert len(import_part("failover").check_failover()["notices"]) == warnings
+
+
 def test_managed_keepalived_is_restarted_by_systemd(host):
     drop_in = "/etc/systemd/system/keepalived.service.d/rocinante.conf"
     host.deploy(host.build_request())

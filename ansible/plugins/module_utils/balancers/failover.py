@@ -7,6 +7,9 @@ import socket
 from typing import Final
 
 from . import host
+from .agent_options import list_option_values
+from .files import read_file
+from .gateway import Gateway
 from .host import HostProblem, Json, wait_until
 
 RECOVERY_TIMEOUT_S = 15.0
@@ -43,6 +46,8 @@ def _list_risks() -> list[tuple[str, bool]]:
 
 
 def _read_services() -> list[Json]:
+    if (options := read_file(Gateway().options_path)) and not list_option_values(options, "--services"):
+        return []  # the token of such a gateway may not be allowed to read any service
     result = host.execute("rocinante", "failover", "status", "--output=json")
     if result.returncode == _EXIT_USAGE:  # releases up to 0.9.0 lack the command
         return []
