@@ -24,7 +24,7 @@ _GROUPS_BY_KIND: Final = GROUPS_BY_ROLE | {"sniffer": "sniffers"}
 
 class SecureInventory:
     """Raises AnsibleError or UndefinedValue. The fact `facts_caller` marks a host whose token was generated earlier in
-    this run, and `facts_callers` a node."""
+    this run, and `facts_callers` any host that has got generated variables."""
 
     def __init__(self, inventory: Inventory, loader: Any) -> None:
         self._inventory = inventory
@@ -69,7 +69,7 @@ class SecureInventory:
         for host, name in self._agent_tokens.items():
             hosts.setdefault(host, {}).update(caller=name, agent_token=tokens[name], callers=callers)
         for host in self._scrapers:
-            hosts.setdefault(host, {}).update(scrapes=True, scrape_token=tokens[_PROMETHEUS])
+            hosts.setdefault(host, {}).update(scrapes=True, scrape_token=tokens[_PROMETHEUS], callers=callers)
         return hosts
 
     def describe_access(self, token: Path) -> Iterator[str]:

@@ -43,6 +43,13 @@ case "$*" in
     echo $! >"$host/pid" ;;
 esac
 """
+PRIVATE_ETC_SCRIPT: Final = """\
+mkdir -p "$0/upper/rocinante" "$0/work"
+mount -t overlay overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" /etc
+mount -t tmpfs none /etc/rocinante
+grep -q ^rocinante: /etc/group || echo rocinante:x:64123: >>/etc/group
+exec "$@"
+"""
 
 
 class LocalHosts:

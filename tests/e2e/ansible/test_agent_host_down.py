@@ -12,19 +12,12 @@ from typing import Final
 import pytest
 
 from rocinante.storage import read_identity
-from tests.e2e.ansible.local_hosts import LocalHosts
+from tests.e2e.ansible.local_hosts import PRIVATE_ETC_SCRIPT, LocalHosts
 from tests.e2e.ansible.overlay_host import build_package
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 NODES: Final = ("a", "b", "c")
 LIMIT: Final = "--limit=!proxy"
-PRIVATE_ETC_SCRIPT: Final = """\
-mkdir -p "$0/upper/rocinante" "$0/work"
-mount -t overlay overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" /etc
-mount -t tmpfs none /etc/rocinante
-grep -q ^rocinante: /etc/group || echo rocinante:x:64123: >>/etc/group
-exec "$@"
-"""
 
 
 @pytest.fixture

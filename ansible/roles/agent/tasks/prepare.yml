@@ -23,7 +23,11 @@
   when: not agent_has_node or agent_token | length > 0
 
 - name: Update the generated callers of the nodes
-  ansible.builtin.include_tasks: grant.yml
+  ansible.builtin.include_role:
+    name: configure
+    tasks_from: grant
+  vars:
+    configure_grant_hosts: "{{ agent_peers }}"
   when: agent_needs_grant
 
 - name: Write the cluster configuration and the CA

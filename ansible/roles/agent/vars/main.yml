@@ -46,10 +46,11 @@ agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].ro
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
   {{ agent_source | length > 0 and agent_token in agent_inventory_tokens and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
-# Whether the nodes lack the generated token of this host, or one of its permissions. A dry run has not updated them.
+# Whether a node may lack the generated token of this host, or one of its permissions. A dry run has not updated them.
 agent_needs_grant: >-
   {{ facts_caller is defined and not ansible_check_mode and agent_source | length > 0
-     and facts_callers | rocinante.cluster.changes_callers(agent_source.access, 'accept') }}
+     and (agent_peer_states | length < agent_peers | length or agent_peer_states | map(attribute='access') | unique | list | length > 1
+          or facts_callers | rocinante.cluster.changes_callers(agent_source.access, 'accept')) }}
 agent_is_running_gateway: "{{ 'rocinante-conntrack' in agent_state.units and not ansible_check_mode }}"
 agent_kinds:
   - {group: gateways, role: gateway, unit: rocinante-conntrack}

@@ -10,6 +10,20 @@ configure_callers: >-
   {{ configure_access + ([] if facts_callers is undefined else facts_callers | rocinante.cluster.merge_callers(
        '' if configure_join | bool or facts_identity.token_source | default('') else (facts_stored.stdout | default('{}') | from_json).access | default(''),
        'widen')) }}
+# For tasks/grant.yml. A host that has not been added yet, or has been removed, has no unit.
+configure_secured_nodes: >-
+  {%- set found = [] -%}
+  {%- for result in configure_grant_reports.results -%}
+  {%- set report = result.stdout | from_json -%}
+  {%- if report.units and 'name: ansible-operator' in report.access -%}
+  {%- set _ = found.append({
+        'host': result.item,
+        'written_s': report.tokens.written_s,
+        'outdated': facts_callers | rocinante.cluster.list_outdated_tokens(report.access),
+        'needs_grant': facts_callers | rocinante.cluster.changes_callers(report.access, 'accept')}) -%}
+  {%- endif -%}
+  {%- endfor -%}
+  {{ found }}
 configure_access_header: "# Written by Ansible from the inventory: it will be replaced."
 configure_left_out_comment: "{{ ['# left out: ' ~ facts_absent | join(' ')] if facts_absent | default([]) else [] }}"
 configure_controllers: >-

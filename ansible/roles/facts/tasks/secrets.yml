@@ -26,6 +26,7 @@
     scrape_token: "{{ facts_own.scrape_token | default(omit) }}"
     facts_callers: "{{ facts_own.callers | default(omit) }}"
     facts_caller: "{{ facts_own.caller | default(omit) }}"
+    facts_secrets_directory: "{{ facts_secrets.directory }}"
     facts_scrapes: "{{ facts_own.scrapes | default(omit) }}"
   vars:
     facts_own: "{{ facts_secrets.hosts[facts_secured_host] }}"

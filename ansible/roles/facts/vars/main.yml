@@ -181,7 +181,7 @@ facts_is_secure: >-
   {{ groups['rocinante'] | default([]) | map('extract', hostvars) | map(attribute='rocinante_secure', default=false) | map('bool') is any }}
 facts_secrets: "{{ facts_secrets_generated if facts_secrets_loaded.missing is defined else facts_secrets_loaded }}"
 facts_outdated_advice: >-
-  Copy {{ facts_secrets.directory }} from the machine that last ran rotate_secrets.yml. If that rotation left this node out, run site.yml without --limit.
+  Copy {{ facts_secrets_directory }} from the machine that last ran rotate_secrets.yml. If that rotation left this node out, run site.yml without --limit.
 # A node that a rotation left out has older tokens than the control machine.
 facts_outdated_tokens: >-
   {{ [] if facts_callers is undefined or facts_secrets.may_differ or facts_identity.token_source or facts_joining == inventory_hostname

@@ -42,6 +42,14 @@
     msg: Nothing was done. Cannot read {{ scrape_node_authority }} on any node. Check that they are reachable, and run site.yml first.
   when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0
 
+- name: Update the generated callers of the nodes
+  ansible.builtin.include_role:
+    name: configure
+    tasks_from: grant
+  vars:
+    configure_grant_hosts: "{{ groups['rocinante'] }}"
+  when: facts_scrapes is defined and not ansible_check_mode
+
 - name: Create the directory
   ansible.builtin.file:
     path: "{{ scrape_directory }}"
