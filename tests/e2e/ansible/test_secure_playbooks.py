@@ -14,6 +14,7 @@ import yaml
 
 from rocinante.server.auth.policy import hash_token
 from tests.e2e.ansible.local_hosts import FAKE_SYSTEMCTL, PRIVATE_ETC_SCRIPT, LocalHosts
+from tests.e2e.ansible.overlay_host import build_package
 from tests.support.ca import CertificateAuthority
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(1800)]
@@ -162,3 +163,22 @@ def test_prometheus_playbook_refuses_an_outdated_copy_of_the_tokens(hosts: Secur
     assert "does not accept the tokens of this machine (affinity, operator)" in output
     assert not (hosts.root / "scrape").exists()
     assert hosts.list_reloaded() == []
+
+
+def test_dry_run_of_securing_an_open_cluster_succeeds_and_changes_nothing(hosts: SecureHosts) -> None:
+    hosts.groups = {}
+    hosts.add_prometheus()
+    hosts.systemctl("start", *NODES)
+    files = {path: path.read_bytes() for path in hosts.root.glob("?/etc/*")}
+    status, output = hosts.run_playbook(
+        "playbooks/rotate_secrets.yml",
+        "--check",
+        "--diff",
+        rocinante_package=str(build_package(hosts.root, "1.0")),
+        preflight_platform_problems=[],
+        preflight_problems=[],
+    )
+    assert status == 0, output
+    assert {path: path.read_bytes() for path in hosts.root.glob("?/etc/*")} == files
+    assert not hosts.secrets.exists()
+    assert not (hosts.root / "scrape").exists()

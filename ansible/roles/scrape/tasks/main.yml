@@ -37,10 +37,11 @@
   # Otherwise run_once still aborts the play on an unreachable host.
   ignore_errors: true
 
+# A dry run has not enabled TLS on the nodes.
 - name: Verify that a CA was found for TLS
   ansible.builtin.fail:
     msg: Nothing was done. Cannot read {{ scrape_node_authority }} on any node. Check that they are reachable, and run site.yml first.
-  when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0
+  when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0 and not ansible_check_mode
 
 - name: Update the generated callers of the nodes
   ansible.builtin.include_role:
