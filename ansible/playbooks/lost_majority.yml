@@ -5,6 +5,8 @@
 #   ansible-playbook playbooks/lost_majority.yml -e backup_confirm=dc1
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
+  vars:
+    facts_rotates: true # an interrupted rotation can be finished only once the datacenter serves again
 
 - name: Verify the confirmation
   hosts: rocinante
@@ -113,4 +115,5 @@
   ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "&agent_restored_True"
-    agent_update_token: false
+    # During an unfinished rotation, the nodes have been configured with the next tokens.
+    agent_update_token: "{{ facts_callers is defined and facts_secrets.may_differ }}"

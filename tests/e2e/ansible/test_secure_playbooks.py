@@ -182,3 +182,49 @@ def test_dry_run_of_securing_an_open_cluster_succeeds_and_changes_nothing(hosts:
     assert {path: path.read_bytes() for path in hosts.root.glob("?/etc/*")} == files
     assert not hosts.secrets.exists()
     assert not (hosts.root / "scrape").exists()
+
+
+def interrupt_rotation(hosts: SecureHosts) -> None:
+    """Starts a secured cluster with one key, and begins a rotation that reaches no node."""
+    hosts.secure()
+    hosts.systemctl("start", *NODES)
+    with hosts.client(*NODES) as client:
+        client.kv.put("k", "saved")
+    for path in list(hosts.secrets.glob("*.token")):
+        path.with_suffix(".token.next").write_text(f"{path.stem}-after-the-rotation\n")
+
+
+def read_value(hosts: SecureHosts) -> bytes | None:
+    with hosts.client(*NODES) as client:
+        entry = client.kv.get("k")
+    return entry.value if entry else None
+
+
+def test_restore_works_during_an_unfinished_rotation(hosts: SecureHosts) -> None:
+    interrupt_rotation(hosts)
+    status, output = hosts.run_playbook("playbooks/backup.yml")
+    assert status == 0, output
+    (file,) = (hosts.root / "backups").iterdir()
+    with hosts.client(*NODES) as client:
+        client.kv.put("k", "current")
+    status, output = hosts.run_playbook("playbooks/restore.yml", backup_confirm="dc1", backup_file=str(file))
+    assert status == 0, output
+    assert read_value(hosts) == b"saved"
+
+
+def test_lost_majority_works_during_an_unfinished_rotation(hosts: SecureHosts) -> None:
+    """The proxy's agent never runs, so the playbook fails at its last check."""
+    interrupt_rotation(hosts)
+    hosts.systemctl("stop", "b", "c")
+    for name in "bc":
+        hosts.data_dir(name).rename(hosts.root / name / "lost")
+    (hosts.root / "proxy/units/multi-user.target.wants/rocinante-affinity.service").touch()
+    package = str(build_package(hosts.root, "1.0"))
+    _, output = hosts.run_playbook(
+        "playbooks/lost_majority.yml", backup_confirm="dc1", rocinante_package=package, agent_timeout_s=0
+    )
+    assert "rocinante-affinity: it is not running" in output
+    assert read_value(hosts) == b"saved"
+    assert "ROCINANTE_TOKEN=affinity-after-the-rotation" in (hosts.root / "proxy/etc/agents.env").read_text()
+    digest = hash_token("affinity-after-the-rotation")
+    assert [name for name in NODES if digest in hosts.read_access(name)] == list(NODES)
