@@ -242,6 +242,7 @@ go-client: setup-dev ## Build and run the Go example
 systemd-test: setup-dev ## Test the Debian package and the units on a systemd host (root)
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt lintian
+	@$(MAKE) --no-print-directory lab-tree
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/packaging/test_deb_lifecycle.py tests/e2e/systemd/test_units.py \
 		tests/e2e/systemd/test_units_with_nftables.py tests/e2e/systemd/test_scheduled_backups.py $(ARGS)
 
