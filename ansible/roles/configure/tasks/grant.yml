@@ -22,8 +22,8 @@
     msg: >-
       {{ inventory_hostname }} was not changed.
       {% if configure_secured_nodes %}{{ configure_newest_node.host }} does not accept the tokens of this machine
-      ({{ configure_newest_node.outdated | join(', ') }}). {{ facts_outdated_advice }}
-      {%- else %}rocinante_secure is new to its cluster: run playbooks/rotate_secrets.yml{% endif %}
+      ({{ configure_newest_node.outdated | join(', ') }}). {{ facts_outdated_advice }}{% else %}rocinante_secure is new to its cluster:
+      run playbooks/rotate_secrets.yml{% endif %}
   vars:
     # The others may have missed the last rotation.
     configure_newest_node: "{{ configure_secured_nodes | max(attribute='written_s') }}"
