@@ -34,7 +34,7 @@ class RoutePublisher:
         if services != list(self._known):
             self._known = {item: self._known.get(item) or await self._restore(item.config.name) for item in services}
             self._revisions = None
-        self._request_listed([router.service for router in routers if router.fallback.routes_cookies])
+        self._request_listed()
         revisions = [router.service.monitor.status.revision for router in routers]
         if revisions != self._revisions:
             self._revisions = revisions
@@ -46,12 +46,14 @@ class RoutePublisher:
     async def _restore(self, name: str) -> KnownBackends:
         return KnownBackends(await asyncio.to_thread(self._directory.read, name), name)
 
-    def _request_listed(self, services: Collection[SessionService]) -> None:
+    def _request_listed(self) -> None:
+        """Updates the other hosts' backends of one service. It does not wait for a request that shows whether the proxy
+        has a fallback, because that request may already need it."""
         if self._request:
             if not self._request.done():
                 return
             self._request.result()
-        if due := [item for item in services if item in self._known and self._known[item].due_s <= time.monotonic()]:
+        if due := [item for item, known in self._known.items() if known.due_s <= time.monotonic()]:
             service = min(due, key=lambda item: self._known[item].due_s)
             self._request = asyncio.create_task(self._fetch_listed(service, self._known[service]))
 

@@ -26,7 +26,7 @@ from tests.differential.proxies.backend import Application, Backend, Reply
 from tests.differential.proxies.client import ClientRequest, Exchange, send_request
 from tests.differential.proxies.scenarios import crash
 from tests.integration.agents.affinity.generated import find_current, generate, generate_with_release
-from tests.integration.agents.affinity.harness import Proxy, Site, load_recipe, send
+from tests.integration.agents.affinity.harness import Proxy, Site, load_recipe
 from tests.integration.agents.affinity.own_stickiness import remove_caddy_handover
 from tests.integration.agents.ratelimit.harness import load_limited_site, run_agent
 from tests.support.doc_examples import read_example
@@ -144,7 +144,6 @@ class FormLab:
         cluster = SimpleNamespace(endpoints=endpoints)
         self._limits = site.enter_context(run_agent(cluster, self.root / "limits.yaml", "lb1"))
         self.agent.wait_status(ready=True)
-        send(self.agent.port, "/route/web?fallback=")
         wait_until(lambda: (self._routes / "web" / f"not-{self.remote.address}").exists(), "the other host's backend")
 
     def _start_backend(self, application: Application) -> Backend:

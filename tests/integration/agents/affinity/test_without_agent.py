@@ -93,6 +93,23 @@ def test_site_loses_no_more_than_with_the_cookie_of_its_proxy(site, tmp_path):
     compare()
 
 
+@pytest.mark.parametrize("kind", PROXIES)
+def test_new_host_keeps_users_of_draining_backends_if_its_agent_fails_before_any_request(site, client, tmp_path, kind):
+    """As in a rolling update of proxies and backends, whose old pods are no longer in the new proxy's file."""
+    old, new = site.start_apps(2)
+    old_agent = site.start_agent(client.endpoints, web_service([old], **ISSUED))
+    old_proxy = start_generated(site, kind, old_agent)
+    user = User()
+    assert user.find_backend(old_proxy) == old.address
+    client.backends.set_state(old.address, "draining", service="web", force=True)
+    routes = f"--routes-dir={tmp_path}"
+    agent = site.start_agent(client.endpoints, web_service([new], **ISSUED), routes)
+    proxy = start_generated(site, kind, agent, options=["--fallback", routes])
+    wait_until((tmp_path / "web" / f"not-{old.address}").exists, "the routes have the other host's backend")
+    agent.kill()
+    assert user.find_backend(proxy) == old.address
+
+
 @pytest.mark.parametrize("has_routes", [False, True])
 @pytest.mark.parametrize("kind", [*PROXIES, "current-nginx", "current-caddy"])
 def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site, client, tmp_path, kind, has_routes):
