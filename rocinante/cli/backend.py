@@ -425,7 +425,7 @@ def print_notable_backends(services: Sequence[ServiceStatus], *, only_dead: bool
             out_of_service.append(f"{subject} {backend.state}{details}")
     absent = [
         f"Drains of {item.name} will wait for the {item.absent[0]}{', and more' * (len(item.absent) > 1)}: "
-        "start the agent, or run `rocinante backend forget HOST`"
+        "start the agent or repair its datacenter's link. For a retired host, run `rocinante backend forget HOST`"
         for item in services
         if item.absent
     ]

@@ -110,7 +110,8 @@ ALERT_DEFINITIONS: Final = {
         "Its sessions move to other backends.", "{cluster} backend list",
         resolved_text="backend {subject} is no longer reported down"),
     DRAINS_BLOCKED: AlertDefinition(
-        WARN, "start the agent, or run `rocinante backend forget` for a retired host", "rocinantedrainsblocked",
+        WARN, "start the agent, repair its datacenter's link, or run `rocinante backend forget` for a retired host",
+        "rocinantedrainsblocked",
         "No backend of {subject} becomes safe to stop.", "{cluster} backend list",
         resolved_text="drains of {subject} no longer wait for an absent balancer"),
     LAST_BACKEND_DEADLINE: AlertDefinition(
