@@ -119,7 +119,7 @@ class ReturnPathCheck:
     def _describe_failure(self, backend: Backend, *, is_complete: bool) -> str:
         address = format_address(self._own[len(backend.address)])
         if is_complete and self.bgp is BgpState.STOPPED:
-            return f"withdrawn: {BGP_STOPPED}, and no other route leads to the return address {address}"
+            return f"withdrawn: {BGP_STOPPED}, so the responses to {address} do not reach this host"
         return (
             f"{backend.host} responds to this host, but not to its return address {address}: "
             f"add a route for {address} or start BGP and rocinante-announce, and allow it in the firewalls"
