@@ -138,6 +138,8 @@ async def check_backend(
         return CheckResult(outcome, f"no response within {check.timeout_s:g} s")
     except ssl.SSLError as error:
         return CheckResult(outcome, describe_tls_error(error, check.tls.server_name))
+    except PermissionError:  # "permission denied" would suggest a wrong token or user
+        return CheckResult(outcome, "prohibited by a route or a firewall")
     except OSError as error:
         if error.errno in _LOCAL_ERRORS:
             outcome = CheckOutcome.UNKNOWN

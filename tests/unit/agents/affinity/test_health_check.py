@@ -77,10 +77,13 @@ async def test_check_tells_a_refusal_from_a_hanging_application(listener):
     assert await start_check(listener, 0.05) == (CheckOutcome.UNHEALTHY, "no response within 0.05 s")
 
 
+@pytest.mark.parametrize(
+    ("error", "cause"), [(errno.EINVAL, "no route to host"), (errno.EACCES, "prohibited by a route or a firewall")]
+)
 @on_event_loop
-async def test_blackhole_route_is_reported_as_a_routing_problem(listener, monkeypatch):
-    monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: errno.EINVAL)
-    assert await start_check(listener) == (CheckOutcome.UNREACHABLE, "no route to host")
+async def test_blackhole_or_prohibit_route_is_reported_as_a_routing_problem(listener, monkeypatch, error, cause):
+    monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: error)
+    assert await start_check(listener) == (CheckOutcome.UNREACHABLE, cause)
 
 
 @on_event_loop
