@@ -169,7 +169,7 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_AGENT_LAG, _AGENT_STATUS_COMMAND, resolved_text="agent {subject} is reporting again"),
     "agent-not-ready": AlertDefinition(
         WARN, "check the agent's log on its host", "agents",
-        "The state of that host is not synchronized, so its connections may be dropped in a failover.",
+        "That host may be unable to serve clients, or to keep connections through a failover.",
         _AGENT_STATUS_COMMAND,
         resolved_text="agent {subject} is ready again"),
     "agent-behind": AlertDefinition(
