@@ -30,6 +30,13 @@ AUTHORITY: Final = (
         f"{_SIMULATED}deleted_copy_is_installed_again_at_once",
     ),
     _mutant(
+        "a copy has the timeout that a packet would set",
+        "conntrack/entry",
+        "default_s - COPY_TIMEOUT_MARGIN_S if",
+        "default_s if",
+        f"{_SIMULATED}first_packet_gives_authority_however_new_the_copy_is",
+    ),
+    _mutant(
         "a restart turns copies into originals",
         "conntrack/flow_removals",
         "if is_original or entry.reply_destination in self._scope.return_addresses:",

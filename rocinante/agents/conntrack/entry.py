@@ -9,6 +9,7 @@ from enum import IntFlag
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
+from rocinante.agents.conntrack.constants import COPY_TIMEOUT_MARGIN_S, UNACKNOWLEDGED_TIMEOUT_S
 from rocinante.agents.conntrack.netlink import (
     ATTRIBUTE,
     VARIABLE_FORMAT,
@@ -143,6 +144,13 @@ def default_timeout_index(protocol: int, status: int) -> int:
 
 UNKNOWN_TIMEOUTS: Final = (0xFFFF_FFFF,) * 512
 """Placeholder list of default timeouts for a kernel whose settings are unknown."""
+
+
+def get_copy_timeout_s(default_s: int) -> int:
+    """Returns the longest timeout that the agent sets where a packet would set `default_s`.
+
+    A short timeout, such as that of UDP, has no margin, because clients time their keepalives to just meet it."""
+    return default_s - COPY_TIMEOUT_MARGIN_S if default_s > UNACKNOWLEDGED_TIMEOUT_S else default_s
 
 
 class EntryDecoder:

@@ -20,7 +20,13 @@ from rocinante.agents.conntrack.constants import (
     TIMEOUT_RESOLUTION_MS,
     UNACKNOWLEDGED_TIMEOUT_S,
 )
-from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import (
+    NO_STATE,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    ConntrackStatus,
+    get_copy_timeout_s,
+)
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.packet_times import estimate_packet_ms
@@ -222,6 +228,7 @@ class LocalFlows(FlowRemovals):
             self._unreported_closes.add(key)
 
     def _extend_timeout(self, flow: LocalFlow, entry: ConntrackEntry, timeout_s: int) -> None:
+        timeout_s = min(timeout_s, get_copy_timeout_s(self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]))
         self.timeouts_to_extend.append((entry, timeout_s))
         flow.quiet_deadline_ms = self.now_ms + 1000 * timeout_s
 

@@ -22,6 +22,7 @@ from rocinante.agents.conntrack.entry import (
     ConntrackEntry,
     ConntrackStatus,
     default_timeout_index,
+    get_copy_timeout_s,
 )
 from rocinante.agents.conntrack.netlink import ATTRIBUTE, AttributeValuePosition, MessageLayout, encode_attribute
 from rocinante.flows import TcpState
@@ -188,7 +189,7 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
         reply_source, reply_destination, reply_source_port, reply_destination_port,
         protocol, zone, status, timeout_s, mark, tcp_state, _, _, _, _, _, _, extras,
     ) = entry  # fmt: skip
-    default_s = default_timeouts_s[protocol | (status & 4) << 6]
+    default_s = get_copy_timeout_s(default_timeouts_s[protocol | (status & 4) << 6])
     if timeout_s > default_s:
         timeout_s = min(timeout_s, _get_max_timeout_s(extras, default_s)) if extras else default_s
     tuple_values: tuple[object, ...]
@@ -276,10 +277,8 @@ def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
 
     If a local helper (FTP, SIP) created the entry, the status must include `ConntrackStatus.EXPECTED`, or the kernel
     rejects the request."""
-    timeout_s = min(
-        entry.timeout_s,
-        _get_max_timeout_s(entry.extras, default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]),
-    )
+    default_s = get_copy_timeout_s(default_timeouts_s[default_timeout_index(entry.protocol, entry.status)])
+    timeout_s = min(entry.timeout_s, _get_max_timeout_s(entry.extras, default_s))
     values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == _TCP:
         encoded = _UPDATE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)

@@ -22,6 +22,7 @@ from rocinante.agents.conntrack.entry import (
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     default_timeout_index,
+    get_copy_timeout_s,
 )
 from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_length_batch
@@ -197,7 +198,7 @@ def compute_installed_deadline_ms(key: bytes, value: bytes, default_timeouts_s: 
     if len(value) > WIDE_BYTES and ExtensionKind.TIMEOUT in read_extensions(value):
         return deadline_ms
     timeout_s = default_timeouts_s[default_timeout_index(key[_PROTOCOL_OFFSET], value[STICKY_FLAGS_OFFSET])]
-    return min(deadline_ms, now_ms + 1000 * timeout_s)
+    return min(deadline_ms, now_ms + 1000 * get_copy_timeout_s(timeout_s))
 
 
 def extend_established_deadline(

@@ -58,7 +58,9 @@ class RecordingBalancer(NoBalancer):
 class Gateways:
     """One connection that has begun at `first`, and is idle. `first` and `second` share a datacenter."""
 
-    def __init__(self, monkeypatch, *, has_vrrp=False, has_services=True, return_addresses=frozenset()):
+    def __init__(
+        self, monkeypatch, *, has_vrrp=False, has_services=True, return_addresses=frozenset(), idle_s=SETTLE_S
+    ):
         if not has_vrrp:
             scope = ReplicationScope(return_addresses=return_addresses)
             monkeypatch.setattr(gateway_module, "ReplicationScope", lambda _virtual: replace(scope))
@@ -81,7 +83,7 @@ class Gateways:
         self.ends = EndpointPair(TCP, (CLIENT, 20_000), (SERVER, 80))
         self.key = get_flow_key(self.ends)
         assert self.exchange(self.first, SYN, 0)
-        self.wait(SETTLE_S)
+        self.wait(idle_s)
         assert self.list_holders() == self.hosts
 
     def start_agent(self, host):
@@ -107,6 +109,11 @@ class Gateways:
 
     def delete(self, host, port=FOREIGN_PORT):
         host.netlink.kernel.remove(host.netlink.kernel.find(self.ends.ct_tuple)[0], port)
+
+    def change_mark(self, host):
+        """Makes a gateway write the connection again, so that the others update their copies."""
+        host.netlink.kernel.settings = replace(host.netlink.kernel.settings, marks=True)
+        assert self.exchange(host)
 
     def end_backend(self, host, *, is_commanded=False):
         """Does what the host's balancer does when the connection's backend is dead or disabled."""
@@ -145,6 +152,41 @@ def test_deleted_copy_is_installed_again_at_once(gateways):
     gateways.wait(SETTLE_S)
     assert gateways.remote.site.history == history
     assert not gateways.balancers[gateways.remote].resets
+
+
+@pytest.mark.parametrize("age_s", [0.3, 1, 1.9, 2.5, 3.1, 5])
+@pytest.mark.parametrize("has_packet", [True, False])
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_first_packet_gives_authority_however_new_the_copy_is(monkeypatch, age_s, has_packet, is_updated):
+    gateways = Gateways(monkeypatch, idle_s=SETTLE_S if is_updated else age_s)
+    if is_updated:
+        gateways.change_mark(gateways.first)
+        gateways.wait(age_s)
+    if has_packet:
+        assert gateways.exchange(gateways.second)
+    gateways.wait(0.3)
+    gateways.delete(gateways.second)
+    if has_packet:
+        gateways.assert_ended()
+    else:
+        gateways.assert_unharmed()
+    assert bool(gateways.balancers[gateways.second].resets) == has_packet
+
+
+def test_packet_is_noticed_right_after_the_agent_has_extended_the_timeout(monkeypatch):
+    gateways = Gateways(monkeypatch, return_addresses=frozenset({SNAT_ADDRESS}))
+    kernel = gateways.second.netlink.kernel
+    entry, _ = kernel.find(gateways.ends.ct_tuple)
+    for _ in range(2):  # the responses take another path, so the data stays unacknowledged
+        gateways.ends.server.receive(kernel.forward(gateways.ends.user.send(100, ACK)))
+    short_deadline_s = entry.deadline_s
+    while entry.deadline_s == short_deadline_s and gateways.scheduler.now < short_deadline_s:
+        gateways.wait(0.5)
+    assert entry.deadline_s > short_deadline_s
+    assert gateways.exchange(gateways.second)
+    gateways.wait(0.3)
+    gateways.delete(gateways.second)
+    gateways.assert_ended()
 
 
 def test_copy_has_no_authority_after_a_restart(gateways):
