@@ -31,7 +31,7 @@ def read_firewall() -> str:
 
 
 def print_logs(directory: Path) -> None:
-    for log in sorted(directory.rglob("*.log")):
+    for log in sorted(directory.rglob("[!0-9]*.log")):  # LevelDB's files have numbers
         tail = log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
         print(f"--- {log}", *tail, sep="\n", file=sys.stderr)
 
