@@ -30,7 +30,11 @@ ROUTED_GATEWAYS: Final = (
     mutant(
         "traffic on a new copy is noticed too late",
         "found here",
-        ("agents/conntrack/record_conversion.py", "min(deadline_ms, now_ms + 1000 * timeout_s)", "deadline_ms"),
+        (
+            "agents/conntrack/record_conversion.py",
+            "min(deadline_ms, now_ms + 1000 * get_copy_timeout_s(timeout_s))",
+            "deadline_ms",
+        ),
         script=_UDP_TEST,
     ),
     _mutant(
