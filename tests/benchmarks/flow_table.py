@@ -95,7 +95,7 @@ def _measure_cpu(rows: int, records: int, rounds: int) -> dict[tuple[str, str], 
             stores[name] = FlowRowStore(_KEY_BYTES)
             for first in range(0, rows, BATCH_RECORDS_MAX):
                 apply_batch(stores[name], large_batches.build_batch(first))
-    used = stores["plain"].used
+    used = stores["fallback"].used
     samples: dict[tuple[str, str], list[float]] = defaultdict(list)
     for round_number in range(rounds):
         workloads = {
