@@ -105,7 +105,7 @@ DEADLINE_TOLERANCE_MS: Final = 2_000
 """Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
 seconds."""
 COPY_TIMEOUT_MARGIN_S: Final = 4
-"""By how much the agent sets a shorter timeout than a packet would. It exceeds `DEADLINE_TOLERANCE_MS` plus
+"""Difference between the timeout that a packet sets and that of a copy. It exceeds `DEADLINE_TOLERANCE_MS` plus
 `TIMEOUT_RESOLUTION_MS`, so that the next packet changes the deadline visibly, however soon it arrives."""
 CUT_HOLD_MS: Final = 4_000
 """Time for which a gateway that may have lost a service's traffic keeps a deletion to itself. The client's next packets

@@ -182,8 +182,8 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     """Encodes a request that creates another gateway's entry, including its NAT mapping. The kernel returns EEXIST if
     an entry exists for either direction.
 
-    A record outlives its entry, so the timeout is capped at the one that a packet would set, according to
-    `default_timeouts_s` (entry.py). A longer one would be mistaken for a policy timeout."""
+    A record outlives its entry, so the timeout is capped at `get_copy_timeout_s` of the kernel's default in
+    `default_timeouts_s` (entry.py). One above that default would be mistaken for a policy timeout."""
     (
         source, destination, source_port, destination_port,
         reply_source, reply_destination, reply_source_port, reply_destination_port,

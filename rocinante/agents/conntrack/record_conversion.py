@@ -193,7 +193,7 @@ def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) ->
 def compute_installed_deadline_ms(key: bytes, value: bytes, default_timeouts_s: Sequence[int], now_ms: int) -> int:
     """Returns the latest time at which an entry that was just installed from a record expires without a packet.
 
-    Unless the record has a policy timeout, the entry's timeout is capped at the default (netlink_requests.py)."""
+    Unless the record has a policy timeout, the entry's timeout is capped by `get_copy_timeout_s` (entry.py)."""
     deadline_ms = times_ms(value)[0]
     if len(value) > WIDE_BYTES and ExtensionKind.TIMEOUT in read_extensions(value):
         return deadline_ms
