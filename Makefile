@@ -346,8 +346,9 @@ bench-goals: setup-dev ## Measure the flow engine against its performance target
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.goals $(ARGS)
 
-bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subcommand, and the fleet, session and gateway benchmarks
+bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subcommand, and the benchmarks of the manual
 	@$(BOOTSTRAP) apt-test
+	@$(BOOTSTRAP) apt lua-nginx-redis wrk
 	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/bench $(ARGS)
 

@@ -1,0 +1,60 @@
+"""Runs each documented benchmark at its smallest size, so that a change of the product cannot break one unnoticed."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.tools import ROOT
+
+SHORT_RUNS = (
+    "backends --rounds=1 --agents=12 --backends=10 --changes=1 --seconds=1",
+    "claims --rounds=1 --seconds=0.2",
+    "clients --rounds=1 --calls=20",
+    "connections --rounds=1 --connections=200 --seconds=1 --cpu-seconds=1",
+    "flow_objects --rounds=1 --flows=2000",
+    "flow_requests --rounds=1 --writers=4 --repeats=2",
+    "flow_table memory --rows=2000",
+    "idle_agent --runs=1",
+    "ipvs --entries=2000",
+    "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=put,get,txn,lease --watch",
+    "large_flows expiry --flows=20000 --rate=2000",
+    "large_flows search --flows=20000 --searches=2",
+    "large_keys --rounds=1 --keys=2000 --seconds=0.2 --deleted=200 --revisions=200",
+    "link_verification --flows=2000 --verify-seconds=2",
+    "optimizations --rounds=2",
+    "session_stores --rounds=1 --seconds=1 --sessions=100 --restart-sessions=100",
+    "silent_fleet --rounds=1 --hosts=5 --services=2",
+    "sniffer 2000 100",
+    "startup --runs=1",
+    "storage",
+    "tls_auth --rounds=1 --seconds=0.3",
+)
+SHORT_RUNS_AS_ROOT = (
+    "gateway_outages --rounds=1 --flows=200",
+    "gateway_overload --load=table --entries=500 --seconds=1",
+)
+RUN_BY_OTHER_TESTS = {"compare", "fleet", "gateway", "gateway_scans", "goals", "sessions"}
+NEEDS_HOSTS = {"playbook_run"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "command", [*SHORT_RUNS, *(pytest.param(command, marks=pytest.mark.root) for command in SHORT_RUNS_AS_ROOT)]
+)
+def test_benchmark_prints_figures(command):
+    module, *options = command.split()
+    output = subprocess.check_output(
+        [sys.executable, "-m", f"tests.benchmarks.{module}", *options], cwd=ROOT, text=True
+    )
+    assert re.search(r"\d", output)
+
+
+def test_every_documented_benchmark_has_a_short_run():
+    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "tests/benchmarks/README.md"]
+    documented = {name for page in pages for name in re.findall(r"-m tests\.benchmarks\.(\w+)", page.read_text())}
+    listed = {command.split()[0] for command in SHORT_RUNS + SHORT_RUNS_AS_ROOT}
+    assert documented == listed | RUN_BY_OTHER_TESTS | NEEDS_HOSTS
