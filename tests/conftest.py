@@ -97,8 +97,12 @@ def _skip_or_fail(reason: str, *, mandatory: bool) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
-    """Limits the time of a teardown, because pytest-timeout cancels its own limit when the test fails."""
-    faulthandler.dump_traceback_later(_TEARDOWN_TIMEOUT_S, file=item.config.stash[_STDERR], exit=True)
+    """Limits the time of a teardown, because pytest-timeout cancels its own limit when the test fails.
+
+    A test with a `timeout` marker has the same time for its teardown, which may have gigabytes to remove."""
+    marker = item.get_closest_marker("timeout")
+    limit_s = (marker and marker.args[0]) or _TEARDOWN_TIMEOUT_S
+    faulthandler.dump_traceback_later(limit_s, file=item.config.stash[_STDERR], exit=True)
     try:
         yield
     finally:

@@ -50,6 +50,26 @@ def test_leaked_process_is_reported_and_killed(tmp_path: Path) -> None:
     assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
 
 
+HANGING_TEARDOWN_TEST = """
+import threading, pytest
+@pytest.fixture
+def hanging():
+    yield
+    threading.Event().wait()
+@pytest.mark.timeout(5)
+def test_failure(hanging):
+    assert False
+"""
+
+
+@pytest.mark.slow
+def test_teardown_after_a_failure_has_the_time_limit_of_its_test(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, HANGING_TEARDOWN_TEST)
+    assert result.returncode == 1
+    assert "Timeout (0:00:05)!" in result.stderr
+    assert "in hanging" in result.stderr
+
+
 @pytest.mark.root
 def test_leaked_mount_is_reported(tmp_path: Path) -> None:
     test = (
