@@ -195,6 +195,7 @@ def test_copy_has_no_authority_after_a_restart(gateways):
     gateways.wait(15)
     gateways.delete(gateways.remote)
     gateways.assert_unharmed()
+    assert not gateways.balancers[gateways.remote].resets
 
 
 def test_late_event_does_not_make_a_copy_look_used(gateways):
@@ -203,6 +204,7 @@ def test_late_event_does_not_make_a_copy_look_used(gateways):
     gateways.wait(20)
     gateways.remote.agent.resume()
     gateways.assert_unharmed()
+    assert not gateways.balancers[gateways.remote].resets
 
 
 def test_copy_that_vanishes_without_an_event_ends_nothing(gateways):
