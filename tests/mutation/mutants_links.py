@@ -256,13 +256,14 @@ FAILOVER: Final = (
     ),
     _failover_bug(
         "recovery keeps flows from a backup that have since ended",
-        11,
+        2,
         ("state/datacenter_links/recovery.py", "        outdated |= store.are_stale(rows)\n", "        pass\n"),
         (
             "state/datacenter_links/export.py",
             "self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)",
             "False",
         ),
+        ("state/datacenter_links/apply.py", "end_revived_records(tables, origin, deleted, changes)", "pass"),
     ),
 )
 LINKS: Final = (*PLACES, *TABLES, *DELETIONS, *LARGE, *TIME, *FAILOVER)
