@@ -477,8 +477,9 @@ class BackendPool:
             result.outcome, result.cause, now_s, now.wall_ms, held_until_s, record.health is Health.UNCHECKED
         )
 
-    def _list_enabled(self) -> list[BackendRecord]:
-        return [record for record in self.list_own() if record.state is BackendState.ENABLED]
+    def _list_enabled(self, membership: Membership = Membership.LISTED) -> list[BackendRecord]:
+        """Omits the backends that are drained or leaving, because they take no sessions however healthy they are."""
+        return [record for record in self.list_records(membership) if record.state is BackendState.ENABLED]
 
     def _detect_common_failure(self, now_s: float) -> None:
         """Marks the failures that probably share a cause, such as a database or this host's network.
@@ -511,7 +512,7 @@ class BackendPool:
     def _hold_while_rising(self, now_s: float) -> None:
         """Covers the time until `_begin_recovery`. A balancer without checks takes a rising backend for a healthy one,
         and would move all sessions to it."""
-        healths = {record.health for record in self._records.values()}
+        healths = {record.health for record in self._list_enabled() + self._list_enabled(Membership.GUEST)}
         if Health.RISING in healths and Health.UP not in healths:
             for failure in _list_failures(self._records.values()):
                 if failure.is_common:

@@ -106,8 +106,18 @@ _HEALTH: Final = _define(
     ),
     (
         "a drained backend hides a common failure",
-        *(_POOL, "self.list_own() if record.state is BackendState.ENABLED]", "self.list_own()]"),
+        *(_POOL, "(membership) if record.state is BackendState.ENABLED]", "(membership)]"),
         "drained_backend_and_guests_do_not_hide_a_common_failure",
+    ),
+    (
+        "a leaving backend hides a common failure",
+        *(_POOL, "self.list_records(membership)", "self.list_own()"),
+        "leaving_backend_does_not_hide_a_common_failure",
+    ),
+    (
+        "a drained backend hides that the first one is rising",
+        *(_POOL, "self._list_enabled() + self._list_enabled(Membership.GUEST)", "self._records.values()"),
+        "only_a_guest_that_is_up_prevents_the_hold_for_a_rising_backend",
     ),
     (
         "a flapping backend gets new sessions",

@@ -27,6 +27,7 @@ REGRESSION_SEEDS = (
     384230640,  # connections renew their sessions while the listing of older sessions waits for the cluster
     893455284,  # an agent without saved state meets a backend with an older connection after its first scan
     407585688,  # a recovery starts no second hold if one backend has never failed
+    654040706,  # a backend that has left DNS and passes its check does not prevent that hold
 )
 EVENTS = (
     "agent crashed",

@@ -50,6 +50,7 @@ SITUATIONS = {
     "all-fail": Row("ABC unhealthy 10", "ABC"),
     "all-fail-for-long": Row("ABC unhealthy 70", "ABC"),
     "one-recovers-first": Row("ABC unhealthy 70, A healthy 10", "A"),
+    "one-recovers-first-during-a-drain": Row("C draining 2, AB unhealthy 70, A healthy 10", "A"),
     "last-enabled-fails": Row("AB draining 2, C unhealthy 8", "C"),
     "cluster-is-down": Row("A draining 3, A outage 8", "BC"),
 }

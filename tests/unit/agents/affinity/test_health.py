@@ -6,7 +6,7 @@ import pytest
 
 from rocinante.backends.pool import CheckKind
 from rocinante.backends.report import compute_check_group
-from rocinante.backends.settings import BackendConfig, HealthCheckConfig
+from rocinante.backends.settings import BackendConfig, HealthCheckConfig, Removal
 from rocinante.backends.votes import Vote
 from rocinante.errors import Unavailable
 from rocinante.formats.backends import BackendState
@@ -227,6 +227,30 @@ def test_drained_backend_and_guests_do_not_hide_a_common_failure():
     host.check("55++", times=100)
     host.check("+5++", times=10)
     assert host.list_moved() == []
+
+
+@pytest.mark.parametrize("membership", ["MISSING", "RETIRING"])
+def test_leaving_backend_does_not_hide_a_common_failure(membership):
+    host = Host(removal=Removal.DRAIN)
+    host.resolve([A, B, C])
+    host.check("+++")
+    host.resolve([A, B], times=1 if membership == "MISSING" else 14)
+    assert host.get_membership(C) == membership
+    host.check("55+", times=100)
+    host.check("+5+", times=10)
+    assert host.list_moved() == []
+    host.check("+5+", times=60)
+    assert host.list_moved() == [B]
+
+
+@pytest.mark.parametrize(("guest", "is_held"), [("5", True), ("+", False)])
+def test_only_a_guest_that_is_up_prevents_the_hold_for_a_rising_backend(guest, is_held):
+    host = Host(A, B, C, check=HealthCheckConfig(rise=3))
+    host.pool.record_listing(D, host.now_s, exists=True)
+    host.pool.apply_states({C: BackendState.DRAINING})
+    host.check("55+" + guest, times=70)
+    host.check("+5+" + guest)
+    assert host.get_entry(B).holds_sessions == is_held
 
 
 # --- flapping
