@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from datetime import timedelta
 from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -353,8 +354,10 @@ def test_timestamp_in_seconds_logs_warning(caplog: pytest.LogCaptureFixture) -> 
     ]
 
 
-def test_large_integers_are_json_strings() -> None:
-    """Lease IDs and the maximum deadline exceed 2^53, so JSON must encode them as strings."""
+@pytest.mark.parametrize("draw", [lambda _bits: 0, lambda bits: 2**bits - 1], ids=["lowest", "highest"])
+def test_large_integers_are_json_strings(monkeypatch: pytest.MonkeyPatch, draw: Callable[[int], int]) -> None:
+    """Generated lease IDs and the maximum deadline exceed 2^53, so JSON must encode them as strings."""
+    monkeypatch.setattr("rocinante.server.api.handlers.keys.secrets", SimpleNamespace(randbits=draw))
     with in_process_cluster(rest=True) as cluster, RestClient(cluster.urls, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("session", "1", ttl=3600)
         client.flows.put(FlowRecord(FLOW, deadline_ms=2**64 - 1))

@@ -16,6 +16,7 @@ from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from rocinante.errors import ResourceExhausted
+from rocinante.identity import JSON_SAFE_INT_MAX
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext, require_cluster_version, wait_for_cluster_version
 from rocinante.server.auth.principal import Principal
@@ -37,6 +38,8 @@ _CHEAP_READ_KEYS_MAX: Final = 64
 """A range read that is limited to at most this many keys is considered cheap."""
 _LARGE_VALUE_CLUSTER_VERSION: Final = 2
 """The minimum cluster version (`state/cluster_versions.py`) that accepts large values."""
+_GENERATED_LEASE_ID_MIN: Final = JSON_SAFE_INT_MAX + 1
+"""A smaller ID would be a number in JSON, which a client that has only seen strings does not expect."""
 
 
 async def read(
@@ -204,7 +207,8 @@ async def grant_lease(
     if ttl_s > TTL_S_MAX:
         raise errors.lease_ttl_too_large()
     await require_cluster_version(ctx, CommandKind.LEASE_GRANT, "leases")
-    grant_request = pb.LeaseGrantRequest(ID=lease_id or secrets.randbits(62) + 1, TTL=max(ttl_s, TTL_S_MIN))
+    lease_id = lease_id or _GENERATED_LEASE_ID_MIN + secrets.randbits(62)
+    grant_request = pb.LeaseGrantRequest(ID=lease_id, TTL=max(ttl_s, TTL_S_MIN))
     body = encode_lease_grant(ctx.node.now_ms(), grant_request.SerializeToString())
     await ctx.propose(CommandKind.LEASE_GRANT, body, is_multi_command=is_multi_command)
     return grant_request.ID, grant_request.TTL
