@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -37,7 +38,14 @@ SHORT_RUNS_AS_ROOT = (
     "gateway_outages --rounds=1 --flows=200",
     "gateway_overload --load=table --entries=500 --seconds=1",
 )
-RUN_BY_OTHER_TESTS = {"compare", "fleet", "gateway", "gateway_scans", "goals", "sessions"}
+COVERED_BY_OTHER_TESTS = {
+    "compare": "test_smoke.py",
+    "fleet": "test_fleet.py",
+    "gateway": "test_gateways.py",
+    "gateway_scans": "test_gateways.py",
+    "goals": "test_smoke.py",
+    "sessions": "test_sessions.py",
+}
 NEEDS_HOSTS = {"playbook_run"}
 
 
@@ -45,16 +53,19 @@ NEEDS_HOSTS = {"playbook_run"}
 @pytest.mark.parametrize(
     "command", [*SHORT_RUNS, *(pytest.param(command, marks=pytest.mark.root) for command in SHORT_RUNS_AS_ROOT)]
 )
-def test_benchmark_prints_figures(command):
+def test_benchmark_prints_results(command):
     module, *options = command.split()
     output = subprocess.check_output(
         [sys.executable, "-m", f"tests.benchmarks.{module}", *options], cwd=ROOT, text=True
     )
-    assert re.search(r"\d", output)
+    assert re.search(r"[1-9]", output)
+    assert not re.search(r"\b(nan|inf)\b", output), "a measurement had no samples"
 
 
 def test_every_documented_benchmark_has_a_short_run():
     pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "tests/benchmarks/README.md"]
     documented = {name for page in pages for name in re.findall(r"-m tests\.benchmarks\.(\w+)", page.read_text())}
     listed = {command.split()[0] for command in SHORT_RUNS + SHORT_RUNS_AS_ROOT}
-    assert documented == listed | RUN_BY_OTHER_TESTS | NEEDS_HOSTS
+    assert documented == listed | set(COVERED_BY_OTHER_TESTS) | NEEDS_HOSTS
+    for name, file in COVERED_BY_OTHER_TESTS.items():
+        assert re.search(rf'(benchmarks\.|benchmarks import |\("){name}\b', Path(__file__).with_name(file).read_text())
