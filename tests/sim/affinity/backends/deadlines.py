@@ -83,7 +83,8 @@ class DeadlineOracle:
             self._cut_sessions = min(self._cut_sessions, status.cut_sessions)
         if self._cut_sessions < math.inf:
             self._scheduler.count("polls that report cut sessions", bool(server.evicted))
-        if self._cut_sessions < len(server.evicted):
+        stored = sum(server.evicted.values())
+        if self._cut_sessions < max(stored, bool(server.evicted)):  # a first visitor only rules out zero
             raise SimulationFailure(
-                f"unreported cut: {self._cut_sessions} sessions, but {server.evicted} left {server}"
+                f"unreported cut: {self._cut_sessions} sessions, but {list(server.evicted)} left {server}"
             )

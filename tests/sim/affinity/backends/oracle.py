@@ -47,6 +47,7 @@ class Oracle:
         self._permit(session, server)
         session.uses.append((get_source(host), asked_s))
         session.last_host = host
+        session.is_first_visit = self._world.plan.kind is SessionKind.ISSUED
 
     def check_request(self, session: Session, host: ProxyHost, server: Server, asked_s: float) -> None:
         """Checks the backend that an agent has named for a session."""
@@ -64,6 +65,7 @@ class Oracle:
         else:
             count("limit: session expired, or unknown to the host")
             session.is_lost = True
+        session.is_first_visit = False
         # An agent that does not know a session may name the right backend by chance, without storing it.
         if is_known:
             count(AFTER_CONNECTION, asked_s - previous_s > 2 * self._world.plan.ttl_s)
@@ -101,7 +103,7 @@ class Oracle:
             self._scheduler.count(cause if cause.startswith("limit") else f"moves: {cause}")
             self._scheduler.record_trace(f"{session.name} moves from {session.backends} to {server} ({cause})")
             if len(causes) == 1 and not self._evidence.find_other_cause(host, session.backends[0], asked_s):
-                session.backends[0].evicted.append(session.name)
+                session.backends[0].evicted[session.name] = not session.is_first_visit
             self._permit(session, server)
         elif any(self._evidence.may_substitute(host, old, asked_s) for old in session.backends):
             self._scheduler.count("limit: substitute without the cluster")

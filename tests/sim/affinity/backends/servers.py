@@ -62,8 +62,8 @@ class Server:
         self.connections: list[Connection] = []
         self.used_s: dict[ProxyHost, float] = {}
         """The last request or open connection through each host."""
-        self.evicted: list[str] = []
-        """The sessions that have moved only because it was disabled."""
+        self.evicted: dict[str, bool] = {}
+        """The sessions that have moved only because it was disabled, each with whether it was stored."""
 
     def __repr__(self) -> str:
         return self.address

@@ -24,5 +24,7 @@ class Session:
     """The time of its last request at each host."""
     uncounted: dict[Server, str] = field(default_factory=dict)
     """The backends whose drain does not wait for it, each with the documented limit that applies."""
+    is_first_visit: bool = False
+    """Whether its issued cookie has not returned yet, so that it need not be stored."""
     is_lost: bool = False
     """Whether a documented limit has sent its user to another backend."""

@@ -28,6 +28,7 @@ REGRESSION_SEEDS = (
     893455284,  # an agent without saved state meets a backend with an older connection after its first scan
     407585688,  # a recovery starts no second hold if one backend has never failed
     654040706,  # a backend that has left DNS and passes its check does not prevent that hold
+    961602831,  # a deadline counts a first visitor's connection, but no session, because none was stored
 )
 EVENTS = (
     "agent crashed",
