@@ -45,7 +45,8 @@ def panels() -> list[dict[str, Any]]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     (unused_port,) = free_ports(1)
     remote_datacenter = {"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": unused_port}]}
-    with Cluster(tmp_path_factory.mktemp("monitored"), datacenters=[remote_datacenter]) as running:
+    links = {"holdSeconds": 0}  # so that balancers do not wait for dc2
+    with Cluster(tmp_path_factory.mktemp("monitored"), datacenters=[remote_datacenter], links=links) as running:
         running.start()
         running.wait_leader()
         generate_traffic(running)

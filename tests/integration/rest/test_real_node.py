@@ -35,7 +35,8 @@ ABSENT_METRICS = {
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     (unused_port,) = free_ports(1)
     other = {"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": unused_port}]}
-    with Cluster(tmp_path_factory.mktemp("rest"), nodes=3, datacenters=[other]) as cluster:
+    links = {"holdSeconds": 0}  # so that balancers do not wait for dc2
+    with Cluster(tmp_path_factory.mktemp("rest"), nodes=3, datacenters=[other], links=links) as cluster:
         cluster.start()
         cluster.wait_leader()
         yield cluster

@@ -161,19 +161,19 @@ def ask(connection: socket.socket) -> str:
 
 
 @needs_proxies
-def test_drain_counts_streams_but_not_idle_pooled_connections(site, client) -> None:
+def test_drain_counts_streams_but_not_idle_pooled_connections(site, own_client) -> None:
     (app,) = site.start_apps(1)
-    agent = site.start_agent(client.endpoints, web_service([app], check={"path": "/", "interval": "100ms"}))
+    agent = site.start_agent(own_client.endpoints, web_service([app], check={"path": "/", "interval": "100ms"}))
     proxies = [start_generated(site, kind, agent) for kind in ("nginx", "caddy", "envoy")]
     streams = [open_stream(site, proxy.port, {"Cookie": "sid=ann"}) for proxy in proxies]
     for proxy in proxies:
         proxy.route(["ann"])
-    drain(client, "web", app.address)
-    wait_connections(client, "web", app.address, len(streams))
+    drain(own_client, "web", app.address)
+    wait_connections(own_client, "web", app.address, len(streams))
     app.may_continue.set()
     for proxy in proxies:
         proxy.route(["ann"])
-    wait_connections(client, "web", app.address, 0)
+    wait_connections(own_client, "web", app.address, 0)
 
 
 @pytest.mark.exclusive

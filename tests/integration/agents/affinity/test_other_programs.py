@@ -47,24 +47,25 @@ def create_cgroup(site):
 
 @pytest.mark.root
 @pytest.mark.parametrize("kind", ["user", "cgroup"])
-def test_scraper_counts_only_in_doubt_and_is_then_named(site, client, kind):
+def test_scraper_counts_only_in_doubt_and_is_then_named(site, own_client, kind):
     owner, name = ("54321", "UID 54321") if kind == "user" else (create_cgroup(site), "root")
     app, _ = apps = site.start_apps(2)
     with start_scraper(app, owner):
-        agent = site.start_agent(client.endpoints, web_service(apps), is_managed=True)
+        agent = site.start_agent(own_client.endpoints, web_service(apps), is_managed=True)
         route(agent, ["ann"])
-        drain(client, "web", app.address)
-        wait_connections(client, "web", app.address, 1)
-        assert [item.owners for item in get_backend(client, "web", app.address).remaining if item.connections] == [name]
+        drain(own_client, "web", app.address)
+        wait_connections(own_client, "web", app.address, 1)
+        remaining = get_backend(own_client, "web", app.address).remaining
+        assert [item.owners for item in remaining if item.connections] == [name]
     with start_scraper(app, owner):
-        wait_connections(client, "web", app.address, 0)
+        wait_connections(own_client, "web", app.address, 0)
         agent.stop()
         agent.start()
         with socket.create_connection(("127.0.0.1", app.port)):
-            wait_connections(client, "web", app.address, 1)
-        wait_connections(client, "web", app.address, 0)
+            wait_connections(own_client, "web", app.address, 1)
+        wait_connections(own_client, "web", app.address, 0)
         agent.call("assign", "ann")  # possibly on behalf of the other program
-        wait_connections(client, "web", app.address, 1)
+        wait_connections(own_client, "web", app.address, 1)
 
 
 @pytest.mark.exclusive

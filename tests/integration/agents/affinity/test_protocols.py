@@ -68,7 +68,7 @@ class GrpcUser:
 
 
 @pytest.mark.parametrize("protocol", [item for item in list(Protocol)[1:] if not item.is_layer4])
-def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, tmp_path, protocol):
+def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, own_client, tmp_path, protocol):
     ca = CertificateAuthority(tmp_path)
     tls = ca.files(NAME) if protocol.uses_tls else None
     backends = {}
@@ -80,7 +80,7 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, t
     # Only the first round of checks runs, so each proxy meets a dead backend itself.
     service = {"backends": list(backends), "protocol": protocol, "check": {"interval": "1h", "timeout": "1m"}}
     service |= user.settings | ({"tls": {"ca": str(ca.path), "serverName": NAME}} if tls else {})
-    agent = site.start_agent(client.endpoints, {"web": service})
+    agent = site.start_agent(own_client.endpoints, {"web": service})
     agent.wait_status(ready=True, backends_up=len(backends))
     site_tls = ca.files("site").key.with_suffix("")
     nginx = "current-nginx" if protocol.uses_http2 and not protocol.is_grpc else "nginx"
@@ -97,14 +97,14 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, client, t
         proxies[1].kill()
         proxies[1] = start_generated(site, "current-caddy", agent, tls=site_tls)
     (address,) = {user.find_backend(proxy) for proxy in proxies}
-    drain(client, "web", address)
-    wait_connections(client, "web", address, 0)  # no proxy keeps an idle one
-    client.backends.set_state(address, "enabled")
+    drain(own_client, "web", address)
+    wait_connections(own_client, "web", address, 0)  # no proxy keeps an idle one
+    own_client.backends.set_state(address, "enabled")
     if protocol is not Protocol.HTTPS:
         return
 
     wait_until(
-        lambda: any(item.gets_new_sessions for item in client.backends.list("web")[0].backends),
+        lambda: any(item.gets_new_sessions for item in own_client.backends.list("web")[0].backends),
         "the check that follows the enable, which must still see the valid certificate",
     )
     (backend,) = backends.values()
