@@ -14,8 +14,8 @@ COMPUTE_TIMEOUT_S: Final = 3600
 _QUICK_PATHS: Final = (ROOT / "tests/unit", ROOT / "tests/integration/test_smoke.py")
 _COMPUTE_DIRECTORIES: Final = tuple(ROOT / "tests" / name for name in ("architecture", "mutation", "sim"))
 _REALTIME_PATTERN: Final = re.compile(
-    r"^(?:import|from) (?:asyncio|concurrent|select|socket|threading|time|tests\.integration"
-    r"|tests\.support\.(?:cluster|local_node|polling))\b|\brequires\(|\bmark\.root\b",
+    r"^(?:import|from) (?:concurrent|select|socket|threading|time|tests\.integration"
+    r"|tests\.support\.(?:cluster|local_node|polling))\b|\brequires\(|\bmark\.root\b|\basyncio\.run\(",
     re.MULTILINE,
 )
 """Signs that a file in those directories depends on real time after all."""
