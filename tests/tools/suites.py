@@ -52,7 +52,7 @@ PUSH: Final = {
         Stage.BACKGROUND,
         'make test-all WORKERS=2 ARGS="--group compute --ignore=tests/architecture $measure"',
     ),
-    "short-lifetimes": (Stage.ALONE, 'make test-all PARALLEL= ARGS="--group exclusive $measure"'),
+    "short-lifetimes": (Stage.ALONE, 'make test-all WORKERS=2 ARGS="--group exclusive $measure"'),
 }
 """The suites of .ci/run, which sets `$measure` to the option that records the tests' CPU time."""
 GATE: Final = {
