@@ -310,6 +310,7 @@ class FlowRemovals(DirtyFlows):
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
         write the end of the flow."""
         self.forget(flow)
+        flow.last_scan = self._scan_number
         self.doubted_keys.append(flow.key)
         return not self._is_standby or flow.epoch == self._epoch
 
@@ -382,6 +383,12 @@ class FlowRemovals(DirtyFlows):
         """Starts a table scan, during which the caller passes every conntrack entry to `on_scanned_entry`."""
         self._scan_number, self._scan_started_ms = self._scan_number + 1, self.now_ms
         self.skips_closed = self.last_full_scan_ms > 0 and len(self._unreported_closes) <= CLOSED_LOOKUPS_MAX
+
+    def _was_removed_during_scan(self, key: bytes) -> bool:
+        """Returns whether a flow has an unwritten end or cut that is newer than the start of the scan. The kernel
+        prepares each part of a dump in advance, so the scan can still return its entry."""
+        flow = cut.flow if (cut := self._held_cuts.get(key)) else self._ended.get(key)
+        return flow is not None and flow.last_scan == self._scan_number
 
     def list_unseen_flows(self) -> list[LocalFlow]:
         """Returns the flows that the current scan has not found. If it skips the entries in TIME_WAIT, such a flow

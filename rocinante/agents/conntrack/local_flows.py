@@ -129,8 +129,11 @@ class LocalFlows(FlowRemovals):
         if entry.protocol == _TCP or not self._scope.return_addresses:
             self.on_entry(entry, from_event=False, is_stale=True)
 
-    def on_entry(self, entry: ConntrackEntry, *, from_event: bool = True, is_stale: bool = False) -> None:
+    def on_entry(
+        self, entry: ConntrackEntry, *, from_event: bool = True, is_stale: bool = False, from_dump: bool = False
+    ) -> None:
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
+        Unlike the result of a lookup, an entry `from_dump` can be older than the last event.
 
         This is a hot path, so it avoids calls that would have no effect."""
         if (not self._half_open and entry.tcp_state in HALF_OPEN_STATES) or not is_replicable(entry):
@@ -143,7 +146,8 @@ class LocalFlows(FlowRemovals):
             return
         flow = self._flows.get(key)
         if flow is None or (from_event and is_tuple_reused(value, flow.value)):
-            self._handle_new_entry(key, value, entry, from_event=from_event, is_stale=is_stale)
+            if not (from_dump and self._was_removed_during_scan(key)):
+                self._handle_new_entry(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
         flow.last_scan = self._scan_number
         if not from_event and entry.timeout_s >= SHORT_TIMEOUT_S and self._is_unchanged_since_write(flow, value):

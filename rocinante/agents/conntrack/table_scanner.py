@@ -82,7 +82,7 @@ class TableScanner:
         self.dump.read(entries.append)
         local_flows.is_input_delayed = is_delayed
         for entry in entries:
-            local_flows.on_entry(entry, from_event=False)
+            local_flows.on_entry(entry, from_event=False, from_dump=True)
         local_flows.is_input_delayed = False
         if self._observer is not None:
             self._observer.add(entries)

@@ -33,6 +33,7 @@ from rocinante.agents.conntrack.record_conversion import entry_to_record, record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
+from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.agents.progress import ProgressPrinter
@@ -163,6 +164,24 @@ def test_agent_replicates_connection_lifecycle(
         external_client.change([before._replace(tcp_state=7), during._replace(timeout_s=1)])
         flow_server.wait_for(lambda texts: any("TIME_WAIT" in text for text in texts))
         external_client.change([before._replace(tcp_state=7, timeout_s=1)])
+        flow_server.wait_for(lambda texts: not texts)
+
+
+def test_flow_ends_if_its_entry_expires_while_a_dump_waits_to_be_read(
+    flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection, start_scan = entry(), TableScanner.start
+
+    def expire_during_scan(scanner: TableScanner) -> None:
+        monkeypatch.setattr(TableScanner, "start", start_scan)
+        external_client.change([connection._replace(timeout_s=1)])
+        start_scan(scanner)
+        wait_until(lambda: not dump_table(), "the entry has expired")
+
+    with run_agent(flow_server, tmp_path):
+        external_client.create([connection])
+        flow_server.wait_for(lambda texts: len(texts) == 1)
+        monkeypatch.setattr(TableScanner, "start", expire_during_scan)
         flow_server.wait_for(lambda texts: not texts)
 
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.local_balancer import NoBalancer
 from rocinante.agents.conntrack.record_conversion import entry_to_record, is_replicable, record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
@@ -329,3 +330,42 @@ def test_returning_traffic_extends_remote_record() -> None:
         gateway.local_flows.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
         gateway.scan(udp._replace(timeout_s=timeout_s))
     assert [record.deadline_ms > NOW + 80_000 for record in gateway.flush()] == [True]
+
+
+@pytest.mark.parametrize(("remaining_s", "deleter_port"), [(0, 0), (200, 77)], ids=["expired", "deleted"])
+def test_scan_does_not_revive_an_entry_that_was_removed_meanwhile(remaining_s, deleter_port) -> None:
+    """The kernel prepares each part of a dump in advance, so a destroy event can overtake it."""
+
+    def remove_during_scan(*, is_in_dump):
+        gateway = FakeGateway()
+        flows = gateway.local_flows
+        flows.set_role(GatewayRole.ACTIVE_ACTIVE)
+        flows.balancer = NoBalancer()  # a gateway with its own balancer holds its cuts
+        flows.on_entry(entry())
+        gateway.flush()
+        flows.start_scan()
+        flows.on_destroy(entry(timeout_s=remaining_s), deleter_port)
+        if is_in_dump:
+            flows.on_entry(entry(timeout_s=remaining_s), from_event=False, from_dump=True)
+        flows.finish_scan()
+        flows.release_held_cuts(releases_all=True)
+        return gateway.flush(), flows.flows()
+
+    final_records, flows = remove_during_scan(is_in_dump=True)
+    assert (final_records, flows) == remove_during_scan(is_in_dump=False)
+    assert len(final_records) == 1
+
+
+@pytest.mark.parametrize("from_dump", [False, True], ids=["lookup", "next scan"])
+def test_new_entry_replaces_the_unwritten_end_of_its_predecessor(from_dump) -> None:
+    gateway = FakeGateway()
+    flows = gateway.local_flows
+    flows.on_entry(entry())
+    gateway.flush()
+    flows.on_destroy(entry(timeout_s=0))
+    if from_dump:
+        flows.start_scan()
+    flows.on_entry(entry(mark=5), from_event=False, from_dump=from_dump)
+    (record,) = gateway.flush()
+    assert record.mark == 5
+    assert record.deadline_ms > NOW
