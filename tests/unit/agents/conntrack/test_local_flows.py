@@ -333,7 +333,7 @@ def test_returning_traffic_extends_remote_record() -> None:
 
 
 @pytest.mark.parametrize(("remaining_s", "deleter_port"), [(0, 0), (200, 77)], ids=["expired", "deleted"])
-def test_scan_does_not_revive_an_entry_that_was_removed_meanwhile(remaining_s, deleter_port) -> None:
+def test_scan_ignores_an_entry_that_was_removed_after_its_start(remaining_s, deleter_port) -> None:
     """The kernel prepares each part of a dump in advance, so a destroy event can overtake it."""
 
     def remove_during_scan(*, is_in_dump):
