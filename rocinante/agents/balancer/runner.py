@@ -308,9 +308,11 @@ class BalancerRunner:
             }
 
     def _update_serving(self) -> None:
-        previous_fault = self._fault
-        self._serving = self._host.decide(self._serving, self._backend_path, has_rules=self._synchronizer.has_rules)
+        previous, previous_fault = self._serving, self._fault
+        self._serving = self._host.decide(previous, self._backend_path, has_rules=self._synchronizer.has_rules)
         self._fault_file.update(self._serving)
+        if self._serving != previous:  # routes and VRRP priorities follow at once, so the status must too
+            self._update_metrics()
         if self._fault != previous_fault:
             log.warning("%s", f"cannot serve clients: {self._fault}" if self._fault else "can serve clients again")
 

@@ -14,8 +14,10 @@ import pytest
 from rocinante.agents.affinity.metrics import AffinityMetrics
 from rocinante.agents.balancer.agent import BalancingAgent
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
+from rocinante.agents.balancer.serving import Serving, ServingState
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.services import constants
+from rocinante.agents.services.service_runtime import ServiceRuntime
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client
 from rocinante.flows import Backend
@@ -230,6 +232,22 @@ def test_flows_end_when_their_backend_dies_or_leaves_the_file(site, monkeypatch)
     gateway.wait(lambda: "the service was removed, but may still have flows" in str(site.client.backends.list("web")))
     gateway.plane.flows.clear()
     gateway.wait(lambda: site.client.backends.list("web")[0].balancers == 0)
+
+
+def test_status_follows_a_fault_while_the_services_wait(site, monkeypatch):
+    gateway = site.add_gateway("one", [site.start_backend()])
+    gateway.start()
+    gateway.wait(lambda: gateway.runner.metrics.can_serve)
+
+    async def lose_forwarding_and_wait(*_):
+        fault = Serving(ServingState.FORWARDING_DISABLED, "forwarding is disabled")
+        monkeypatch.setattr(FakeHost, "decide", lambda *_, **__: fault)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(ServiceRuntime, "maintain", lose_forwarding_and_wait)
+    gateway.wait(lambda: gateway.runner.metrics.fault == "forwarding is disabled")
+    assert not gateway.runner.metrics.can_serve
+    assert not gateway.runner.metrics.ready
 
 
 def test_agent_keeps_iterating_while_its_data_plane_blocks(site):
