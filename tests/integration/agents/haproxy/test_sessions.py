@@ -3,6 +3,8 @@ cluster are removed from HAProxy and do not reappear."""
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
 from rocinante.agents.haproxy import constants
@@ -159,7 +161,7 @@ def test_ignored_resync_request_does_not_block_pushes(
     with FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         lb1.push({1: 10})
-        update_ids = iter(range(2, 100))
+        update_ids = count(2)
 
         def is_written() -> bool:
             lb1.push({2: 20}, first_id=next(update_ids))
