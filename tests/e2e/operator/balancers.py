@@ -265,7 +265,7 @@ class BalancerDeployment:
         if unexpected := self._clients.outcomes.keys() - {"200", "no answer"}:
             raise UserVisibleFailure(f"clients received unexpected statuses: {unexpected}")
         self._heal()
-        self._wait_converged()
+        self._wait_outages_ended()
         if self._drained:
             self._clear_drained()
             self._wait_converged()
@@ -372,6 +372,16 @@ class BalancerDeployment:
         self._heal_nodes()
         for agent in self._agents:
             agent.heal()
+
+    def _wait_outages_ended(self) -> None:
+        """Waits until every HAProxy has received the entries of new clients from the others.
+
+        Equal tables are not enough. A restarted agent first sends the recent clears again, which delete the entries
+        that HAProxy has created for those clients until then (docs/internals/agents.md, "Limits of convergence")."""
+        self._wait_converged()
+        for number, balancer in enumerate(self._balancers, 1):
+            self._check_request(f"127.0.2.{number}", balancer)
+        self._wait_converged()
 
     def _wait_converged(self) -> None:
         """Waits until no updates are pending and every HAProxy's table matches the cluster."""
