@@ -60,6 +60,9 @@ class BalancerOptions:
     uses_last_valid: bool = False
     take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None
     """See `DataPlaneSynchronizer`. Must not block."""
+    get_idle_times: Callable[[], Mapping[str, Mapping[Backend, float]]] = dict
+    """Returns, by service and backend, the seconds for which none of the connections in the last count has had a packet
+    at this host. A missing key is unknown. Must not block."""
 
 
 class BalancerRunner:
