@@ -8,7 +8,7 @@ rocinante_secure: true
 rocinante_port: 35001
 rocinante_rest_port: 8001
 # The .deb on the control machine. It is copied to every node.
-rocinante_package: "{{ playbook_dir }}/../../dist/rocinante_0.10.0_amd64.deb"
+rocinante_package: "{{ playbook_dir }}/../../dist/rocinante_0.11.0.dev0_amd64.deb"
 # The settings under artifact.cluster in packaging/rocinante.example.yaml, except the names and the members.
 rocinante_settings:
   timers:
