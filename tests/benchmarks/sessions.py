@@ -166,8 +166,7 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
     kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
     with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
         service = "learned" if row == "learned" else "issued"
-        recipe = "caddy/Caddyfile.errors" if row == "caddy" else ""  # 0.9.0 lacks the snippet `:handle_error`
-        proxy = start_generated(site, kind, previous, service, options=RECOMMENDED, recipe=recipe)
+        proxy = start_generated(site, kind, previous, service, options=RECOMMENDED)
     yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 
 

@@ -28,6 +28,7 @@ COMMITS: Final = {
     "0.7.0": "033195267ac5d9b0bf37d0a4eda2b6926dea29b8",
     "0.8.0": "f2d00357e4c4a7bca4cfe5e1250641eb61e82c98",
     "0.9.0": "df74553ecff50689a6cb44977c85df1e208a60c4",
+    "0.10.0": "a19694b7e686caa8a499d6283e2e2ff279301fd7",
 }
 """Maps each release to the commit that it was built from, oldest first."""
 PREVIOUS_RELEASE: Final = list(COMMITS)[-1]
@@ -40,6 +41,7 @@ CLUSTER_VERSIONS: Final = {
     "0.7.0": 7,
     "0.8.0": 8,
     "0.9.0": 8,
+    "0.10.0": 8,
 }
 """Maps each release to the highest cluster version that it supports."""
 HELD_RELEASE: Final = [name for name, number in CLUSTER_VERSIONS.items() if number < LATEST_CLUSTER_VERSION.number][-1]

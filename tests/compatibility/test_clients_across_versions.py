@@ -51,7 +51,9 @@ def upgrade_node(cluster: Cluster, number: int) -> None:
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
 
 
-@pytest.mark.parametrize("version", [*defer_old_releases("0.6.0", "0.7.0", "0.8.0", PREVIOUS_RELEASE), __version__])
+@pytest.mark.parametrize(
+    "version", [*defer_old_releases("0.6.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE), __version__]
+)
 def test_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path, version: str) -> None:
     with ExitStack() as stack:
         cluster = start_old_cluster(stack, tmp_path, 3)

@@ -31,7 +31,7 @@ from tests.support.node_versions import select_version
 
 pytestmark = pytest.mark.slow
 
-RELEASES: Final = ("0.4.0", "0.5.0", "0.7.0", "0.8.0", PREVIOUS_RELEASE)
+RELEASES: Final = ("0.4.0", "0.5.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE)
 OLD, NEW = "dc1", "dc2"
 DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))
 
@@ -151,7 +151,9 @@ def test_upgraded_site_keeps_flows_and_resumes_links(sites: Datacenters) -> None
     assert_replicating(sites, flows | {1: 2})
 
 
-@pytest.mark.parametrize("sites", defer_old_releases("0.5.0", "0.7.0", "0.8.0", PREVIOUS_RELEASE), indirect=True)
+@pytest.mark.parametrize(
+    "sites", defer_old_releases("0.5.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE), indirect=True
+)
 def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) -> None:
     flows = {name: sites.clients(name).flows for name in sites}
     tuples = make_tuples(range(2))

@@ -33,7 +33,7 @@ def read_released_example(docs: Path, name: str) -> str:
     return text
 
 
-@pytest.fixture(params=defer_old_releases("0.8.0", PREVIOUS_RELEASE))
+@pytest.fixture(params=defer_old_releases("0.8.0", "0.9.0", PREVIOUS_RELEASE))
 def release(request, tmp_path, monkeypatch):
     """Makes the harness use the manual and the generator of a release, and returns its version."""
     export_release(request.param, tmp_path, "docs")

@@ -24,15 +24,7 @@ CURRENT_HELPERS: Final = ("tests/support/local_node.py", "tests/support/local_li
 """The in-process node, which implements internal interfaces."""
 MOVED_MODULES: Final[dict[str, str]] = {}
 """The internal modules with which those tests build their input. Empty the list after a release."""
-EXCLUDED: Final[dict[str, str]] = {
-    "integration/rest/test_links.py::test_link_fields_are_returned_in_camel_case": (
-        "compares the JSON with the current LinkView, whose new field skipped_services is a tuple"
-    ),
-    "integration/rest/test_openapi.py::test_conformance_scenario_covers_every_documented_operation": (
-        "rejects new routes"
-    ),
-    "integration/rest/test_real_node.py::test_node_metrics_match_reference_and_have_help_texts": "rejects new metrics",
-}
+EXCLUDED: Final[dict[str, str]] = {}
 """Maps each excluded file or test, relative to `tests`, to the reason. Empty the list after a release."""
 
 
