@@ -1,10 +1,10 @@
 """Derives a service's plan from its `BackendPool`.
 
-**A backend's flows end only if it is disabled, removed, or agreed dead**, which is when a session would move. A backend
-that no known agent lists keeps its flows, because its listing may have expired while its datacenter was silent.
+**A backend's flows end only if an operator has disabled or removed it.** A backend that no known agent lists keeps its
+flows, because its listing may have expired while its datacenter was silent.
 
-A dead backend's established TCP connections are spared while its host responds at all, because that host resets the
-ones that have ended. A server that stops gracefully refuses the checks, and still completes its downloads."""
+A failed check only steers new flows. A server at its connection limit ignores the checks, and one that stops gracefully
+refuses them, while both still serve their connections. A flow leaves a dead backend only on evidence of its own."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from rocinante.backends.backend_record import BackendRecord
-from rocinante.backends.policy import find_ending, find_loss, list_family_candidates
+from rocinante.backends.policy import find_ending, list_family_candidates
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.settings import Frontend, Protocol, Removal, ServiceConfig
-from rocinante.backends.votes import Loss
 from rocinante.flows import Backend
 
 _ADDRESS_SIZES: Final = (4, 16)
@@ -32,19 +31,22 @@ class ServicePlan:
     kept: frozenset[Backend] = frozenset()
     """The known backends that get no new flows, but keep those that they have. So does any unknown one."""
     ending: frozenset[Backend] = frozenset()
-    """The backends whose flows must end."""
+    """The backends whose flows must end, because an operator has disabled or removed them."""
     former_frontends: tuple[Frontend, ...] = ()
     """The frontends that a reload has removed. They get no new flows, but may still have some."""
-    spared: frozenset[Backend] = frozenset()
-    """The ending backends whose established TCP connections may still work. Only their unanswered handshakes end. IPVS
-    cannot spare them, because it moves persistent clients only by removing their server."""
-    commanded: frozenset[Backend] = frozenset()
-    """The ending backends that an operator has disabled or removed. The end of the others is only inferred."""
+    dead: frozenset[Backend] = frozenset()
+    """The `kept` backends that are agreed dead. The data plane decides which of their flows leave."""
 
     @property
     def counted_frontends(self) -> tuple[Frontend, ...]:
         """The frontends whose flows are counted and cut."""
         return *self.config.frontends, *self.former_frontends
+
+    @property
+    def evacuated(self) -> frozenset[Backend]:
+        """The backends that are cut again for as long as they have flows. An idle TCP connection to a dead backend may
+        stay for days."""
+        return self.ending | self.dead if self.config.protocol is Protocol.UDP else self.ending
 
     def select_targets(self, frontend: Frontend) -> dict[Backend, int]:
         """Returns the targets in the address family of a frontend."""
@@ -100,12 +102,9 @@ class ServicePlanner:
         disabled, dead = find_ending(pool, now_s, _ADDRESS_SIZES)
         if not has_loaded_states:
             disabled = frozenset()
-        responsive = (backend for backend in dead if find_loss(pool, pool.records[backend], now_s) < Loss.CONNECTIONS)
-        spared = frozenset(responsive if self._config.protocol is Protocol.TCP else ())
-        commanded = disabled | self._removed
-        ending = commanded | dead
+        ending = disabled | self._removed
         kept = frozenset({*pool.records, *pool.states} - targets.keys() - ending)
-        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, spared, commanded)
+        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, dead & kept)
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""

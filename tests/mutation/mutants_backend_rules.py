@@ -236,16 +236,16 @@ BACKEND_RULES: Final = (
         "backends/policy.py",
         "agents/balancer/test_planner.py",
         (
-            "a short outage cuts TCP connections",
+            "a short outage counts as a loss of connections",
             ">= constants.SILENCE_BEFORE_CUT_S",
             ">= 0",
-            "connections_end_after_30_seconds_of_uninterrupted_silence",
+            "connections_count_as_lost_after_30_seconds_of_uninterrupted_silence",
         ),
         (
             "one observer ends flows",
             "if pool.decide(backend, now_s, reaches_observers=True) is Decision.MOVE",
             "if pool.decide(backend, now_s, reaches_observers=True) is not Decision.KEEP",
-            "flows_of_a_dead_backend_end_when_the_observers_agree",
+            "backend_is_dead_while_the_observers_agree",
         ),
         (
             "flows end without a better backend",
@@ -272,7 +272,7 @@ BACKEND_RULES: Final = (
             "a backend that refuses a check counts as silent",
             " if is_silent else math.inf",
             "",
-            "connections_are_spared_while_the_backend_responds",
+            "connections_count_as_lost_after_30_seconds_of_uninterrupted_silence",
         ),
     ),
     *_define(

@@ -26,7 +26,7 @@ _DATA_PLANE: Final = _define(
     (
         "a drain removes the server",
         _PLAN,
-        "is_removed=backend in service.ending, is_listed",
+        "is_removed=is_removed, is_listed",
         "is_removed=not weight, is_listed",
         "plans_set_weights_and_remove_ending_servers",
     ),

@@ -44,4 +44,7 @@ class DataPlane(Protocol):
     def cut(self, plan: Plan) -> int:
         """Ends the flows from each service's `counted_frontends` to its `ending` backends, and returns their number.
 
-        It is called after `apply` when a backend begins to end, and again whenever a count finds such a flow."""
+        The data plane decides which flows of a `dead` backend end too, but ends none that may still work.
+
+        It is called after `apply` when a backend begins to end or becomes dead, and again whenever a count finds a flow
+        to an `evacuated` backend."""

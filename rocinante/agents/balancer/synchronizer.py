@@ -64,7 +64,8 @@ class DataPlaneSynchronizer:
         """Why an operation has last failed, by its name."""
         self._ended: set[tuple[str, Backend]] = set()
         """The ending backends of each service whose flows have been cut."""
-        self._spared: set[tuple[str, Backend]] = set()
+        self._dead: set[tuple[str, Backend]] = set()
+        """The dead backends of each service for which `cut` has been called."""
         self._needs_cut = False
         self._previous_plan: Plan = {}
         """The last applied plan, even if its rules have been lost since."""
@@ -204,25 +205,15 @@ class DataPlaneSynchronizer:
 
     async def _cut_if_due(self, applied: Plan) -> None:
         """Cuts only what both the applied and the current plan end, so that clients cannot return to the backend, and
-        a backend that has just been enabled keeps its flows."""
+        a backend that has just been enabled or has recovered keeps its flows."""
         current = self._collect_plan()
-        plan = {
-            name: replace(
-                item,
-                kept=item.kept | (item.ending - ending),
-                ending=ending,
-                spared=ending & current.get(name, item).spared,
-                commanded=ending & current.get(name, item).commanded,
-            )
-            for name, item in applied.items()
-            for ending in [item.ending & current[name].ending if name in current else frozenset[Backend]()]
-        }
+        plan = {name: _intersect_plans(item, current.get(name)) for name, item in applied.items()}
         ending = {(name, backend) for name, item in plan.items() for backend in item.ending}
-        spared = {(name, backend) for name, item in plan.items() for backend in item.spared}
-        self._ended &= ending - (self._spared - spared)
-        self._spared = spared
-        has_new = ending != self._ended
-        if not (has_new or (ending and self._needs_cut)):
+        dead = {(name, backend) for name, item in plan.items() for backend in item.dead}
+        self._ended &= ending
+        self._dead &= dead
+        has_new = ending != self._ended or dead != self._dead
+        if not (has_new or ((ending or dead) and self._needs_cut)):
             self._problems.pop("cut", None)
             return
         if self._clock() < self._cut_due_s:
@@ -235,6 +226,7 @@ class DataPlaneSynchronizer:
             return
         self._problems.pop("cut", None)
         self._ended = ending
+        self._dead = dead
         self._needs_cut = False
         if has_new:
             self._counted_s = -math.inf
@@ -244,7 +236,7 @@ class DataPlaneSynchronizer:
         services = self.services.values()
         if any(service.monitor.connections.awaits_first_scan(now_s) for service in services):
             return True
-        if any(map(_may_delay_drain, services)):
+        if any(map(_may_delay_drain, services)) or any(map(_has_flows_to_cut, services)):
             pause_s = max(constants.URGENT_COUNT_PAUSE_S, self._count_duration_s / constants.URGENT_COUNT_TIME_SHARE)
         else:
             pause_s = max(constants.ROUTINE_COUNT_PAUSE_S, self._count_duration_s / constants.ROUTINE_COUNT_TIME_SHARE)
@@ -274,7 +266,7 @@ class DataPlaneSynchronizer:
         self.counts = counts
         for name, service in services.items():
             found = {backend: count for backend, count in counts.get(name, {}).items() if count}
-            self._needs_cut |= not (plan[name].ending - plan[name].spared).isdisjoint(found)
+            self._needs_cut |= not plan[name].evacuated.isdisjoint(found)
             service.rules.planner.record_count(found, [item for other, item in self._ended if other == name])
             service.monitor.connections.record_counts(found, started_s)
         self._publish()
@@ -305,6 +297,14 @@ class DataPlaneSynchronizer:
             raise DataPlaneError(f"no result within {constants.OPERATION_TIMEOUT_S:g} s") from None
 
 
+def _intersect_plans(applied: ServicePlan, current: ServicePlan | None) -> ServicePlan:
+    """Returns the applied plan with only those ending and dead backends that the current one has too."""
+    current = current or ServicePlan(applied.config, {})
+    ending = applied.ending & current.ending
+    kept = applied.kept | (applied.ending - ending)
+    return replace(applied, kept=kept, ending=ending, dead=applied.dead & current.dead)
+
+
 def _may_delay_drain(service: BalancedService) -> bool:
     """Returns whether the count is unknown, or a backend that is out of service has flows. A guest that is merely not
     used for new flows does not qualify, because it can have them for days."""
@@ -312,7 +312,10 @@ def _may_delay_drain(service: BalancedService) -> bool:
     report = service.monitor.connections
     return bool(report.problem) or any(
         backend in pool.states
-        or backend in service.rules.plan.ending
         or ((record := pool.records.get(backend)) is not None and (not record.is_guest or pool.is_self_drained(record)))
         for backend in service.rules.planner.connected.intersection(report.counted)
     )
+
+
+def _has_flows_to_cut(service: BalancedService) -> bool:
+    return not service.rules.plan.evacuated.isdisjoint(service.rules.planner.connected)

@@ -68,7 +68,7 @@ def build_settings(plan: Plan) -> dict[RealServer, ServerSetting]:
     for service in plan.values():
         for frontend in service.counted_frontends:
             virtual = to_virtual_service(frontend)
-            for backend in service.ending:
+            for backend in service.ending | service.dead:
                 settings[RealServer(virtual, backend.address, backend.port)] = ServerSetting(is_removed=True)
     # A frontend can have moved to another service, so the listed servers come last.
     for service in plan.values():
@@ -76,7 +76,8 @@ def build_settings(plan: Plan) -> dict[RealServer, ServerSetting]:
             for server in list_servers(service.config, frontend):
                 backend = Backend(server.address, server.port)
                 weight = service.targets.get(backend, 0)
-                settings[server] = ServerSetting(weight, is_removed=backend in service.ending, is_listed=True)
+                is_removed = backend in service.ending | service.dead
+                settings[server] = ServerSetting(weight, is_removed=is_removed, is_listed=True)
     return settings
 
 
@@ -85,7 +86,7 @@ def find_commanded(plan: Plan) -> frozenset[RealServer]:
         RealServer(to_virtual_service(frontend), backend.address, backend.port)
         for service in plan.values()
         for frontend in service.counted_frontends
-        for backend in service.commanded
+        for backend in service.ending
     )
 
 

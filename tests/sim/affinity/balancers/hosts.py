@@ -158,7 +158,7 @@ class Kernel:
         return {name: dict(self.flows[name]) for name in plan}
 
     def cut(self, plan):
-        return sum(self.flows[name].pop(item, 0) for name in plan for item in plan[name].ending - plan[name].spared)
+        return sum(self.flows[name].pop(item, 0) for name in plan for item in plan[name].ending)
 
 
 class KernelHost(BalancerHost):
@@ -188,7 +188,7 @@ class KernelHost(BalancerHost):
 
     def _get_plan(self, service):
         plan = self._kernel.rules[service]
-        return list(map(str, plan.targets)), map(str, plan.ending)
+        return list(map(str, plan.targets)), map(str, plan.ending | plan.dead)
 
     @contextmanager
     def connect(self, service, server):

@@ -9,8 +9,10 @@ import pytest
 from rocinante.backends import constants
 from rocinante.backends.backend_record import PASSED
 from rocinante.backends.flow_planner import ServicePlan, ServicePlanner, plan_abandoned_flows
+from rocinante.backends.policy import find_loss
 from rocinante.backends.pool import CheckKind, Instant
 from rocinante.backends.settings import BackendConfig, Protocol, Removal
+from rocinante.backends.votes import Loss
 from rocinante.flows import Backend
 from rocinante.formats.backends import BackendState
 from tests.support.gateway_plans import plan_service
@@ -30,6 +32,7 @@ class Gateway(Host):
     def plan(self, *, has_loaded_states=True):
         plan = self.planner.plan(self.pool, self.now_s, has_loaded_states=has_loaded_states)
         assert len({*plan.targets, *plan.kept, *plan.ending}) == len(plan.targets) + len(plan.kept) + len(plan.ending)
+        assert plan.dead <= plan.kept
         return plan
 
     def miss_listing(self, backend, times=constants.UNLISTED_AFTER_CHECKS, *, renews=True):
@@ -49,33 +52,25 @@ def test_only_disabling_ends_flows_even_of_an_unlisted_backend(state, ending):
     host.pool.apply_states({B: state, C: state})
     assert host.plan().targets == {A: 1}
     assert host.plan().ending == ending
-    assert host.plan().commanded == ending
 
 
 def test_saved_state_ends_no_flow():
     host = Gateway(A, B)
     host.pool.apply_states({B: BackendState.DISABLED})
     assert host.plan(has_loaded_states=False).kept == {B}
-    assert not host.plan(has_loaded_states=False).commanded
+    assert not host.plan(has_loaded_states=False).ending
 
 
-def test_end_of_a_dead_backend_is_not_commanded():
-    host = Gateway(A, B)
-    host.hear({B: DOWN})
-    host.check("+r", times=2)
-    assert host.plan().ending == {B}
-    assert not host.plan().commanded
-
-
-def test_flows_of_a_dead_backend_end_when_the_observers_agree():
+def test_backend_is_dead_while_the_observers_agree():
     host = Gateway(A, B)
     host.hear({B: SUSPECT})
     host.check("+r", times=2)
     assert host.plan().kept == {B}
+    assert not host.plan().dead
     host.hear({B: DOWN})
-    assert host.plan().ending == {B}
+    assert host.plan().dead == {B}
     host.check("++")
-    assert not host.plan().ending
+    assert not host.plan().dead
 
 
 def test_silence_of_the_cluster_ends_no_flow():
@@ -84,6 +79,7 @@ def test_silence_of_the_cluster_ends_no_flow():
     host.pool.record_disconnection()
     host.check("+r", times=100)
     assert host.plan().kept == {B}
+    assert not host.plan().dead
 
 
 def test_flows_stay_while_no_backend_of_their_family_is_up():
@@ -91,7 +87,7 @@ def test_flows_stay_while_no_backend_of_their_family_is_up():
     host.pool.record_checks({V6: PASSED}, CheckKind.REGULAR, Instant(host.now_s, 1))
     host.check("rr", times=2)
     assert host.plan().targets.keys() == {A, B, V6}
-    assert not host.plan().ending
+    assert not host.plan().dead
 
 
 def test_removed_backend_ends_until_its_flows_are_gone():
@@ -101,7 +97,6 @@ def test_removed_backend_ends_until_its_flows_are_gone():
     assert host.plan().kept == {B}
     host.miss_listing(B, times=1)
     assert host.plan().ending == {B}
-    assert host.plan().commanded == {B}
     host.planner.record_count([], ended=[])
     host.planner.record_count([B], ended=[B])
     assert host.plan().ending == {B}
@@ -163,33 +158,28 @@ def test_flow_on_an_extra_port_belongs_to_the_backend_on_its_host():
     assert plan.identify_backend(extra, Backend(C.address, 4500)) == C
 
 
-@pytest.mark.parametrize("result", ["r", "5"])
-def test_connections_are_spared_while_the_backend_responds(result):
+@pytest.mark.parametrize("protocol", [Protocol.TCP, Protocol.UDP])
+@pytest.mark.parametrize("result", ["r", "5", "t"])
+def test_dead_backend_is_kept_until_it_is_disabled(result, protocol):
     host = Gateway(A, B)
+    host.planner.configure(replace(host.config, protocol=protocol), ())
     for _ in range(10):
         host.check(f"+{result}", times=20)
-        assert host.plan().spared == {B}
+        assert host.plan().dead == {B}
+        assert not host.plan().ending
     host.pool.apply_states({B: BackendState.DISABLED})
-    assert not host.plan().spared
+    assert not host.plan().dead
+    assert host.plan().ending == {B}
 
 
-def test_connections_end_after_30_seconds_of_uninterrupted_silence():
+def test_connections_count_as_lost_after_30_seconds_of_uninterrupted_silence():
     host = Gateway(A, B)
     host.check("+r", times=2)
-    for result in "t" * 29 + "r" + "t" * 30:
+    for result in "t" * 29 + "r" * 40 + "t" * 30:
         host.check(f"+{result}")
-        assert host.plan().spared == {B}
+        assert find_loss(host.pool, host.pool.records[B], host.now_s) < Loss.CONNECTIONS
     host.check("+t")
-    assert host.plan().ending == {B}
-    assert not host.plan().spared
-
-
-def test_udp_flows_are_not_spared():
-    host = Gateway(A, B)
-    host.planner.configure(replace(host.config, protocol=Protocol.UDP), ())
-    host.check("+r", times=2)
-    assert host.plan().ending == {B}
-    assert not host.plan().spared
+    assert find_loss(host.pool, host.pool.records[B], host.now_s) is Loss.CONNECTIONS
 
 
 def test_udp_flows_of_a_replaced_service_end_unless_the_successor_has_their_backend():

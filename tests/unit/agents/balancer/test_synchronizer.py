@@ -17,14 +17,17 @@ from rocinante.agents.balancer.synchronizer import BalancedService, DataPlaneSyn
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services import shared_status
 from rocinante.agents.services.saved_state import StateDatabase
-from rocinante.backends.settings import BackendConfig, ServiceConfig
+from rocinante.backends.backend_record import CheckOutcome, CheckResult
+from rocinante.backends.pool import CheckKind, Instant
+from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
+from rocinante.backends.verdicts import ServiceVerdict
 from rocinante.backends.view import ServiceView
 from rocinante.backends.votes import Vote
 from rocinante.errors import Unavailable
 from rocinante.formats.backends import BackendState
 from tests.support.event_loop import on_event_loop
 from tests.support.polling import TIMEOUT_S
-from tests.unit.agents.affinity.pools import A, B, C
+from tests.unit.agents.affinity.pools import DOWN, A, B, C
 from tests.unit.agents.affinity.surroundings import Surroundings
 from tests.unit.agents.balancer.fake_plane import FakePlane
 
@@ -46,7 +49,7 @@ class Gateway(Surroundings):
     async def start(self, **settings):
         """Runs one process of the agent."""
         self.store.affinity.ready = self.follower.view.is_loaded
-        rules = ServiceRules(ServiceConfig("web", ()), "test agent", list)
+        rules = ServiceRules(ServiceConfig("web", (), **settings), "test agent", list)
         async with self.run(A, B, rules=rules, **settings) as monitor:
             self.monitor = monitor
             sync = DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts)
@@ -58,6 +61,17 @@ class Gateway(Surroundings):
     async def step(self, seconds=0.0):
         self.now_s += seconds
         await self.sync.step()
+
+    async def declare_dead(self, backend):
+        """Fails a backend's checks, and makes the observers agree."""
+        pool = self.monitor.pool
+        self.dead.add(backend)
+        for _ in range(2):
+            result = CheckResult(CheckOutcome.REFUSED, "refused")
+            pool.record_checks({backend: result}, CheckKind.REGULAR, Instant(self.now_s, 1))
+        self.show(verdict=ServiceVerdict(backends={str(backend): DOWN}))
+        await asyncio.sleep(0)
+        await self.step()
 
     async def reload(self, *backends):
         await self.monitor.start(replace(self.monitor.pool.config, backends=tuple(map(BackendConfig, backends))))
@@ -265,6 +279,32 @@ async def test_flows_that_reappear_are_cut_again(gateway):
         assert gateway.sync.totals["cuts"] == 5
 
 
+@pytest.mark.parametrize(("protocol", "is_repeated"), [(Protocol.TCP, False), (Protocol.UDP, True)])
+@on_event_loop
+async def test_flows_of_a_dead_backend_are_cut_repeatedly_only_for_udp(gateway, protocol, is_repeated):
+    gateway.plane.flows[B] = 2
+    async with gateway.start(protocol=protocol):
+        assert not gateway.plane.calls["cut"]
+        await gateway.declare_dead(B)
+        assert gateway.plane.calls["cut"] == 1
+        gateway.plane.calls.clear()
+        for _ in range(10):
+            await gateway.step(0.6)
+        assert (gateway.plane.calls["cut"] >= 8) if is_repeated else (gateway.plane.calls["cut"] == 0)
+        assert (gateway.plane.calls["count"] >= 8) is is_repeated
+
+
+@on_event_loop
+async def test_dead_backend_is_cut_again_when_it_is_disabled(gateway):
+    gateway.plane.flows[B] = 2
+    async with gateway.start(protocol=Protocol.TCP):
+        await gateway.declare_dead(B)
+        assert gateway.plane.flows[B] == 2
+        await gateway.set_states({B: DISABLED})
+        await gateway.step()
+        assert not gateway.plane.flows
+
+
 @on_event_loop
 async def test_failed_cut_is_retried(gateway):
     async with gateway.start():
@@ -297,7 +337,7 @@ async def test_cut_lists_only_backends_that_are_still_disabled(gateway, monkeypa
         await gateway.set_states({B: DISABLED, C: DISABLED})
         async with gateway.pause_in("apply"):
             await gateway.set_states({C: DISABLED})
-        assert [plan.commanded for plan in plans] == [{C}]
+        assert [plan.ending for plan in plans] == [{C}]
 
 
 @on_event_loop

@@ -230,7 +230,7 @@ def test_ending_servers_reach_the_table_and_their_connections_count_as_cut(host:
 
 
 def test_table_learns_which_ending_servers_are_disabled(host: Host) -> None:
-    host.plane.apply({"web": ServicePlan(WEB, {B: 1}, ending=frozenset({A, C}), commanded=frozenset({A}))})
+    host.plane.apply({"web": ServicePlan(WEB, {B: 1}, frozenset({C}), frozenset({A}), dead=frozenset({C}))})
     assert [(server.address, server.port) for server in host.link.commanded] == [(A.address, A.port)]
 
 
