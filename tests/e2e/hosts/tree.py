@@ -42,6 +42,7 @@ SYSTEMS: Final = {
     "debian": System("bookworm", "http://deb.debian.org/debian"),
     "debian13": System("trixie", "http://deb.debian.org/debian"),
     "agents": System("bookworm", "http://deb.debian.org/debian"),
+    "agents13": System("trixie", "http://deb.debian.org/debian"),
     "proxies": System("bookworm", "http://deb.debian.org/debian"),
     "ubuntu": System(
         "noble", "http://archive.ubuntu.com/ubuntu", "/usr/share/debootstrap/scripts/gutsy",
@@ -66,6 +67,7 @@ PACKAGES: Final = (
 EXTRA_PACKAGES: Final = {
     "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
     "agents": ("bird2", "curl", "haproxy", "keepalived", "kmod", "nftables"),
+    "agents13": ("curl", "keepalived", "kmod", "nftables", "python3-plyvel"),
     "proxies": ("libnginx-mod-http-lua", "nginx"),
 }
 """Additional packages, by system."""

@@ -1,5 +1,5 @@
 ---
-# A VRRP pair with services, which the previous release's own collection has deployed.
+# A VRRP pair with services on Debian 13, which the previous release's own collection has deployed.
 scenario:
   name: vrrp
   test_sequence:
@@ -12,7 +12,7 @@ scenario:
     - destroy
 ansible:
   env:
-    ROCINANTE_LAB_SYSTEM: agents
+    ROCINANTE_LAB_SYSTEM: agents13
   executor:
     args:
       ansible_playbook:
