@@ -89,7 +89,7 @@ vrrp_script has_the_flows {{
  init_fail
 }}
 vrrp_script must_keep_address {{
- script "/bin/sh -c 'ip -o address show to {address} | grep -q . && \
+ script "/usr/bin/sh -c 'ip -o address show to {address} | grep -q . && \
 ! /usr/bin/curl -fs -m 0.5 --unix-socket {control} http://agent/replicated'"
  interval 1
  fall 3

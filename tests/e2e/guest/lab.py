@@ -128,7 +128,7 @@ def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool)
         "/run/rocinante-ipvs/control": str(control),
         # Track scripts use only static programs. Otherwise they can take all of the guest's CPU and starve the agents.
         "/usr/bin/curl": str(_HTTP_CHECK_PATH),
-        "/bin/sh": "/bin/busybox sh",
+        "/usr/bin/sh": "/usr/bin/busybox sh",
         "interval 1": "interval 4\ntimeout 60",  # processes start slowly in the guest
         # In a busy guest, late advertisements would make a director without the table take over.
         "vrrp_version 3": "vrrp_version 3\nvrrp_rt_priority 1\nvrrp_rlimit_rttime 600000000",

@@ -1,4 +1,5 @@
-"""The manual and the roles have the keepalived track scripts that the gateway lab runs."""
+"""The manual and the roles have the keepalived track scripts that the gateway lab runs, at paths that keepalived
+accepts."""
 
 from __future__ import annotations
 
@@ -36,6 +37,16 @@ def test_manual_and_role_have_tested_track_scripts(agent: str, role: str) -> Non
         assert parse_scripts(text) == {name: scripts[name] for name in names}
         assert list_tracked(text) == names
     assert list_tracked(manual) == list(scripts)
+
+
+@pytest.mark.parametrize("directory", ["ansible/roles", "docs", "rocinante"])
+def test_script_paths_have_no_linked_directory(directory: str) -> None:
+    """With `enable_script_security`, keepalived 2.3 disables a script below a symbolic link, such as /bin or /sbin."""
+    pattern = re.compile(r"""\b(?:\w*script|notify\w*|misc_path|quorum_(?:up|down)) +["']?(/[\w/.-]+)""")
+    files = [path for path in (ROOT / directory).rglob("*") if path.suffix in (".conf", ".j2", ".md", ".py")]
+    scripts = {(script, file.name) for file in files for script in pattern.findall(file.read_text())}
+    assert scripts
+    assert not {(script, name) for script, name in scripts if not script.startswith(("/usr/", "/etc/"))}
 
 
 def list_tracked(text: str) -> list[str]:
