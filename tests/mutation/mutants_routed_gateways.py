@@ -47,8 +47,8 @@ ROUTED_GATEWAYS: Final = (
     _mutant(
         "the first observer of a common failure gives up the address",
         "balancer/reachability",
-        "self._since_s >= wait_s",
-        "self._since_s >= 0",
+        "since_s >= wait_s",
+        "since_s >= 0",
         "balancer/test_reachability.py::test_others_get_time_to_notice_a_common_failure_and_its_end",
     ),
     _mutant(
@@ -124,7 +124,7 @@ ROUTED_GATEWAYS: Final = (
     _mutant(
         "a gateway that cannot serve resets clients",
         "balancer/serving",
-        "state.attracts_clients and is_synchronized",
+        "serving.state.is_served and is_synchronized",
         "is_synchronized",
         _RESET_TEST,
     ),

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from rocinante.agents.balancer import constants
-from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome, get_ip_version
 from rocinante.backends.backend_record import BackendRecord, CheckOutcome, Health
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.view import NO_FAILURE
@@ -20,21 +20,29 @@ ISOLATED: Final = Finding.failed("this host reaches neither a backend nor the cl
 
 class ReachabilityMonitor:
     def __init__(self) -> None:
-        self._suspicion = UNKNOWN
-        self._since_s = 0.0
+        self._suspicions: dict[int, tuple[Finding, float]] = {}
+        """The suspicion about each family, and the time at which it began."""
 
     def check_path(self, pools: Iterable[BackendPool], now_s: float) -> Finding:
+        pools = list(pools)
+        versions = sorted({get_ip_version(item.address) for pool in pools for item in pool.config.listen}) or [4]
+        return Finding.combine({version: self._check_family(pools, version, now_s) for version in versions})
+
+    def _check_family(self, pools: list[BackendPool], version: int, now_s: float) -> Finding:
         checked = [(pool, check) for pool in pools if (check := pool.config.check)]
-        suspicion = _find_suspicion([record for pool, _ in checked for record in pool.records.values()])
-        if suspicion != self._suspicion:
-            self._suspicion = suspicion
-            self._since_s = now_s
+        records = [record for pool, _ in checked for record in pool.records.values()]
+        suspicion = _find_suspicion([item for item in records if get_ip_version(item.backend.address) == version])
+        if suspicion is ISOLATED:  # not if the other family's backends respond
+            suspicion = ISOLATED if _find_suspicion(records) is ISOLATED else PASSED
+        previous, since_s = self._suspicions.get(version, (UNKNOWN, now_s))
+        since_s = since_s if suspicion is previous else now_s
+        self._suspicions[version] = suspicion, since_s
         if suspicion.outcome is not Outcome.FAILED:
             return suspicion
         # Observers see a common failure, and its end, up to one check apart.
         check_s = max(check.interval_s + check.timeout_s for _, check in checked)
         wait_s = check_s + constants.DISPUTE_MARGIN_S if suspicion is DISPUTED else constants.ISOLATION_S
-        return suspicion if now_s - self._since_s >= wait_s else UNKNOWN
+        return suspicion if now_s - since_s >= wait_s else UNKNOWN
 
 
 def _find_suspicion(records: list[BackendRecord]) -> Finding:

@@ -9,7 +9,7 @@ import zlib
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from rocinante.agents.balancer.serving import Serving, ServingState
+from rocinante.agents.balancer.serving import Serving, ServingState, get_ip_version
 from rocinante.backends.readiness import Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
@@ -58,6 +58,8 @@ class TakeoverFacts(NamedTuple):
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
+    versions = sorted({get_ip_version(item.address) for item in config.listen}) or [4]
+    serving = Serving.combine({version: serving.select(version) for version in versions})
     state, reason = _select_state(serving, facts, rules_problem)
     return Readiness(
         state,
@@ -90,7 +92,7 @@ def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) ->
     is_serving = serving.state in (ServingState.PREFERRED, ServingState.STANDBY)
     if problem := facts.replication.problem or ("" if is_serving else serving.reason):
         return BalancerState.DEGRADED, problem
-    if problem := rules_problem or facts.path_problem:
+    if problem := serving.family_fault or rules_problem or facts.path_problem:
         return BalancerState.DEGRADED, problem
     return BalancerState.STANDBY if facts.is_standby else BalancerState.ACTIVE, ""
 

@@ -1,6 +1,7 @@
 """Decides whether a gateway or director can serve its clients. Performs no I/O.
 
 keepalived's fault file, the routes for BIRD, the metrics and the reports all come from the result of `decide_serving`.
+Each address family, which is identified by its IP version, has its own state.
 
 | State | Fault file | Own return address | Listen addresses |
 | --- | --- | --- | --- |
@@ -15,26 +16,43 @@ A finding that is unknown changes nothing: it neither ends a fault, nor withdraw
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, StrEnum, auto
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 
 class Outcome(Enum):
+    """The members are ordered from the best to the worst."""
+
     PASSED = auto()
-    FAILED = auto()
     UNKNOWN = auto()
+    FAILED = auto()
 
 
-class Finding(NamedTuple):
+def get_ip_version(address: bytes) -> int:
+    return 4 if len(address) == 4 else 6
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
     """The result of one test of a host. The reason is only displayed."""
 
     outcome: Outcome
     reason: str = ""
+    families: Mapping[int, Finding] = field(default_factory=dict, compare=False)
+    """The result for each family that was tested. Without any, this one applies to both."""
 
     @classmethod
     def failed(cls, reason: str) -> Finding:
         return cls(Outcome.FAILED, reason)
+
+    @classmethod
+    def combine(cls, families: Mapping[int, Finding]) -> Finding:
+        return replace(max(families.values(), key=lambda item: item.outcome.value, default=PASSED), families=families)
+
+    def select(self, version: int) -> Finding:
+        return self.families.get(version, PASSED) if self.families else self
 
 
 PASSED: Final = Finding(Outcome.PASSED)
@@ -116,17 +134,40 @@ class ServingState(StrEnum):
         return self in (self.LAST_RESORT, self.STANDBY, self.PREFERRED)
 
     @property
+    def is_served(self) -> bool:
+        return self.attracts_clients and not self.is_fault
+
+    @property
     def attracts_responses(self) -> bool:
         """The route of a return address can pass its test only while it is announced."""
         return self.attracts_clients or self in (self.NO_RETURN_PATH, self.TESTING_RETURN_PATH)
 
 
 class Serving(NamedTuple):
+    """The state is that of a family that is served, or else that of a family with a fault."""
+
     state: ServingState
     reason: str
     routes: Routes = MappingProxyType({})
     may_reset: bool = False
     """Whether the host may reset a client for whose connection it has no entry."""
+    families: Mapping[int, Serving] = MappingProxyType({})
+
+    @classmethod
+    def combine(cls, families: Mapping[int, Serving]) -> Serving:
+        first = min(families.values(), key=lambda item: (not item.state.is_served, not item.state.is_fault))
+        return first._replace(families=families)
+
+    def select(self, version: int) -> Serving:
+        return self.families.get(version, self)
+
+    @property
+    def family_fault(self) -> str:
+        """Names the fault of one family while the other is served."""
+        faults = (
+            f"IPv{key} is not served: {item.reason}" for key, item in self.families.items() if item.state.is_fault
+        )
+        return "" if self.state.is_fault else next(faults, "")
 
 
 _REASONS: Final = {
@@ -142,17 +183,35 @@ AFTER_BOOT: Final = Serving(ServingState.STARTING, _REASONS[ServingState.STARTIN
 
 def decide_serving(facts: HostFacts, previous: Serving) -> Serving:
     """Returns what a host must do. `previous` is the last decision since it booted, or AFTER_BOOT."""
-    state, reason = _select_state(facts, previous)
+    families = {
+        version: Serving(*_select_state(facts, version, previous.select(version)))
+        for version in _list_versions(facts, previous)
+    }
+    serving = Serving.combine(families)
+    routes = {
+        address: metric
+        for version in (4, 6)
+        for address, metric in _select_routes(serving.select(version).state, facts).items()
+        if get_ip_version(address) == version
+    }
     is_synchronized = facts.has_all_flows and facts.links.outcome is Outcome.PASSED
-    return Serving(state, reason, _select_routes(state, facts), may_reset=state.attracts_clients and is_synchronized)
+    return serving._replace(routes=routes, may_reset=serving.state.is_served and is_synchronized)
 
 
-def _select_state(facts: HostFacts, previous: Serving) -> tuple[ServingState, str]:
+def _list_versions(facts: HostFacts, previous: Serving) -> list[int]:
+    """Returns the families that the host must serve. Not all are known until its services have started."""
+    versions = {*facts.forwarding.families, *facts.backend_path.families, *map(get_ip_version, facts.listen_addresses)}
+    if facts.backend_path == UNKNOWN and not facts.backend_path.families:
+        versions.update(previous.families)
+    return sorted(versions) or [4]
+
+
+def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[ServingState, str]:
     findings = {
-        ServingState.FORWARDING_DISABLED: facts.forwarding,
-        ServingState.BACKENDS_UNREACHABLE: facts.backend_path,
+        ServingState.FORWARDING_DISABLED: facts.forwarding.select(version),
+        ServingState.BACKENDS_UNREACHABLE: facts.backend_path.select(version),
         # A VRRP pair shares its return address, so moving the traffic within it would not repair that route.
-        ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path,
+        ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path.select(version),
     }
     for fault, finding in findings.items():
         if finding.outcome is Outcome.FAILED:

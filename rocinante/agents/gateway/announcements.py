@@ -11,7 +11,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
-from rocinante.agents.balancer.serving import FlowCopies, RouteMetric, Routes, Serving, ServingState
+from rocinante.agents.balancer.serving import FlowCopies, RouteMetric, Routes, Serving, ServingState, get_ip_version
 from rocinante.agents.gateway.constants import AGENT_ABSENCE_S
 from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.flows import format_address
@@ -69,14 +69,19 @@ class Announcements:
         self._saved = saved = storage.read()
         self.copies = _read_copies(saved)
         self.observed_s = _read_observed_s(saved)
-        self.addresses: frozenset[bytes] = frozenset()
+        self._routes: dict[bytes, int] = {}
         with suppress(AttributeError, TypeError, ValueError):
             routes = _parse_routes(saved.get("routes", {}))
-            self.addresses = frozenset(ipaddress.ip_address(address).packed for address, _ in routes)
+            self._routes = {ipaddress.ip_address(address).packed: metric for address, metric in routes}
+        self.addresses = frozenset(self._routes)
 
     def resume(self, previous: Serving) -> Serving:
-        """Completes a decision that was loaded from the fault file."""
-        if not self._saved.get("can_forward"):
+        """Completes a decision that was loaded from the fault files."""
+        return Serving.combine({version: self._resume_family(version, previous.select(version)) for version in (4, 6)})
+
+    def _resume_family(self, version: int, previous: Serving) -> Serving:
+        metrics = {metric for address, metric in self._routes.items() if get_ip_version(address) == version}
+        if not metrics:
             return previous
         if previous.state.is_fault:
             return previous._replace(state=ServingState.NO_RETURN_PATH)
@@ -104,7 +109,7 @@ def _read_copies(saved: Mapping[str, Any]) -> FlowCopies:
 
 
 def _read_observed_s(saved: Mapping[str, Any]) -> float:
-    """An agent of 0.9.0 writes no time, so its routes never expire."""
+    """Routes never expire if no agent has observed the host since it booted."""
     return observed_s if isinstance(observed_s := saved.get("observed_s"), float | int) else math.inf
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 from rocinante.agents.balancer.readiness import BGP_STOPPED, BgpState
-from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome, get_ip_version
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.return_rules import TEST_PRIORITY
 from rocinante.agents.half_open import prepare_half_open
@@ -63,7 +63,7 @@ class ReturnPathCheck:
     def __init__(
         self, own: Iterable[bytes], contact: Callable[[Requests], Mapping[Backend, bool]] = contact_backends
     ) -> None:
-        self._own = {len(address): address for address in own}
+        self._own = {get_ip_version(address): address for address in own}
         self._contact = contact
         self._failures: dict[Backend, int | None] = {}
         """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
@@ -71,19 +71,14 @@ class ReturnPathCheck:
         """The own addresses that another gateway also has. The tests then fail at random."""
         self.bgp = BgpState.UNKNOWN
         self._problem = "the route of the return address has not been tested yet"
-        self.finding = UNKNOWN if self._own else PASSED
-        """It fails if no backend's responses arrive."""
+        self.finding = Finding.combine(dict.fromkeys(sorted(self._own), UNKNOWN))
+        """It fails for a family if no backend's responses arrive."""
         self.has_just_failed = False
         """Whether none arrived in the last round, which is the first sign that the routes have been withdrawn."""
 
     @property
     def problem(self) -> str:
-        for address in self.duplicates:
-            return (
-                f"another gateway also has the return address {address}, so responses reach the wrong one: "
-                "give each gateway its own --return-address"
-            )
-        return self._problem
+        return self._describe_duplicate() or self._problem
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
@@ -96,14 +91,20 @@ class ReturnPathCheck:
             previous = failures.pop(backend, None) or 0
             failures[backend] = None if backend not in results else 0 if results[backend] else previous + 1
         self._failures = failures
+        results_by_family = {version: self._judge_family(version) for version in sorted(self._own)}
+        self.finding = Finding.combine(results_by_family)
+        reasons = (item.reason for item in (self.finding, *results_by_family.values()) if item.reason)
+        self._problem = next(reasons, self._problem if self.finding.outcome is Outcome.UNKNOWN else "")
+
+    def _judge_family(self, version: int) -> Finding:
+        """A result that has passed names a backend that fails while others do not."""
+        failures = {item: count for item, count in self._failures.items() if get_ip_version(item.address) == version}
         failed = [backend for backend, count in failures.items() if count and count >= constants.RETURN_TEST_FAILURES]
         has_passed = 0 in failures.values()
         if failed:
-            self._problem = self._describe_failure(min(failed, key=str), is_complete=not has_passed)
-            self.finding = PASSED if has_passed else Finding.failed(self.problem)
-        elif has_passed or not any(failures.values()):
-            self._problem = ""
-            self.finding = PASSED
+            problem = self._describe_failure(min(failed, key=str), is_complete=not has_passed)
+            return Finding(Outcome.PASSED if has_passed else Outcome.FAILED, self._describe_duplicate() or problem)
+        return PASSED if has_passed or not any(failures.values()) else self.finding.select(version)
 
     def _list_requests(self, plan: Plan) -> Requests:
         """Chooses one backend of each host, and prefers one that gets new flows."""
@@ -112,12 +113,20 @@ class ReturnPathCheck:
             for service in plan.values():
                 datagram = check.send if (check := service.config.check) and not check.port else b""
                 for backend in service.targets if is_target else sorted(service.kept, key=str):
-                    if len(backend.address) in self._own:
+                    if get_ip_version(backend.address) in self._own:
                         by_host.setdefault(backend.address, (backend, datagram))
         return dict(by_host.values())
 
+    def _describe_duplicate(self) -> str:
+        for address in self.duplicates:
+            return (
+                f"another gateway also has the return address {address}, so responses reach the wrong one: "
+                "give each gateway its own --return-address"
+            )
+        return ""
+
     def _describe_failure(self, backend: Backend, *, is_complete: bool) -> str:
-        address = format_address(self._own[len(backend.address)])
+        address = format_address(self._own[get_ip_version(backend.address)])
         if is_complete and self.bgp is BgpState.STOPPED:
             return f"withdrawn: {BGP_STOPPED}, so the responses to {address} do not reach this host"
         return (

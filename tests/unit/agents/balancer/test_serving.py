@@ -9,6 +9,8 @@ import pytest
 from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.reachability import DISPUTED, ISOLATED
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Serving, ServingState
+from rocinante.agents.gateway.announcements import open_route_file
+from rocinante.agents.gateway.announcer import RouteSelector
 from tests.support.serving_hosts import Director, Gateway, RoutedGateway, RoutedPairMember
 
 KINDS = [Gateway, RoutedGateway, Director]
@@ -182,7 +184,7 @@ def test_untested_return_address_is_announced_before_the_service(tmp_path):
     assert host.fault is None
 
 
-def test_routes_of_release_0_9_0_survive_the_upgrade(tmp_path):
+def test_routes_of_release_0_10_0_survive_the_upgrade(tmp_path):
     routes = {"192.0.2.1": 1, "10.255.0.1": 1}
     saved = {"routes": routes, "has_flows": True, "can_forward": True, "gets_responses": True}
     (tmp_path / "control.routes").write_text(json.dumps(saved))
@@ -202,6 +204,16 @@ def test_routes_are_withdrawn_if_the_rules_vanish_while_the_agent_is_stopped(tmp
     assert host.metrics == [1, 1, 3]
     host.now_s += 1
     assert host.metrics == [None] * 3
+
+
+@pytest.mark.parametrize("has_routes", [True, False])
+def test_announcer_waits_for_missing_rules_only_if_it_starts_with_routes(tmp_path, has_routes):
+    """Otherwise the routes of a gateway without rules would return for a moment whenever the announcer restarts."""
+    host = RoutedGateway(tmp_path)
+    host.run()
+    selector = RouteSelector(open_route_file(host.control), host.now_s, has_routes=has_routes)
+    assert bool(selector.select(host.now_s, has_rules=False)) == has_routes
+    assert selector.select(host.now_s, has_rules=True)
 
 
 def test_failed_write_is_reported_and_repeated(tmp_path):
