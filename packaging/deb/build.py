@@ -46,6 +46,7 @@ ARCHITECTURES: Final = {"x86_64": "amd64"}
 be compiled on each distribution."""
 PLATFORM: Final = "manylinux_2_28"
 SOURCES: Final = ("LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setup.py", "requirements.lock")
+PROGRAM_DIRECTORIES: Final = ("DEBIAN", "bin", "system-generators")
 SOURCE_TREES: Final = ("rocinante", "www", "proto", "docs", "packaging", "systemd")
 BUILD_ONLY: Final = ("setuptools", "wheel", "packaging")
 """Packages in requirements.lock that are needed only at build time."""
@@ -198,6 +199,9 @@ class PackageBuilder:
         systemd, share = self.source / "systemd", "usr/share/doc/rocinante"
         for unit in [*systemd.glob("*.service"), *systemd.glob("*.target"), *systemd.glob("*.timer")]:
             self._add_file(f"lib/systemd/system/{unit.name}", unit)
+        generator = systemd / "rocinante-keepalived-generator"
+        self._add_file(f"lib/systemd/system-generators/{generator.name}", generator, mode=0o755)
+        self._add_file("usr/lib/rocinante/conntrack-sysctl.conf", systemd / "conntrack-sysctl.conf")
         self._add_file("usr/lib/sysusers.d/rocinante.conf", systemd / "rocinante.sysusers")
         self._add_file("usr/lib/tmpfiles.d/rocinante.conf", systemd / "rocinante.tmpfiles")
         for defaults in systemd.glob("*.default"):
@@ -274,7 +278,7 @@ class PackageBuilder:
         than SOURCE_DATE_EPOCH."""
         for path in [self.tree, *self.tree.rglob("*")]:
             if not path.is_symlink():
-                executable = path.is_dir() or (path.parent.name in ("DEBIAN", "bin") and path.stat().st_mode & 0o100)
+                executable = path.is_dir() or (path.parent.name in PROGRAM_DIRECTORIES and path.stat().st_mode & 0o100)
                 path.chmod(0o755 if executable else 0o644)
             os.utime(path, (self.epoch, self.epoch), follow_symlinks=False)
 

@@ -40,7 +40,6 @@ class DirectoryHost:
         self.active: set[str] = set()
         self.enabled: set[str] = set()
         self.actions: list[str] = []
-        self.daemon_reloads = 0
         for name in ("rocinante", "default", "nginx/conf.d", "caddy", "envoy"):
             (root / "etc" / name).mkdir(parents=True)
 
@@ -86,9 +85,6 @@ class DirectoryHost:
         return CompletedProcess((), status, output.buffer.getvalue().decode(), errors.buffer.getvalue().decode())
 
     def run_systemctl(self, action: str, unit: str) -> CompletedProcess[str]:
-        if action == "daemon-reload":
-            self.daemon_reloads += 1
-            return complete()
         units = self.enabled if action in ("is-enabled", "enable", "disable") else self.active
         if action.startswith("is-"):
             return complete(status=unit not in units)

@@ -168,16 +168,6 @@ def test_failover_check_skips_a_gateway_without_services(host, options, warnings
     assert len(import_part("failover").check_failover()["notices"]) == warnings
 
 
-def test_managed_keepalived_is_restarted_by_systemd(host):
-    drop_in = "/etc/systemd/system/keepalived.service.d/rocinante.conf"
-    host.deploy(host.build_request())
-    assert "Restart=on-failure" in host.read(drop_in)
-    assert host.daemon_reloads == 1
-    host.deploy(host.build_request(files={KEEPALIVED: ""}))
-    assert host.read(drop_in) is None
-    assert host.daemon_reloads == 2
-
-
 def test_intended_outage_is_allowed(host):
     host.deploy(host.build_request())
     request = host.build_request(port=free_port()) | {"allow_outage": True}

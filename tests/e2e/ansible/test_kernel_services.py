@@ -46,7 +46,7 @@ def host(tmp_path: Path) -> Iterator[OverlayHost]:
             host.write_file(f"/usr/local/bin/{name}", "#!/bin/sh\n")
         real = f'PYTHONPATH={ROOT} exec {sys.executable} -m rocinante.cli.main "$@"'
         host.write_file("/usr/local/bin/rocinante", f'#!/bin/sh\n[ "$*" != node ] || exit 0\n{real}\n')
-        host.sh("ip link add wan0 up type bridge; ip address add 192.0.2.11/24 dev wan0; mkdir -p /etc/modules-load.d")
+        host.sh("ip link add wan0 up type bridge; ip address add 192.0.2.11/24 dev wan0")
         host.sh("ip address add 192.0.2.1/24 dev wan0")  # as keepalived would
         host.sh("mount -t sysfs -o ro sysfs /sys")  # for Ansible's network facts
         host.write_file("/etc/rocinante/rocinante.yaml", "")

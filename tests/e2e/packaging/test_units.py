@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_STORAGE, EXIT_USAGE
+from tests.support.doc_examples import read_example
 from tests.support.tools import ROOT, requires
 
 UNIT_DIR = ROOT / "systemd"
@@ -36,7 +37,9 @@ def test_systemd_security_exposure_score_is_within_limit(unit: str) -> None:
 
 
 @requires("systemd-analyze")
-@pytest.mark.parametrize("unit", [*EXPOSURE_MAX, "rocinante.target", "rocinante-backup.timer"])
+@pytest.mark.parametrize(
+    "unit", [*EXPOSURE_MAX, "rocinante-conntrack-sysctl.service", "rocinante.target", "rocinante-backup.timer"]
+)
 def test_unit_passes_systemd_verify(unit: str) -> None:
     command = ["systemd-analyze", "--man=no", "verify", str(UNIT_DIR / unit)]
     output = subprocess.run(command, capture_output=True, text=True, check=False).stderr
@@ -63,3 +66,11 @@ def test_unit_allows_host_identity_lookup(unit: str) -> None:
     (families,) = (line for line in lines if line.startswith("RestrictAddressFamilies="))
     assert "AF_NETLINK" in families.split()
     assert "ProcSubset=all" in lines
+
+
+def test_unit_applies_the_conntrack_sysctls_of_the_manual() -> None:
+    assignment = re.compile(r"^(net\.netfilter\.\w+) = (\d+)", re.MULTILINE)
+    settings = dict(assignment.findall((UNIT_DIR / "conntrack-sysctl.conf").read_text()))
+    assert settings == dict(assignment.findall(read_example("gateway/sysctl.conf")))
+    overridable = re.findall(r"--prefix=(\S+)", (UNIT_DIR / "rocinante-conntrack-sysctl.service").read_text())
+    assert overridable == list(settings)

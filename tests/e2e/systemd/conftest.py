@@ -19,15 +19,17 @@ def lab() -> Iterator[Lab]:
         yield running_lab
 
 
-@pytest.fixture(scope="module")
-def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> SystemdHost:
-    """Returns a host with the package installed. The package is built unless ROCINANTE_PACKAGE points to an existing
-    one."""
+@pytest.fixture(scope="session")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Builds the package, unless ROCINANTE_PACKAGE points to an existing one."""
     prebuilt = os.environ.get("ROCINANTE_PACKAGE")
-    package = Path(prebuilt) if prebuilt else build_deb(tmp_path_factory.mktemp("package"))
+    return Path(prebuilt) if prebuilt else build_deb(tmp_path_factory.mktemp("package"))
+
+
+@pytest.fixture(scope="module")
+def host(lab: Lab, package: Path) -> SystemdHost:
+    """Returns a host with the package installed."""
     systemd_host = SystemdHost(lab.machine("dc1a"))
-    target = Path("/proc", str(systemd_host.machine.init_pid()), "root", "var/tmp/rocinante.deb")
-    target.write_bytes(package.read_bytes())
-    systemd_host.sh("dpkg --install /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
+    systemd_host.install(package)
     systemd_host.configure()
     return systemd_host

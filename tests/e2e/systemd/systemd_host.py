@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 
 from tests.e2e.hosts.machine import Machine
 from tests.support.polling import wait_until
@@ -31,6 +32,10 @@ class SystemdHost:
 
     def unit_property(self, key: str, unit: str = UNIT) -> str:
         return self.sh(f"systemctl show -P {key} {unit}")
+
+    def install(self, package: Path) -> None:
+        Path("/proc", str(self.machine.init_pid()), "root", "var/tmp/rocinante.deb").write_bytes(package.read_bytes())
+        self.sh("dpkg --install --force-confold /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
 
     def configure(self, options: str = "") -> None:
         text = CONFIG_TEMPLATE.format(options=options)

@@ -30,6 +30,13 @@
       delegate_to: "{{ item }}"
       loop: [dc1b, dc1c]
 
+    - name: Verify that the upgraded gateways count packets
+      ansible.builtin.command:
+        cmd: grep --quiet 1 /proc/sys/net/netfilter/nf_conntrack_acct
+      changed_when: false
+      delegate_to: "{{ item }}"
+      loop: [dc1b, dc1c]
+
     - name: Roll back
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:

@@ -14,16 +14,6 @@ from .host import HostProblem, is_active, is_enabled, run, succeeds
 KEEPALIVED_FILE: Final = "/etc/keepalived/keepalived.conf"
 VIRTUAL_SERVERS_FILE: Final = "/etc/keepalived/rocinante.conf"
 """What a director's own keepalived configuration includes."""
-KEEPALIVED_DROP_IN: Final = "/etc/systemd/system/keepalived.service.d/rocinante.conf"
-KEEPALIVED_RESTART: Final = """\
-# Written by Ansible for Rocinante. A killed keepalived leaves its addresses on this host until it starts again.
-[Unit]
-StartLimitIntervalSec=0
-
-[Service]
-Restart=on-failure
-RestartSec=1
-"""
 BIRD_FILE: Final = "/etc/bird/bird.conf"
 UNITS_BY_FILE: Final = {KEEPALIVED_FILE: "keepalived", BIRD_FILE: "bird"}
 NETWORKD_FILE: Final = "/etc/systemd/networkd.conf.d/rocinante-gateway.conf"

@@ -12,7 +12,6 @@ from .kernel_balancer import KernelBalancer
 from .kernel_settings import read_sysctl
 
 _IPV6_FORWARDING: Final = "net.ipv6.conf.all.forwarding"
-_MODULES_FILE: Final = "/etc/modules-load.d/rocinante-gateway.conf"
 
 
 class Gateway(KernelBalancer):
@@ -35,8 +34,7 @@ class Gateway(KernelBalancer):
                     "advertisements, and may need a static default route"
                 )
             sysctls += f"{_IPV6_FORWARDING} = 1\n"
-        # The conntrack sysctls exist only while the module is loaded.
-        return files | {self.sysctl_path: sysctls, _MODULES_FILE: "nf_conntrack\n"}
+        return files | {self.sysctl_path: sysctls}
 
     def activate(self, change: Change, journal: Json, /) -> None:
         super().activate(change, journal)

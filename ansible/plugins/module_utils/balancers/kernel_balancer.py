@@ -15,9 +15,7 @@ from .agent_options import list_option_values
 from .balancer import Balancer, Change
 from .daemons import (
     ANNOUNCE_UNIT,
-    KEEPALIVED_DROP_IN,
     KEEPALIVED_FILE,
-    KEEPALIVED_RESTART,
     NETWORKD_FILE,
     UNITS_BY_FILE,
     VIRTUAL_SERVERS_FILE,
@@ -55,8 +53,6 @@ class KernelBalancer(Balancer):
             path: text or None for path, text in request["files"].items() if text or is_written_by_collection(path)
         }
         files |= {self.services_path: request["services"] or None, self.options_path: request["options"]}
-        if KEEPALIVED_FILE in files:
-            files[KEEPALIVED_DROP_IN] = files[KEEPALIVED_FILE] and KEEPALIVED_RESTART
         files = self.complete_files(files, request["settings"])
         changed = files if self.is_interrupted else select_changed(files)
         validate_configs(changed)
@@ -92,9 +88,6 @@ class KernelBalancer(Balancer):
         changed = select_changed(change.files)
         reloads = self._read_balancer().get("reloads", 0)
         write_files({path: text for path, text in changed.items() if text is not None})
-        if KEEPALIVED_DROP_IN in changed:
-            write_files({KEEPALIVED_DROP_IN: changed[KEEPALIVED_DROP_IN]})
-            run("systemctl", "daemon-reload")
         if self.unit in change.units and change.restarts_agent:
             restart_unit(self.unit)
         elif self.unit in change.units and changed.get(self.services_path):
