@@ -103,7 +103,7 @@ _DATA_PLANE: Final = _define(
     (
         "a forgotten server keeps its weight",
         _FILES,
-        "existing - by_stem.keys()",
+        "existing.difference(map(format_file_stem, settings))",
         "()",
         "backend_that_left_file_gets_no_connections_before_reload",
     ),
@@ -117,8 +117,8 @@ _DATA_PLANE: Final = _define(
     (
         "a former frontend is not counted",
         _COUNTS,
-        "service.counted_frontends",
-        "service.config.frontends",
+        "plan[name].counted_frontends",
+        "plan[name].config.frontends",
         "former_frontend_is_counted_and_cut",
     ),
     (
@@ -239,8 +239,8 @@ _ENDING_SERVERS: Final = _define(
     (
         "a standby ends records",
         _TABLE,
-        "is_withdrawn=not self._is_active",
-        "is_withdrawn=False",
+        "self._is_active and key in self.local",
+        "key in self.local",
         "standby_ends_records_only_when_it_takes_over",
     ),
     (

@@ -13,6 +13,7 @@ and the backup daemon installs those of other directors. Neither needs a privile
 | services, server_changes | the kernel's services and real servers; what happens to the records when those change |
 | data_plane | with a services file: applies the balancer's plan through keepalived, and confirms it in the kernel |
 | server_plan, server_counts | the real servers that a plan requires; their open connections |
+| holding_service | how the TCP connections of a dead real server outlast its removal |
 | keepalived_config, track_files | keepalived's virtual servers; the files through which they follow the agent |
 | host_setup | the privileged preparation of a director: sysctls, firewall rules and sync daemons |
 """

@@ -141,6 +141,7 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             table.set_ending_servers(
                 self._balancer.ending, is_active=self._is_active, commanded=self._balancer.commanded
             )
+            table.set_dead_servers(self._balancer.dead)
             self._balancer.has_shared_templates = self._is_replicated
             self._balancer.replication = Replication(self._find_failover_problem(), self._is_replicated)
             self._balancer.is_active = self._is_active or not self._table.services.addresses
@@ -157,6 +158,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
             self._flush(now_s)
         is_scanning = self._scan is not None or not self._has_scanned
         self._injector.poll(self._clock.cluster_ms(), is_scanning=is_scanning)
+        if self._balancer is not None:
+            self._balancer.held = table.held_servers
         if self._is_synced and not (self._is_restored or is_scanning or table.has_backlog or self._injector.is_busy):
             self._is_restored = True
         if not self._was_ready and not self._find_takeover_problem():
@@ -369,6 +372,8 @@ class IpvsAgent(Agent[DirectorGroupCluster]):
         problem = not_ready or self._find_cluster_problem() or next(iter(self._setting_problems), "")
         if not self._was_ready:
             problem = problem or self._find_takeover_problem()
+        if self._balancer is not None:
+            problem = problem or self._balancer.problem
         backlog = self._measure_backlog()
         problem = problem or (OVERLOADED if backlog.age_s > BACKLOG_S_MAX else "")
         waiting = len(table.dirty) + writer.unacked_flow_count

@@ -11,10 +11,12 @@ The backup daemon overwrites a live connection with whatever it receives, so thr
 - The kernel reports a connection up to 3 s late. An old record is therefore first installed as inactive, which cannot
   displace a connection, and activated only if the kernel has not reported one by then.
 
-A real server is *ending* if the balancer has found it disabled or dead. The kernel silently drops the entries of a
-removed server, except those that were installed while it lacked the server. So the table also removes the connections
-of such a server from the kernel. It ends their records only if this director carries them, or by an operator's
-command: with ECMP or anycast, every director holds the address, and may be alone in not reaching the server."""
+A real server is *ending* if the balancer has found it disabled, or dead in a UDP service. The kernel silently drops the
+entries of a removed server, except those that were installed while it lacked the server. So the table also removes the
+connections of such a server from the kernel. It ends their records only if this director carries them, or by an
+operator's command: with ECMP or anycast, every director holds the address, and may be alone in not reaching the server.
+
+The TCP connections of a dead server do not end. They are *held* (`holding_service.py`)."""
 
 from __future__ import annotations
 
@@ -25,12 +27,17 @@ from collections.abc import Collection, Iterable, Iterator
 from enum import Enum, auto
 from typing import Final
 
-from rocinante.agents.authority import NO_PACKET, TrafficEvidence, carries_flow
 from rocinante.agents.ipvs.constants import (
     ENDED_LIFETIME_MS,
     KERNEL_REPORT_DELAY_MS,
     SCAN_TOLERANCE_MS,
     TEMPLATE_EXPIRY_MS,
+)
+from rocinante.agents.ipvs.holding_service import (
+    ENTRIES_PER_CONNECTION_MAX,
+    can_hold,
+    compute_holding_mark,
+    record_to_held_entries,
 )
 from rocinante.agents.ipvs.record_conversion import (
     FlowPair,
@@ -76,9 +83,11 @@ class KernelAction(Enum):
     """Remove the connection, if its server is still ending."""
     MOVE = auto()
     """The same for one that the kernel has just reported. A busy UDP flow never expires, so it is moved."""
+    HOLD = auto()
+    """Bind the connection to the holding service, if its server is still dead."""
 
 
-_INSTALL, _REPLACE, _ACTIVATE, _CUT, _END, _MOVE = KernelAction
+_INSTALL, _REPLACE, _ACTIVATE, _CUT, _END, _MOVE, _HOLD = KernelAction
 
 
 class ConnectionTable:
@@ -115,6 +124,10 @@ class ConnectionTable:
         self._ending_addresses: set[bytes] = set()
         self._absent: frozenset[RealServer] = frozenset()
         """The ending servers that the kernel lacked from the start, so that it does not drop their entries."""
+        self._dead: frozenset[RealServer] = frozenset()
+        self._dead_addresses: set[bytes] = set()
+        self.held_servers: frozenset[RealServer] = frozenset()
+        """The dead servers all of whose known connections have been sent to the holding service."""
         self._is_active = False
         self.is_in_snapshot = False
         self.cut_count = self.stale_count = 0
@@ -149,6 +162,8 @@ class ConnectionTable:
                 restoring.discard(key)
             if self._ending and self._needs_ending(key, value):
                 self._changes[key] = _MOVE
+            elif self._dead and self._needs_holding(key, value) and not _is_held(key, value):
+                self._changes[key] = _HOLD
 
     def apply_scan(self, records: Iterable[FlowPair], *, began_here: bool) -> None:
         """Reconciles records from a scan of the kernel's table with the known ones.
@@ -240,6 +255,23 @@ class ConnectionTable:
                     if server_address(value) in addresses and self._needs_ending(key, value):
                         self._backlog[key] = _END
 
+    def set_dead_servers(self, servers: frozenset[RealServer]) -> None:
+        """Sets the servers whose TCP connections must be held. That changes no record."""
+        if servers == self._dead:
+            return
+        added = servers - self._dead
+        self._dead = servers
+        self._dead_addresses = {server.address for server in servers}
+        self.held_servers &= servers
+        for records in (self.local, self.remote) if added else ():
+            for key, value in self._select_by_server(records, added):
+                if can_hold(value):
+                    self._changes[key] = _HOLD
+
+    def _needs_holding(self, key: bytes, value: bytes) -> bool:
+        is_candidate = server_address(value) in self._dead_addresses and can_hold(value)
+        return is_candidate and _read_server(key, value) in self._dead
+
     def _has_ending_server(self, key: bytes, value: bytes) -> bool:
         """Returns whether a record is a connection to an ending server. The kernel invalidates its templates itself."""
         if server_address(value) not in self._ending_addresses or is_template(key, value):
@@ -252,8 +284,7 @@ class ConnectionTable:
     def _carries(self, key: bytes) -> bool:
         """Returns whether this director carries a connection. A record is local only if no other director has reported
         a later packet. The address proves nothing, because several directors can hold it."""
-        packet_ms = times_ms(value)[1] if (value := self.local.get(key)) else NO_PACKET
-        return carries_flow(TrafficEvidence(packet_ms, is_withdrawn=not self._is_active))
+        return self._is_active and key in self.local
 
     def _end_connection(self, key: bytes, action: KernelAction, now_ms: int) -> bytes | None:
         """Returns the entry, possibly b"", that takes the place of an action. Returns None if the action's record is
@@ -397,7 +428,11 @@ class ConnectionTable:
         self, limit: int, now_ms: int, *, is_scanning: bool
     ) -> tuple[dict[bytes, KernelAction], list[bytes]]:
         """Removes about `limit` actions from the queues, and returns them with the entries for the backup daemon."""
+        if self._dead:  # the burst must fit into the daemon's socket
+            limit //= ENTRIES_PER_CONNECTION_MAX
         actions = self._take_actions(limit, now_ms, is_scanning=is_scanning or self.is_in_snapshot)
+        if not self._changes:
+            self.held_servers = self._dead
         entries: list[bytes] = []
         inactive_keys: list[bytes] = []
         recent = max(now_ms - KERNEL_REPORT_DELAY_MS, 0).to_bytes(8)
@@ -406,6 +441,9 @@ class ConnectionTable:
                 entries.append(removal)
                 continue
             value = self.remote.get(key)
+            if self._dead and (known := value or self.local.get(key)) and self._needs_holding(key, known):
+                entries += record_to_held_entries(key, known, _read_server(key, known).service, now_ms)
+                continue
             if value is None and key in self._restoring:
                 value = self.local.get(key)
             if value is None:
@@ -513,6 +551,10 @@ def _is_ended(value: bytes) -> bool:
 def _read_server(key: bytes, value: bytes) -> RealServer:
     protocol, address, port, _, server, server_port = read_destination(key, value)
     return RealServer((protocol, address, port), server, server_port)
+
+
+def _is_held(key: bytes, value: bytes) -> bool:
+    return read_destination(key, value).mark == compute_holding_mark(_read_server(key, value).service)
 
 
 def _stamp_after(value: bytes, previous: bytes) -> bytes:

@@ -68,6 +68,8 @@ GUARD_INTERVAL_S: Final = 0.5
 KEEPALIVED_WAIT_S: Final = 2.0
 """Time after which it is a problem that keepalived has not applied a change of the track files."""
 KEEPALIVED_POLL_S: Final = 0.02
+HOLD_WAIT_S: Final = KERNEL_REPORT_DELAY_MS / 1000 + 2.0
+"""Longest time for which a dead server keeps its persistent clients, because not all of its connections are held."""
 
 
 class ForwardingMethod(StrEnum):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Set
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
@@ -26,6 +26,9 @@ from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import EXIT_USAGE
 
 _KEEPALIVED_HINT: Final = "include the output of `rocinante agent ipvs config` in its configuration, and reload it"
+_NO_HOLDING_SERVICE: Final = (
+    f"keepalived lacks a holding service, so a failed backend would lose its TCP connections: {_KEEPALIVED_HINT}"
+)
 
 
 class IpvsDataPlane:
@@ -55,22 +58,52 @@ class IpvsDataPlane:
 
     def apply(self, plan: Plan) -> None:
         self._plan = plan
+        removed = {server for server, setting in self._settings.items() if setting.is_removed}
         self._settings = server_plan.build_settings(plan)
         self._counter = ServerCounter()
-        ending = frozenset(server for server, setting in self._settings.items() if setting.is_removed)
-        loads = self._kernel.read_services().loads
-        self._cut_count += sum(count_open(server, loads[server]) for server in loads.keys() & ending - self.link.ending)
-        self.link.commanded = ending & server_plan.find_commanded(plan)
-        self.link.ending = ending
-        try:
-            has_changed = self._files.write(self._settings)
-        except OSError as error:
-            raise DataPlaneError(f"cannot write the track files in {self._files.directory}: {error.strerror}") from None
+        self._update_link()
+        self._wait_until_held(self.link.dead - removed)
+        has_changed = self._write_files(self._settings)
         deadline_s = time.monotonic() + (constants.KEEPALIVED_WAIT_S if has_changed else 0)
         while problem := next(self._list_problems(), ""):
             if time.monotonic() >= deadline_s:
                 raise DataPlaneError(problem)
             time.sleep(constants.KEEPALIVED_POLL_S)
+
+    def _update_link(self) -> None:
+        """Tells the agent's loop which connections it must end, and which it must hold."""
+        removed = frozenset(server for server, setting in self._settings.items() if setting.is_removed)
+        commanded = frozenset(server for server in removed if self._settings[server].is_ending)
+        dead = frozenset(server for server in removed - commanded if server_plan.has_holding_service(server.service))
+        ending = removed - dead
+        loads = self._kernel.read_services().sum_loads()
+        self._cut_count += sum(count_open(server, loads[server]) for server in loads.keys() & ending - self.link.ending)
+        self.link.commanded = commanded
+        self.link.ending = ending
+        self.link.dead = dead
+
+    def _wait_until_held(self, servers: Set[RealServer]) -> None:
+        """Applies the settings, but leaves dead servers in their frontends until no connection is bound to them there.
+        The kernel's counter includes the connections that it has not reported yet."""
+        deadline_s = time.monotonic() + constants.HOLD_WAIT_S
+        while servers:
+            kernel = self._kernel.read_services()
+            servers = {
+                server
+                for server in servers
+                if server in kernel.holding_loads and (load := kernel.loads.get(server))
+                if load.active or (load.inactive and server not in self.link.held)
+            }
+            if not servers or time.monotonic() >= deadline_s:
+                return
+            self._write_files(self._settings | {key: self._settings[key]._replace(is_removed=False) for key in servers})
+            time.sleep(constants.KEEPALIVED_POLL_S)
+
+    def _write_files(self, settings: Mapping[RealServer, ServerSetting]) -> bool:
+        try:
+            return self._files.write(settings)
+        except OSError as error:
+            raise DataPlaneError(f"cannot write the track files in {self._files.directory}: {error.strerror}") from None
 
     def is_intact(self) -> bool:
         return not any(self._list_problems())
@@ -92,7 +125,9 @@ class IpvsDataPlane:
         return services
 
     def _list_problems(self) -> Iterator[str]:
-        for difference in server_plan.list_differences(self._plan, self._settings, self._inspect_services()):
+        services = self._inspect_services()
+        self.link.problem = _NO_HOLDING_SERVICE if server_plan.lacks_holding_service(self._settings, services) else ""
+        for difference in server_plan.list_differences(self._plan, self._settings, services):
             yield f"keepalived does not follow the services ({difference}): {_KEEPALIVED_HINT}"
         for name, value, effect in self._kernel.find_wrong_balancing_sysctls():
             yield f"{effect}: run `sysctl net.ipv4.vs.{name}={value}`"

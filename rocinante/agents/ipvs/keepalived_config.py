@@ -8,9 +8,12 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.agents.ipvs.constants import ForwardingMethod
-from rocinante.agents.ipvs.server_plan import get_persistence_s, list_servers
+from rocinante.agents.ipvs.holding_service import compute_holding_mark
+from rocinante.agents.ipvs.server_plan import get_persistence_s, has_holding_service, list_servers, to_virtual_service
+from rocinante.agents.ipvs.services import RealServer
 from rocinante.agents.ipvs.track_files import (
     BASE_WEIGHT,
+    ENDING_SUFFIX,
     REMOVED_SUFFIX,
     SUBDIRECTORY,
     WEIGHT_SUFFIX,
@@ -43,6 +46,8 @@ def _render_frontend(
     config: ServiceConfig, frontend: Frontend, directory: Path, method: ForwardingMethod
 ) -> Iterator[str]:
     servers = list_servers(config, frontend)
+    service = to_virtual_service(frontend)
+    is_held = has_holding_service(service)
     yield f"# {config.name}"
     for server in servers:
         if method is not ForwardingMethod.NAT and server.port != frontend.address.port:
@@ -51,7 +56,7 @@ def _render_frontend(
                 f"{method} cannot change the port, but {config.name} listens on {frontend.address} and has the "
                 f"backend {Backend(server.address, server.port)}",
             )
-        for suffix in (WEIGHT_SUFFIX, REMOVED_SUFFIX):
+        for suffix in (WEIGHT_SUFFIX, REMOVED_SUFFIX, *([ENDING_SUFFIX] if is_held else [])):
             name = format_file_stem(server) + suffix
             yield f"track_file {name} {{\n  file {directory / name}\n}}"
     yield f"virtual_server {frontend.address.host} {frontend.address.port} {{"
@@ -61,11 +66,24 @@ def _render_frontend(
     # that hash to a server with the weight 0 would be refused.
     yield "  lvs_sched mh\n  mh-fallback"
     yield f"  persistence_timeout {get_persistence_s(config)}"
+    yield from _render_servers(servers, REMOVED_SUFFIX)
+    yield "}\n"
+    if is_held:
+        yield f"# Holds the connections of failed backends of {config.name}. Do not give any packet this mark."
+        yield f"virtual_server fwmark {compute_holding_mark(service)} {{"
+        yield f"  ip_family {'inet' if len(frontend.address.address) == 4 else 'inet6'}"
+        yield f"  lvs_method {method.upper()}"
+        yield "  lvs_sched rr"
+        # keepalived accepts a port in a fwmark service only with NAT.
+        yield from _render_servers(servers, ENDING_SUFFIX, has_port=method is ForwardingMethod.NAT)
+        yield "}\n"
+
+
+def _render_servers(servers: Iterable[RealServer], removal_suffix: str, *, has_port: bool = True) -> Iterator[str]:
     for server in servers:
         stem = format_file_stem(server)
-        yield f"  real_server {format_address(server.address)} {server.port} {{"
+        yield f"  real_server {format_address(server.address)} {server.port if has_port else 0} {{"
         yield f"    weight {BASE_WEIGHT}"
         yield f"    FILE_CHECK {{\n      track_file {stem}{WEIGHT_SUFFIX}\n      weight 1\n    }}"
-        yield f"    FILE_CHECK {{\n      track_file {stem}{REMOVED_SUFFIX}\n      weight 0\n    }}"
+        yield f"    FILE_CHECK {{\n      track_file {stem}{removal_suffix}\n      weight 0\n    }}"
         yield "  }"
-    yield "}\n"

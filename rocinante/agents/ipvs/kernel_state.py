@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.constants import BACKUP_PORT, MASTER_PORT, REFRESH_PERIOD_S, SCAN_BYTES, SYNC_ADDRESS
+from rocinante.agents.ipvs.holding_service import to_holding_service
 from rocinante.agents.ipvs.record_conversion import IPVS_STATES, PROTOCOL_FWMARK
 from rocinante.agents.ipvs.services import RealServer, ServerLoad, Services, VirtualService
 from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT, METHOD_NAT, TEMPLATE, SyncEntry
@@ -140,6 +141,7 @@ class IpvsKernel:
             if "persistent" in fields:
                 jiffies = int(fields[fields.index("persistent") + 1]) % 2**32  # printed as a signed number
                 services.persistence_s[service] = jiffies // read_jiffies_per_s()
+        _extract_holding_services(services)
         return services
 
     def has_entries(self) -> bool:
@@ -162,6 +164,14 @@ class IpvsKernel:
                     if (entry := _parse_connection(fields, services)) is not None:
                         entries[fields[-2] == "SYNC"].append(entry)
                 yield entries
+
+
+def _extract_holding_services(services: Services) -> None:
+    for service in [service for service in services.methods if service[0] == PROTOCOL_TCP]:
+        holding = to_holding_service(service)
+        for address, port in services.methods.pop(holding, ()):
+            load = services.loads.pop(RealServer(holding, address, port))
+            services.holding_loads[RealServer(service, address, port or service[2])] = load  # only NAT has a port
 
 
 def read_jiffies_per_s() -> int:

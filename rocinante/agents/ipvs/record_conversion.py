@@ -84,7 +84,7 @@ class Destination(NamedTuple):
 def entries_to_records(entries: Iterable[SyncEntry], zone: int, now_ms: int, refresh_s: int) -> list[FlowPair]:
     """Converts the kernel's entries to flow records. `refresh_s` is the kernel's `sync_refresh_period`.
 
-    Skips entries that cannot be shared: those without a server or a client port, invalidated templates, and the
+    Skips entries that cannot be shared: those without a server or a port, invalidated templates, and the
     templates of persistence engines, whose key is in the options."""
     records = []
     for is_v6, protocol, size, flags, number, port, vport, dport, mark, timeout_s, client, virtual, server in entries:
@@ -95,7 +95,7 @@ def entries_to_records(entries: Iterable[SyncEntry], zone: int, now_ms: int, ref
             if vport == dport == _INVALIDATED_PORT:
                 continue
             state, bits = 0, bits | _ASSURED if number else bits
-        elif not port or (state := _RECORD_STATES.get((protocol, number), -1)) < 0:
+        elif not (port and dport) or (state := _RECORD_STATES.get((protocol, number), -1)) < 0:
             continue
         if server == _NO_SERVER[is_v6]:
             continue

@@ -6,7 +6,9 @@ things, and only the second ends the connections:
 | Observation | Cause | Action |
 | --- | --- | --- |
 | the server returns, or its service or the address is removed too | keepalived restarts | install the entries again |
-| the director keeps the address and the service, but not the server | the server has failed | end the records |"""
+| the director keeps the address and the service, but not the server | the server has failed | end the records |
+
+A server that remains in its holding service has not been removed, because it keeps its connections there."""
 
 from __future__ import annotations
 
@@ -30,14 +32,14 @@ class ServerChangeTracker:
         table = self._table
         previous = table.services
         table.services = services
-        servers = services.servers
-        previous_servers = previous.servers
+        servers = services.servers | services.holding_loads.keys()
+        previous_servers = previous.servers | previous.holding_loads.keys()
         if is_active and drops_entries:
             self._removed_at_ms.update(dict.fromkeys(previous_servers - servers, now_ms))
             self._end_records_of_failed_servers(servers, now_ms)
         else:
             self._removed_at_ms.clear()
-        added = servers - previous_servers
+        added = (servers - previous_servers) | (services.servers - previous.servers)
         # If the servers were removed and added between two readings, only the number of connections shows it.
         if drops_entries and 2 * services.connection_count < previous.connection_count:
             expected = table.count_open_connections(servers, now_ms + 1000 * refresh_s)

@@ -6,6 +6,7 @@ may have closed by then. A drained server therefore counts as in use for that lo
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts
@@ -35,15 +36,12 @@ class ServerCounter:
         self._drained: dict[RealServer, _Reading] = {}
 
     def count(self, plan: Plan, kernel: Services, now_s: float) -> ConnectionCounts:
-        by_server = {server: self._count_server(server, load, now_s) for server, load in kernel.loads.items()}
-        counts: dict[str, dict[Backend, int]] = {}
-        for name, service in plan.items():
-            by_backend = counts[name] = {}
-            for virtual in map(to_virtual_service, service.counted_frontends):
-                for address, port in kernel.methods.get(virtual, ()):
-                    if number := by_server[RealServer(virtual, address, port)]:
-                        backend = Backend(address, port)
-                        by_backend[backend] = by_backend.get(backend, 0) + number
+        by_server = {server: self._count_server(server, load, now_s) for server, load in kernel.sum_loads().items()}
+        counts = {name: Counter[Backend]() for name in plan}
+        owners = {to_virtual_service(item): name for name in plan for item in plan[name].counted_frontends}
+        for server, number in by_server.items():
+            if number and server.service in owners:
+                counts[owners[server.service]][Backend(server.address, server.port)] += number
         return counts
 
     def _count_server(self, server: RealServer, load: ServerLoad, now_s: float) -> int:

@@ -4,7 +4,8 @@
 | --- | --- | --- |
 | gets new flows | has its weight | |
 | keeps its flows | has the weight 0 | connections and persistent clients stay |
-| must lose its flows | is removed | connections are dropped, and persistent clients are scheduled again |"""
+| is dead | is removed, but stays in the holding service | only TCP connections stay (`holding_service.py`) |
+| is ending | is removed | connections are dropped, and persistent clients are scheduled again |"""
 
 from __future__ import annotations
 
@@ -27,6 +28,8 @@ class ServerSetting(NamedTuple):
     is_removed: bool = False
     is_listed: bool = False
     """Whether the file has it, so that keepalived's configuration must have it too."""
+    is_ending: bool = False
+    """Whether it is removed from the holding service too."""
 
 
 def explain_unsupported(config: ServiceConfig) -> str:
@@ -69,25 +72,29 @@ def build_settings(plan: Plan) -> dict[RealServer, ServerSetting]:
         for frontend in service.counted_frontends:
             virtual = to_virtual_service(frontend)
             for backend in service.ending | service.dead:
-                settings[RealServer(virtual, backend.address, backend.port)] = ServerSetting(is_removed=True)
+                setting = ServerSetting(is_removed=True, is_ending=backend in service.ending)
+                settings[RealServer(virtual, backend.address, backend.port)] = setting
     # A frontend can have moved to another service, so the listed servers come last.
     for service in plan.values():
         for frontend in service.config.frontends:
             for server in list_servers(service.config, frontend):
                 backend = Backend(server.address, server.port)
                 weight = service.targets.get(backend, 0)
-                is_removed = backend in service.ending | service.dead
-                settings[server] = ServerSetting(weight, is_removed=is_removed, is_listed=True)
+                is_ending = backend in service.ending
+                is_removed = is_ending or backend in service.dead
+                settings[server] = ServerSetting(weight, is_removed=is_removed, is_listed=True, is_ending=is_ending)
     return settings
 
 
-def find_commanded(plan: Plan) -> frozenset[RealServer]:
-    return frozenset(
-        RealServer(to_virtual_service(frontend), backend.address, backend.port)
-        for service in plan.values()
-        for frontend in service.counted_frontends
-        for backend in service.ending
-    )
+def has_holding_service(service: VirtualService) -> bool:
+    """IPVS does not show whether a server responds on a UDP flow, so all UDP flows leave a dead one."""
+    return service[0] == PROTOCOL_TCP
+
+
+def lacks_holding_service(settings: Mapping[RealServer, ServerSetting], kernel: Services) -> bool:
+    """Returns whether one of the kernel's servers would lose its TCP connections if it failed."""
+    servers = (kernel.loads.keys() & settings.keys()) - kernel.holding_loads.keys()
+    return any(has_holding_service(server.service) and not settings[server].is_ending for server in servers)
 
 
 def list_differences(plan: Plan, settings: Mapping[RealServer, ServerSetting], kernel: Services) -> Iterator[str]:
@@ -106,7 +113,9 @@ def list_differences(plan: Plan, settings: Mapping[RealServer, ServerSetting], k
         if server.service not in owners:
             continue
         setting = settings.get(server, ServerSetting())
-        if (load := kernel.loads.get(server)) is None:
+        if setting.is_ending and server in kernel.holding_loads:
+            difference = "has not been removed from its holding service"
+        elif (load := kernel.loads.get(server)) is None:
             difference = "is missing" if setting.is_listed and not setting.is_removed else ""
         elif setting.is_removed:
             difference = "has not been removed"

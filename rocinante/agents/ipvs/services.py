@@ -40,6 +40,12 @@ class BalancerLink:
     """From the data plane: the servers whose connections must end."""
     commanded: frozenset[RealServer] = frozenset()
     """From the data plane: the ending servers that an operator has disabled or removed."""
+    dead: frozenset[RealServer] = frozenset()
+    """From the data plane: the dead servers of TCP services, whose connections must be held."""
+    held: frozenset[RealServer] = frozenset()
+    """From the loop: the dead servers all of whose known connections have been sent to the holding service."""
+    problem: str = ""
+    """From the data plane: what the operator must fix, although the plan is in effect."""
     has_shared_templates: bool = False
     """From the loop: whether the cluster has this kernel's templates, so that the nodes can count them."""
     replication: Replication = field(default=Replication("the agent is starting", is_replicated=False))
@@ -58,6 +64,16 @@ class Services:
     connection_count: int = 0
     """Number of connections that are bound to a real server. Templates do not count."""
     loads: dict[RealServer, ServerLoad] = field(default_factory=dict)
+    holding_loads: dict[RealServer, ServerLoad] = field(default_factory=dict)
+    """The servers of the holding services, each under its frontend. `methods` and `loads` omit those services."""
+
+    def sum_loads(self) -> dict[RealServer, ServerLoad]:
+        """Returns the loads including the held connections, also of the servers that their frontend lacks."""
+        loads = dict(self.loads)
+        for server, held in self.holding_loads.items():
+            weight, active, inactive = loads.get(server, (0, 0, 0))
+            loads[server] = ServerLoad(weight, active + held.active, inactive + held.inactive)
+        return loads
 
     @property
     def addresses(self) -> set[bytes]:

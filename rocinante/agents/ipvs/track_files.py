@@ -1,12 +1,13 @@
-"""Writes the files through which keepalived's FILE_CHECK follows the agent. Each real server has two:
+"""Writes the files through which keepalived's FILE_CHECK follows the agent. A real server has these:
 
 | File | Content |
 | --- | --- |
 | `NAME.weight` | the difference between its weight and `BASE_WEIGHT`, which keepalived's configuration has |
-| `NAME.removed` | 1 if keepalived must remove it from the kernel, otherwise 0 |
+| `NAME.removed` | 1 if keepalived must remove it from its frontend, otherwise 0 |
+| `NAME.ending` | the same for its holding service, if it has one |
 
-One file could express both, but keepalived 2.2.7 then never restores the weight of a server that was removed when it
-started. It reads a missing file as 0, which would enable the server, so no file is ever deleted."""
+One file could express the first two, but keepalived 2.2.7 then never restores the weight of a server that was removed
+when it started. It reads a missing file as 0, which would enable the server, so no file is ever deleted."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.ipvs.server_plan import ServerSetting
+from rocinante.agents.ipvs.server_plan import ServerSetting, has_holding_service
 from rocinante.agents.ipvs.services import RealServer
 from rocinante.flows import format_address
 from rocinante.flows.key import PROTOCOL_TCP
@@ -26,6 +27,7 @@ BASE_WEIGHT: Final = 1
 SUBDIRECTORY: Final = "keepalived"
 WEIGHT_SUFFIX: Final = ".weight"
 REMOVED_SUFFIX: Final = ".removed"
+ENDING_SUFFIX: Final = ".ending"
 
 
 def format_file_stem(server: RealServer) -> str:
@@ -51,13 +53,15 @@ class TrackFiles:
         it was. The servers with a weight come first, so that a service is not left without one in between."""
         self.directory.mkdir(exist_ok=True)
         existing = self.list_stems()
-        by_stem = {format_file_stem(server): setting for server, setting in settings.items()}
         values = {}
-        for stem, setting in sorted(by_stem.items(), key=lambda item: not item[1].weight):
+        for server, setting in sorted(settings.items(), key=lambda item: not item[1].weight):
+            stem = format_file_stem(server)
             if setting.is_listed or stem in existing:
                 values[stem + WEIGHT_SUFFIX] = setting.weight - BASE_WEIGHT
                 values[stem + REMOVED_SUFFIX] = int(setting.is_removed)
-        for stem in existing - by_stem.keys():
+                if has_holding_service(server.service):
+                    values[stem + ENDING_SUFFIX] = int(setting.is_ending)
+        for stem in existing.difference(map(format_file_stem, settings)):
             values[stem + WEIGHT_SUFFIX] = -BASE_WEIGHT
         return sum(self._write_value(name, value) for name, value in values.items()) > 0
 

@@ -19,7 +19,9 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -86,6 +88,9 @@ _DEAD_SERVER_RULES: Final = """table inet dead {
     meta l4proto tcp reject with tcp reset
     meta l4proto udp reject
   }
+}"""
+_STOPPING_SERVER_RULES: Final = """table inet stopping {
+  chain input { type filter hook input priority filter; tcp flags syn reject with tcp reset; }
 }"""
 _FWMARK_RULES: Final = """table ip lab {
   chain marks { type filter hook prerouting priority mangle; tcp dport 84 meta mark set 7; }
@@ -270,6 +275,13 @@ class Lab:
         """Makes a real server refuse all connections and datagrams until the next reset."""
         self._servers[name].run("nft", "-f", "-", text=_DEAD_SERVER_RULES)
 
+    def reject_new_connections(self, name: str) -> None:
+        """Makes a real server refuse new TCP connections and serve its open ones, as during a graceful stop."""
+        self._servers[name].run("nft", "-f", "-", text=_STOPPING_SERVER_RULES)
+
+    def revive_server(self, name: str) -> None:
+        self._servers[name].run("nft", "flush", "ruleset")
+
     def reset(self) -> str:
         """Removes the directors, gateways and connections, and returns their logs."""
         for connection in self._connections.values():
@@ -277,8 +289,8 @@ class Lab:
         self._connections.clear()
         for name in list(self._hosts):
             self.power_off(name)
-        for server in self._servers.values():
-            server.run("nft", "flush", "ruleset")
+        for name in self._servers:
+            self.revive_server(name)
         for host in (self._client, *self._servers.values()):
             host.run_ip_batch("neighbor flush all")  # the next director has another MAC address, and may lack VRRP
         logs = ""
@@ -399,6 +411,23 @@ class Lab:
 
     def check_connections(self, *names: str) -> dict[str, str]:
         return {name: self._connections[name].check() for name in names or self._connections}
+
+    def keep_busy(self, *names: str) -> None:
+        """Sends requests on connections until `finish_busy`."""
+
+        def run() -> dict[str, str]:
+            while set((results := self.check_connections(*names)).values()) == {"alive"} and not stopped.wait(0.05):
+                pass
+            return results
+
+        stopped, executor = threading.Event(), ThreadPoolExecutor(1)
+        self._busy = stopped, executor.submit(run)
+        executor.shutdown(wait=False)
+
+    def finish_busy(self) -> dict[str, str]:
+        """Returns the first results that were not all "alive", or else the last."""
+        self._busy[0].set()
+        return self._busy[1].result()
 
     def check_templates(self) -> dict[str, str]:
         """Opens another connection to each persistent service, and returns whether it has the same server."""

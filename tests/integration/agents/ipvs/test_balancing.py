@@ -50,7 +50,7 @@ def generate(cli: RunCli, directory: Path, services: str, *options: str) -> str:
 @pytest.mark.parametrize("method", ["nat", "dr", "tun"])
 def test_keepalived_accepts_generated_configuration(cli: RunCli, tmp_path: Path, method: str) -> None:
     text = generate(cli, tmp_path, SERVICES, "--method", method)
-    assert text.count("virtual_server") == 3
+    assert text.count("virtual_server") == 5
     (config := tmp_path / "keepalived.conf").write_text(text)
     result = subprocess.run(["keepalived", "--config-test", "--use-file", config], capture_output=True, check=False)
     assert result.stderr == b""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -38,6 +39,7 @@ def describe(*backends: Backend, **settings: object) -> ServiceConfig:
 WEB = describe(A, B)
 SERVING: Plan = {"web": ServicePlan(WEB, {A: 3, B: 1})}
 DRAINING: Plan = {"web": ServicePlan(WEB, {B: 1}, kept=frozenset({A}))}
+DEAD: Plan = {"web": ServicePlan(WEB, {B: 1}, kept=frozenset({A}), dead=frozenset({A}))}
 DISABLED: Plan = {"web": ServicePlan(WEB, {B: 1}, ending=frozenset({A}))}
 
 
@@ -50,6 +52,8 @@ class Host:
         self.link = BalancerLink(has_shared_templates=True)
         self.plane = IpvsDataPlane(self.kernel, directory, self.link)
         self.entries: dict[str, tuple[int, int]] = {}
+        self.held: dict[str, tuple[int, int]] = {}
+        self.on_sleep: Callable[[], object] = list
         self.is_keepalived_stuck = False
         self.now_s = 0.0
         (directory / "net").mkdir()
@@ -63,8 +67,10 @@ class Host:
 
     def sleep(self, seconds: float) -> None:
         self.now_s += seconds
+        if seconds:
+            self.on_sleep()
         if not self.is_keepalived_stuck:
-            (self.directory / "net/ip_vs").write_text(format_kernel_services(self.config, self.entries))
+            (self.directory / "net/ip_vs").write_text(format_kernel_services(self.config, self.entries, self.held))
 
     def set_sysctl(self, name: str, value: int) -> None:
         (self.directory / "sys/net/ipv4/vs" / name).write_text(f"{value}\n")
@@ -229,9 +235,90 @@ def test_ending_servers_reach_the_table_and_their_connections_count_as_cut(host:
     assert not host.link.ending
 
 
-def test_table_learns_which_ending_servers_are_disabled(host: Host) -> None:
-    host.plane.apply({"web": ServicePlan(WEB, {B: 1}, frozenset({C}), frozenset({A}), dead=frozenset({C}))})
-    assert [(server.address, server.port) for server in host.link.commanded] == [(A.address, A.port)]
+@pytest.mark.parametrize(("protocol", "ending", "dead"), [(Protocol.TCP, {A}, {C}), (Protocol.UDP, {A, C}, set())])
+def test_table_learns_which_servers_are_disabled_or_dead(
+    host: Host, protocol: Protocol, ending: set[Backend], dead: set[Backend]
+) -> None:
+    host.configure(config := describe(A, B, protocol=protocol))
+    host.plane.apply({"web": ServicePlan(config, {B: 1}, frozenset({C}), frozenset({A}), dead=frozenset({C}))})
+    for servers, expected in ((host.link.commanded, {A}), (host.link.ending, ending), (host.link.dead, dead)):
+        assert {Backend(server.address, server.port) for server in servers} == expected
+
+
+@pytest.mark.parametrize("entries", [(2, 0), (0, 2)], ids=["established", "half closed"])
+def test_dead_server_leaves_its_frontend_when_its_connections_are_held(host: Host, entries: tuple[int, int]) -> None:
+    host.plane.apply(SERVING)
+    host.count(SERVING, entries)
+    held_s = host.now_s + 3
+
+    def run_agent() -> None:
+        if host.now_s < held_s:
+            assert host.read_weights() == {A: 0, B: 1}
+        else:
+            host.entries[A.host], host.held[A.host] = (0, 1), entries
+            host.link.held = host.link.dead
+
+    host.on_sleep = run_agent
+    host.plane.apply(DEAD)
+    assert host.now_s == pytest.approx(held_s, abs=0.1)
+    assert host.read_weights() == {B: 1}
+    assert host.plane.cut(DEAD) == 0
+
+
+def test_dead_server_is_removed_although_it_keeps_accepting_connections(host: Host) -> None:
+    host.plane.apply(SERVING)
+    host.count(SERVING, (1, 0))
+    host.link.held = frozenset(host.kernel.read_services().loads)
+    started_s = host.now_s
+    host.plane.apply(DEAD)
+    assert host.now_s - started_s == pytest.approx(constants.HOLD_WAIT_S, abs=0.1)
+    assert host.read_weights() == {B: 1}
+
+
+def test_retry_does_not_wait_for_connections_again(host: Host) -> None:
+    host.plane.apply(SERVING)
+    host.count(SERVING, (1, 0))
+    host.is_keepalived_stuck = True
+    for _ in range(2):
+        started_s = host.now_s
+        with pytest.raises(DataPlaneError, match="has not been removed"):
+            host.plane.apply(DEAD)
+    assert host.now_s == started_s
+
+
+def test_held_connections_count_until_their_server_is_disabled(host: Host) -> None:
+    host.held[A.host] = 2, 0
+    host.plane.apply(DEAD)
+    assert host.count(DEAD, (0, 0)) == 2
+    host.is_keepalived_stuck = True
+    with pytest.raises(DataPlaneError, match="has not been removed from its holding service"):
+        host.plane.apply(DISABLED)
+    assert host.plane.cut(DISABLED) == 2
+    host.is_keepalived_stuck = False
+    assert host.count(DISABLED, (0, 0)) == 0
+    host.plane.apply(DRAINING)
+    assert host.count(DRAINING, (1, 0)) == 3
+
+
+def test_holding_service_without_ports_belongs_to_its_frontend(host: Host) -> None:
+    config = describe(Backend(A.host, VIP.port))
+    host.config = render_config([config], host.directory, ForwardingMethod.DR)
+    host.plane.apply({"web": ServicePlan(config, {Backend(A.host, VIP.port): 1})})
+    services = host.kernel.read_services()
+    assert services.holding_loads == services.loads != {}
+
+
+def test_missing_holding_service_is_reported_and_delays_no_failover(host: Host) -> None:
+    host.config = host.config.partition("# Holds")[0]
+    host.plane.apply(SERVING)
+    assert "keepalived lacks a holding service" in host.link.problem
+    host.count(SERVING, (1, 0))
+    host.plane.apply(DEAD)
+    assert host.now_s < 1
+    assert host.read_weights() == {B: 1}
+    host.configure(WEB)
+    assert host.plane.is_intact()
+    assert not host.link.problem
 
 
 @pytest.mark.parametrize(("protocol", "expected"), [(Protocol.TCP, 2), (Protocol.UDP, 9)])
