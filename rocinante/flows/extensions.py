@@ -118,11 +118,9 @@ _PROTOCOL_OFFSET: Final = 3
 _TIMESTAMP: Final = struct.Struct(">Q")
 
 
-def mark_as_cut(
-    key: bytes, value: bytes, cut_ms: int, updated_ms: int, retention_ms: int, last_packet_ms: int | None = None
-) -> bytes:
+def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retention_ms: int) -> bytes:
     """Returns a flow's value flagged as forcibly closed (`flow cut`) at `cut_ms`, with update time `updated_ms` and a
-    deadline `retention_ms` after that. Without `last_packet_ms`, no gateway can contest the cut."""
+    deadline `retention_ms` after that."""
     _, _, mark, flags, state, _, *other_fields = WIDE_LAYOUT.unpack(widen_value(value))
     if flags & HAS_REPLY and flags & FlowFlag.NAT_DST:  # a gateway's record names a backend only while it is open
         flags &= ~(HAS_BACKEND | BACKEND_V4)
@@ -133,8 +131,7 @@ def mark_as_cut(
         flags &= ~(HAS_REPLY | REPLY_V4)
         other_fields[-4:] = b"", b"", 0, 0
     name, _ = unpack_variable_fields(value)
-    times = {ExtensionKind.CUT: cut_ms, ExtensionKind.LAST_PACKET: last_packet_ms}
-    data = pack_extensions({kind: _TIMESTAMP.pack(time_ms) for kind, time_ms in times.items() if time_ms is not None})
+    data = pack_extensions({ExtensionKind.CUT: _TIMESTAMP.pack(cut_ms)})
     wide = WIDE_LAYOUT.pack(updated_ms + retention_ms, updated_ms, mark, flags, state, 0, *other_fields)
     return append_variable_fields(wide, name, data)
 
@@ -160,14 +157,7 @@ def is_cut(record: FlowRecord) -> bool:
 
 def read_cut_time_ms(value: bytes) -> int | None:
     """Returns the time at which an operator forcibly closed a flow (`flow cut`), or None if that has not happened."""
-    return None if len(value) <= WIDE_BYTES else _read_timestamp(value, ExtensionKind.CUT)
-
-
-def read_last_packet_ms(cut_record: bytes) -> int | None:
-    """Returns the time of the last packet at the gateway that cut a flow, or None if the cut cannot be contested."""
-    return _read_timestamp(cut_record, ExtensionKind.LAST_PACKET)
-
-
-def _read_timestamp(value: bytes, kind: ExtensionKind) -> int | None:
-    data = read_extensions(value).get(kind, b"")
+    if len(value) <= WIDE_BYTES:
+        return None
+    data = read_extensions(value).get(ExtensionKind.CUT, b"")
     return int(_TIMESTAMP.unpack(data)[0]) if len(data) == _TIMESTAMP.size else None

@@ -16,12 +16,23 @@ from rocinante.flows import Backend, parse_address
 class FakeGateway:
     is_active: bool = True
     is_taking_over: bool = False
+    remote_responses: int = 0
+    reports: int = 0
 
     def carries_traffic(self, _address: bytes) -> bool:
         return self.is_active
 
-    def carries_entry(self, _entry, *, needs_current_packet):
-        return self.is_active and not needs_current_packet
+    def carries_entry(self, _entry):
+        return self.is_active
+
+    def estimate_idle_s(self, entry):
+        return entry.source_port
+
+    def count_remote_responses(self, _entry):
+        return self.remote_responses
+
+    def report_responses(self, _entry):
+        self.reports += 1
 
 
 class FakeHost:

@@ -88,14 +88,10 @@ class FakeReplication:
     finished_takeovers: int = 1
     is_replicated: bool = True
     problem: str = ""
-    verifications: int = 0
     sync_delay_ms: int = 0
 
     def find_takeover_problem(self):
         return self.problem
-
-    def verify_all_connections(self):
-        self.verifications += 1
 
 
 class Gateway(Host):
@@ -113,7 +109,9 @@ class Gateway(Host):
         self.frozen_routes = set()
         self.is_announcer_running = True
         self.bgp = BgpState.ESTABLISHED
-        self.strays = []
+        self.segments = []
+        self.entries = {}
+        self.stalled = []
         self.resets = []
         self.used_return_addresses = frozenset()
         super().__init__(directory)
@@ -167,6 +165,9 @@ class Gateway(Host):
     def reset_connections(self, deleted):
         self.resets += deleted
 
+    def cut_stalled(self, entries):
+        self.stalled += entries
+
     def read_service(self, name):
         self._check_cluster()
         return [
@@ -192,11 +193,11 @@ class Gateway(Host):
     def find_transit_interfaces(self, _return_addresses):
         return frozenset()
 
-    def list_strays(self):
-        return self.strays
+    def list_segments(self):
+        return self.segments
 
-    def look_up(self, _entries):
-        return ()
+    def look_up(self, entries):
+        return self.entries if entries else {}
 
 
 class RoutedGateway(Gateway):

@@ -2,15 +2,16 @@
 
 | Modules | Purpose |
 | --- | --- |
-| agent, gateway | the process and its event loop; the replication loop, and its readiness |
+| agent, gateway, readiness | the process and its event loop; the replication loop; what it is ready for |
 | role_switch, table_scanner, cluster_sync | its three jobs: takeovers, scans, and the exchange with the cluster |
 | roles, replication_scope | which connections a gateway may install, replace and end; which are replicated at all |
-| local_flows, dirty_flows, flow | the local kernel's connections, and those not yet written to the cluster |
+| local_flows, flow_table, flow | the mirror of the local kernel's connections, which consists of the next six parts |
+| traffic | the packet counters, and whether this gateway carries a flow |
+| new_flows, write_queue | which entries the cluster needs; those not yet written |
+| flow_removals, orphans | what the removal of an entry means for the other gateways; what that of a record means here |
+| copies | the other gateways' records of local flows, and the lifetime of their copies |
 | sharing_policy, sync_delay, flood | how promptly new flows are shared; delaying them; sharing only the assured ones |
-| flow_removals | what the removal of an entry means for the other gateways; their cuts |
-| packet_times | when a connection last had a packet here, which decides who may end it |
-| local_balancer, withheld_flows | the interface to agents/gateway; the flows that it keeps from being installed |
-| verification | which connections get keepalives, because their close may have been lost |
+| local_balancer | the interface to agents/gateway |
 | remote_flows, cluster_view | the other gateways' connections, and the watch that delivers them |
 | installer, timeout_refresh | installing remote flows in the kernel, and maintaining their policy timeouts |
 | flow_poller | renewing UDP flows while the scans are late |

@@ -23,7 +23,7 @@ from rocinante.agents.conntrack.poll_set import PollSet
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
-from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entry_count
+from rocinante.agents.conntrack.sysctl import enable_accounting, read_default_timeouts, read_free_entry_count
 from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.runner import Agent
@@ -58,6 +58,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
     def __init__(
         self, cluster: ClientFlowCluster, options: ConntrackOptions, log_line: Callable[[str], None], clock: HostClock
     ) -> None:
+        enable_accounting()
         self._writer = ClusterWriter[LocalFlow](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
         self._sources: PollSet | None = None

@@ -1,8 +1,7 @@
 """Adds the backend to the records that a gateway writes, and removes it from those that it reads. Performs no I/O.
 
 The backend of an open connection with DNAT is the source of its reply tuple. It is stored for queries such as
-`flow cut --backend`, and says nothing new to a gateway. Gateways of 0.7.0 omit it. The rest of the agent never sees the
-field, so their records compare equal to this version's, and a missing backend cannot start a series of rewrites."""
+`flow cut --backend`, and says nothing new to a gateway. The rest of the agent never sees the field."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ _RELEVANT_FLAGS: Final = _HAS_DNAT | HAS_BACKEND
 _PORT_BYTES: Final = 2
 
 
-def lacks_backend(value: bytes) -> bool:
+def _lacks_backend(value: bytes) -> bool:
     """Returns whether a record describes an open connection with DNAT, but does not name its backend."""
     return (
         value[_LOW_FLAGS_OFFSET] & _RELEVANT_FLAGS == _HAS_DNAT
@@ -31,7 +30,7 @@ def lacks_backend(value: bytes) -> bool:
 
 def add_backend(key: bytes, value: bytes) -> bytes:
     """Returns the value with the source of its reply tuple as its backend, if it lacks one."""
-    if not lacks_backend(value):
+    if not _lacks_backend(value):
         return value
     width = 4 if len(value) == NARROW_BYTES else 16
     reply_offset = BACKEND_OFFSET + width + _PORT_BYTES

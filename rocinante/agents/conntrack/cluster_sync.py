@@ -59,17 +59,17 @@ class ClusterSync:
     @property
     def waiting_count(self) -> int:
         """The number of flows whose latest state the cluster has not acknowledged."""
-        return self._local_flows.pending_count + self.writer.unacked_flow_count
+        return self._local_flows.queue.pending_count + self.writer.unacked_flow_count
 
-    def find_problem(self) -> str:
-        """Returns the reason why this gateway does not exchange flows with the cluster, or "" if it does."""
+    def find_problem(self) -> str | None:
+        """Returns why this gateway does not exchange flows with the cluster."""
         if not self._remote_flows.is_synced:
             return f"the initial sync of remote flows is incomplete: {self.watcher.problem or 'still receiving'}"
         if not self.watcher.is_live:
             return f"the cluster is unavailable: {self.watcher.problem}"
         if self.probe.is_unresponsive(self._monotonic()):
             return "the cluster is not responding"
-        return self.watcher.problem or self.writer.denial
+        return self.watcher.problem or self.writer.denial or None
 
     def get_flush_wait_s(self) -> float:
         """Returns the time after which pending flows should be flushed."""
@@ -84,8 +84,8 @@ class ClusterSync:
         While remote records may be missing locally, only new connections are written, because rewriting an older one
         could overwrite the record that cut it."""
         writer = self.writer
-        self._local_flows.requeue(writer.take_failed_flows())
-        if not self._local_flows.pending_count or not writer.can_write or not self.probe.has_responded:
+        self._local_flows.queue.requeue(writer.take_failed_flows())
+        if not self._local_flows.queue.pending_count or not writer.can_write or not self.probe.has_responded:
             return
         self.is_in_sync = self.is_in_sync and self.watcher.is_live
         if not self._remote_flows.is_synced or (writer.is_failing and not self.is_in_sync):
@@ -94,11 +94,11 @@ class ClusterSync:
             writer.is_cluster_full = False
             self._cluster_full_until_s = now_s + constants.CLUSTER_FULL_BACKOFF_S
         self.delay.set_aside_new_flows()
-        if not self._local_flows.pending_count:
+        if not self._local_flows.queue.pending_count:
             self.flush_due_s = now_s + pause_s_min
             return
         flow_count = 0
-        for flows, batch in self._local_flows.take_batches(
+        for flows, batch in self._local_flows.queue.take_batches(
             constants.BATCH_RECORDS_MAX, only_stored=now_s < self._cluster_full_until_s, only_new=not self.is_in_sync
         ):
             writer.write_encoded(flows, batch)
@@ -109,7 +109,7 @@ class ClusterSync:
 
     def read_changes(self, *, has_scanned: bool) -> None:
         """Applies the changes that the watch has delivered."""
-        create = self._local_flows.role.installs_flows and has_scanned
+        create = self._local_flows.traffic.role.installs_flows and has_scanned
         for change in self.watcher.read_changes(WATCH_QUEUE_MAX):
             self.probe.watch_backlog.note_change(change, self._monotonic())
             keys = self._apply_change(change, has_scanned=has_scanned)
@@ -121,29 +121,31 @@ class ClusterSync:
     def _apply_change(self, change: FlowChange, *, has_scanned: bool) -> list[bytes]:
         """Applies a watch event to the remote flows, and returns the keys of the flows that other gateways changed."""
         if change.kind is EventKind.PUT:
-            now_ms = self._local_flows.now_ms if self.probe.has_responded else 0
+            now_ms = self._local_flows.table.now_ms if self.probe.has_responded else 0
             if not change.is_early:
                 return self._remote_flows.apply_batch(change.origin, change.batch, now_ms)
-            if self._local_flows.is_sole_forwarder:  # while all traffic passes here, no other gateway has new flows
+            if (
+                self._local_flows.traffic.role.is_sole_forwarder
+            ):  # while all traffic passes here, no other gateway has new flows
                 return []
             commit_deadline_s = self._monotonic() + constants.WATCH_LAG_S_MAX
             return self._remote_flows.apply_uncommitted_batch(change.batch, now_ms, commit_deadline_s)
         if change.kind is EventKind.RESET:
             self.is_in_sync = False
             self._remote_flows.start_full_sync()
-            self._local_flows.start_full_sync()
+            self._local_flows.queue.start_full_sync()
         elif change.kind is EventKind.SYNCED:
             self.is_in_sync = True
-            self._local_flows.handle_expired_records(self._remote_flows.finish_full_sync())
-            self._local_flows.finish_full_sync()
+            self._local_flows.orphans.handle_expired_records(self._remote_flows.finish_full_sync())
+            self._local_flows.queue.finish_full_sync()
             if has_scanned:
                 self._installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
-                if self._local_flows.role.installs_flows:
+                if self._local_flows.traffic.role.installs_flows:
                     self._installer.start_bulk_install()
         else:
             self._remote_flows.apply_deletes(change.origin, change.keys)
             if change.kind is EventKind.DELETE:
-                self._local_flows.handle_deleted_records(change.keys)
+                self._local_flows.orphans.handle_deleted_records(change.keys)
             else:
-                self._local_flows.handle_expired_records(change.keys)
+                self._local_flows.orphans.handle_expired_records(change.keys)
         return []

@@ -62,12 +62,12 @@ class FlowAuditor:
         """Starts an audit by looking up a random sample of flows with `look_up` (see `FlowCluster`)."""
         if self._lookups:
             return
-        settled_ms = self._local_flows.now_ms - int(1000 * AUDIT_SETTLED_S)
+        settled_ms = self._local_flows.table.now_ms - int(1000 * AUDIT_SETTLED_S)
         sample = random.sample(flows := self._local_flows.flows(), min(AUDIT_SAMPLE_SIZE, len(flows)))
         sample = [
             flow
             for flow in sample
-            if times_ms(flow.value)[1] <= settled_ms and self._local_flows.is_expected_in_cluster(flow)
+            if times_ms(flow.value)[1] <= settled_ms and self._local_flows.queue.is_expected_in_cluster(flow)
         ]
         for key_bytes in (16, 40):
             sampled = [(flow, flow.value) for flow in sample if len(flow.key) == key_bytes][:FLOW_LOOKUP_KEYS_MAX]
@@ -92,7 +92,9 @@ class FlowAuditor:
                 if self._local_flows.get(flow.key) is not flow or flow.value is not value:
                     continue  # the flow changed after it was sampled
                 record = records.get(flow.key)
-                if self._local_flows.is_orphaned(flow.key) or (record is not None and _is_connection_cut(flow, record)):
+                if flow.key in self._local_flows.orphans.waiting or (
+                    record is not None and _is_connection_cut(flow, record)
+                ):
                     continue  # left to the table scans or the watch
                 if record is not None and is_tuple_reused(record, value):
                     continue  # the record belongs to a new connection that reuses the tuple
@@ -105,7 +107,7 @@ class FlowAuditor:
                     result.differing += 1
                 else:
                     continue
-                self._local_flows.mark_dirty(flow)
+                self._local_flows.queue.mark_dirty(flow)
         self.result = result
 
 

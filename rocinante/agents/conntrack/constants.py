@@ -80,9 +80,12 @@ AUDIT_SAMPLE_SIZE: Final = 2_048
 AUDIT_SETTLED_S: Final = 2.0
 """The audit skips flows that changed within this period, because their writes may still be in flight."""
 SHORT_TIMEOUT_S: Final = 3_600
-"""Timeout below which a conntrack entry may outlive the record that another gateway wrote for it."""
-COUNTER_REFRESH_S: Final = 60.0
-"""Maximum age of the packet and byte counters in the cluster, if conntrack accounting is enabled."""
+"""Timeout below which the interval between renewals matters to the lifetime of a copy."""
+RENEWAL_INTERVAL_S_MAX: Final = 60
+RENEWALS_PER_TIMEOUT: Final = 3
+"""How often the record of a flow with packets is rewritten, which also refreshes its counters."""
+CLOCK_TOLERANCE_MS: Final = 1_000
+"""Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
 ADDRESS_MOVE_WINDOW_S: Final = 10.0
 """Addresses that were added within this period of each other may belong to the same failover group."""
 PAUSE_THRESHOLD_S: Final = 2.0
@@ -104,29 +107,6 @@ TIMEOUT_RESOLUTION_MS: Final = 1_000
 DEADLINE_TOLERANCE_MS: Final = 2_000
 """Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
 seconds."""
-COPY_TIMEOUT_MARGIN_S: Final = 4
-"""Difference between the timeout that a packet sets and that of a copy. It exceeds `DEADLINE_TOLERANCE_MS` plus
-`TIMEOUT_RESOLUTION_MS`, so that the next packet changes the deadline visibly, however soon it arrives."""
-CUT_HOLD_MS: Final = 4_000
-"""Time for which a gateway that may have lost a service's traffic keeps a deletion to itself. The client's next packets
-reach the gateway that carries the flow in that time, which then contests the cut."""
-CUT_PACKET_AGE_MS: Final = 10_000
-"""Age up to which a packet shows that a flow that began elsewhere still passed here when its entry was deleted."""
-CURRENT_PACKET_AGE_MS: Final = 30_000
-"""Age up to which a packet shows that a flow to a dead backend still arrives at this gateway. It equals the silence
-after which such a flow is cut."""
-WITHHELD_RECORD_RETENTION_MS: Final = 3_600_000
-"""Time for which a backend must be dead before a gateway ends the records of flows that it does not carry."""
-KEEPALIVE_PAUSES_S: Final = (7, 10, 20, 60, 120)
-"""The pause before each keepalive of a connection in doubt. The first lets the gateways settle a contested cut, and the
-others outlast the fault that may have hidden the close."""
-VERIFICATION_INTERVAL_S: Final = 0.1
-VERIFICATION_BATCH_SIZE: Final = 250
-VERIFICATION_CHECKS_MAX: Final = 5_000
-"""Maximum numbers of connections in doubt that get keepalives, and that are checked, per interval. Most have simply
-been closed."""
-DOUBTED_FLOWS_MAX: Final = 1_000_000
-"""Number of connections that wait for the same attempt, beyond which further ones are not verified."""
 FINAL_FLUSH_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 5.0
 TAKEOVER_TIMEOUT_S: Final = 120.0

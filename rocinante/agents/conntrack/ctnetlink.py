@@ -345,10 +345,6 @@ class CtnetlinkClient:
         """Disables TCP window checks for existing entries (liberal mode), and changes nothing else."""
         self.send([netlink_requests.SET_LIBERAL(entry, 0) for entry in entries])
 
-    def forget_acks(self, entries: Sequence[ConntrackEntry]) -> None:
-        """Lets any reset close these TCP entries until their next acknowledgment, as for a newly installed one."""
-        self.send([netlink_requests.FORGET_ACKS(entry, 0) for entry in entries])
-
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         self.send([netlink_requests.DELETE(entry, 0) for entry in entries])
 

@@ -1,7 +1,7 @@
 """Decodes the datagrams of a table dump, and can skip the entries of closed connections. Performs no I/O.
 
 On a busy gateway, nearly all entries are in TIME_WAIT. Once one of them has been decoded, a regular expression skips
-the others that have its layout. Entries with counters are always decoded, because no event reports those."""
+the others that have its layout."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class DumpDecoder:
 def _derive_closed_layout(message: bytes) -> _ClosedLayout | None:
     """Returns the patterns for the messages that have this header, address family and TCP state."""
     fields = locate_fields(message)
-    if "packets_original" in fields or not fields.keys() >= set(_COUNTED_FIELDS):
+    if not fields.keys() >= set(_COUNTED_FIELDS):
         return None
     state = fields["tcp_state"]
     literals = (

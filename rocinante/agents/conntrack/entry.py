@@ -9,7 +9,6 @@ from enum import IntFlag
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.constants import COPY_TIMEOUT_MARGIN_S, UNACKNOWLEDGED_TIMEOUT_S
 from rocinante.agents.conntrack.netlink import (
     ATTRIBUTE,
     VARIABLE_FORMAT,
@@ -71,6 +70,8 @@ class ConntrackEntry(NamedTuple):
     """The conntrack zone, if it applies to only one direction of the connection."""
     extras: bytes = b""
     """Encoded extension fields, which few entries have (flows/extensions.py)."""
+    has_counters: bool = False
+    """Whether the message has the packet and byte counters (traffic.py)."""
 
 
 _FIELD_INDEX: Final = {name: index for index, name in enumerate(ConntrackEntry._fields)}
@@ -80,7 +81,7 @@ _EXTRAS_INDEX: Final = len(_DEFAULTS)
 three for SYNPROXY, the helper name, and the labels."""
 _EXTRAS_DEFAULTS: Final = (*(bytes(4),) * 9, b"", b"")
 _FORMATS: Final = (
-    "", "", "H", "H", "", "", "H", "H", "B", "H", "I", "I", "I", "B", "Q", "Q", "Q", "Q", "B", "H", VARIABLE_FORMAT,
+    "", "", "H", "H", "", "", "H", "H", "B", "H", "I", "I", "I", "B", "Q", "Q", "Q", "Q", "B", "H", VARIABLE_FORMAT, "",
     *["4s"] * 9, VARIABLE_FORMAT, "16s",
 )  # fmt: skip
 
@@ -144,13 +145,6 @@ def default_timeout_index(protocol: int, status: int) -> int:
 
 UNKNOWN_TIMEOUTS: Final = (0xFFFF_FFFF,) * 512
 """Placeholder list of default timeouts for a kernel whose settings are unknown."""
-
-
-def get_copy_timeout_s(default_s: int) -> int:
-    """Returns the longest timeout that the agent sets where a packet would set `default_s`.
-
-    A short timeout, such as that of UDP, has no margin, because clients time their keepalives to just meet it."""
-    return default_s - COPY_TIMEOUT_MARGIN_S if default_s > UNACKNOWLEDGED_TIMEOUT_S else default_s
 
 
 class EntryDecoder:
@@ -257,9 +251,9 @@ def _derive_message_layout(message: bytes) -> MessageLayout:
         else:  # skip decoding all-zero values, such as the SYNPROXY fields of entries created from user space
             mask[span] = b"\xff" * len(message[span])
     template = bytes(byte & mask_byte for byte, mask_byte in zip(message, mask, strict=True))
-    layout = MessageLayout(
-        template, [position for position in positions if position.value_index < _EXTRAS_INDEX], bytes(mask), _DEFAULTS
-    )
+    fields = [position for position in positions if position.value_index < _EXTRAS_INDEX]
+    has_counters = any(position.value_index == _FIELD_INDEX["packets_original"] for position in fields)
+    layout = MessageLayout(template, fields, bytes(mask), (*_DEFAULTS[:-1], has_counters))
     if extra_positions:
         layout.extras_layout = MessageLayout(bytes(len(message)), extra_positions, b"", _EXTRAS_DEFAULTS)
     return layout

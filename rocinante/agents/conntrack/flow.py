@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.authority import NO_PACKET
-from rocinante.agents.conntrack.record_conversion import with_update_time
+from rocinante.agents.conntrack.record_conversion import NO_COUNTS, with_update_time
 from rocinante.flows.value import times_ms
 
-NO_TRAFFIC_EPOCH: Final = -(1 << 62)
-"""Value of `LocalFlow.epoch` for an entry that no packet has updated."""
+NEVER: Final = 0
+"""The time of a packet that is not known to have passed."""
+UNKNOWN_TIME: Final = 1
+"""The time of one that has, but after which the traffic may have moved."""
 ENDED_REMOTELY: Final = -2
 """Value of `LocalFlow.written_ms` after another gateway has written the end of the connection."""
 _STALE_UPDATE_MS: Final = 1_000
@@ -24,15 +25,6 @@ _EARLIER_WRITES_MAX: Final = 4
 class LocalFlow:
     """Replication state of one connection in the local kernel. `value` is the last record written, or the next one to
     write.
-
-    `epoch` indicates whether the connection's packets pass through this gateway. The table's epoch is incremented
-    whenever traffic moves to another gateway.
-
-    - The table's epoch: packets have arrived since this gateway took over the traffic.
-    - An earlier epoch: packets arrived in the past, and may now pass through another gateway.
-    - `~epoch`: the last scan in that epoch saw no packets.
-    - `NO_TRAFFIC_EPOCH`: no packet has updated the entry since the agent installed it, or found it while other gateways
-      carried the traffic.
 
     `written_ms` indicates which gateway wrote the latest record in the cluster.
 
@@ -49,19 +41,16 @@ class LocalFlow:
     created_ms: int = 0
     """Time at which the entry was created in the local kernel, a lower bound if no event reported it, or 0 if unknown.
     For a replica, this is the update time of its record."""
-    epoch: int = 0
     is_replica: bool = False
     """Whether the agent installed the entry from another gateway's record."""
-    idle_deadline_ms: int = 0
-    """Deadline that the entry keeps as long as it receives no packets."""
-    installed_deadline_ms: int = 0
-    """Deadline that a scan observes if no packet has arrived since the agent installed or updated the entry."""
-    packet_ms: int = NO_PACKET
-    """Time of the last packet that is known to have passed through this gateway (packet_times.py)."""
-    quiet_deadline_ms: int = 0
-    """The entry's deadline if the agent has set it, or found it at its start. 0 if a packet has set it."""
-    base_counters: tuple[int, ...] | None = None
-    """Counters that other gateways had reached when the entry was created in the local kernel."""
+    counters: tuple[int, ...] | None = None
+    """The entry's packet and byte counters when they were last read, or None if they are unknown (traffic.py)."""
+    base_counters: tuple[int, ...] = NO_COUNTS
+    """What must be added to them for the record, which also counts the packets at other gateways."""
+    packet_ms: int = NEVER
+    """Time of the last packet that is known to have passed through this gateway, in either direction."""
+    client_packet_ms: int = NEVER
+    """The same for the client's packets, unless another gateway has counted later ones."""
     is_liberal: bool = False
     """Whether TCP window checks are disabled for the entry."""
     written_ms: int = -1
@@ -121,33 +110,11 @@ class LocalFlow:
     def shift_timestamps(self, delta_ms: int, *, is_written: bool) -> None:
         """Shifts the flow's timestamps by a clock correction. A record that was already written stays unchanged."""
         self.created_ms += delta_ms
-        self.idle_deadline_ms += delta_ms
-        self.installed_deadline_ms += delta_ms
-        self.packet_ms = self.packet_ms and self.packet_ms + delta_ms
-        self.quiet_deadline_ms = self.quiet_deadline_ms and self.quiet_deadline_ms + delta_ms
+        self.packet_ms = shift_time(self.packet_ms, delta_ms)
+        self.client_packet_ms = shift_time(self.client_packet_ms, delta_ms)
         if not is_written:
             deadline_ms, updated_ms = times_ms(self.value)
             self.value = (deadline_ms + delta_ms).to_bytes(8) + (updated_ms + delta_ms).to_bytes(8) + self.value[16:]
-
-    @property
-    def effective_value(self) -> bytes:
-        """The flow's record, with its deadline replaced by the entry's if scans on a standby gateway have found a later
-        one."""
-        if NO_TRAFFIC_EPOCH < self.epoch < 0:
-            return max(self.value[:8], self.idle_deadline_ms.to_bytes(8)) + self.value[8:]
-        return self.value
-
-    def check_idle(self, deadline_ms: int, epoch: int, tolerance_ms: int) -> bool:
-        """Records the deadline seen by a scan on a standby gateway, and returns whether the flow has received no
-        packets since the previous scan.
-
-        The first scan of an epoch only records the deadline, which dates from when this gateway carried the traffic."""
-        previous_ms = self.idle_deadline_ms if self.epoch in (epoch, ~epoch) else deadline_ms
-        self.idle_deadline_ms, self.epoch = deadline_ms, epoch
-        if deadline_ms - previous_ms <= tolerance_ms:
-            return True
-        self.epoch = ~epoch
-        return False
 
 
 @dataclass(slots=True)
@@ -163,20 +130,5 @@ class ConntrackCounters:
     """Number of connections that this gateway deleted because a record in the cluster marked them as cut."""
 
 
-@dataclass(slots=True, eq=False)
-class OrphanedFlow:
-    """A flow whose record was deleted from the cluster although its conntrack entry still exists.
-
-    Packets extend the entry's deadline, so two scans reveal whether any arrive at this gateway."""
-
-    last_scan: int
-    """Number of the last table scan before the record was deleted."""
-    deleted_ms: int
-    has_traffic: bool = False
-    _deadline_ms: int = 0
-
-    def observe_deadline(self, deadline_ms: int, slack_ms: int, *, from_event: bool) -> None:
-        """Records the entry's deadline from a scan or an event, and sets `has_traffic` if packets have arrived."""
-        has_advanced = self._deadline_ms and deadline_ms > self._deadline_ms + slack_ms
-        self.has_traffic = self.has_traffic or from_event or bool(has_advanced)
-        self._deadline_ms = deadline_ms
+def shift_time(time_ms: int, delta_ms: int) -> int:
+    return time_ms + delta_ms if time_ms > UNKNOWN_TIME else time_ms

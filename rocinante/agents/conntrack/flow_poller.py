@@ -5,6 +5,7 @@ the table, and a flood of events slows a scan down. A round of lookups depends o
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from math import inf
@@ -12,6 +13,7 @@ from typing import Final
 
 from rocinante.agents.conntrack.constants import INSTALL_BATCH_SIZE, LATE_SCAN_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS, STICKY_FLAGS_OFFSET, record_to_entry
@@ -28,10 +30,12 @@ class FlowPoller:
         self._local_flows = local_flows
         self._interval_s = self._due_s = inf
         self._round: Iterator[LocalFlow] | None = None
+        self.requests = deque[ConntrackEntry]()
+        """Entries whose counters the other gateways need now. Any thread may add one."""
 
     @property
     def is_busy(self) -> bool:
-        return self._round is not None
+        return self._round is not None or bool(self.requests)
 
     def note_scan(self, started_s: float, interval_s: float) -> None:
         """Notes a complete scan, and the interval at which the flows need one."""
@@ -45,8 +49,11 @@ class FlowPoller:
     def run_step(self, now_s: float) -> None:
         """Looks up the next batch of flows. Those with responses come first, because a flood has none."""
         local_flows = self._local_flows
+        requested = [self.requests.popleft() for _ in range(min(len(self.requests), INSTALL_BATCH_SIZE))]
+        for current in self._ctnetlink.look_up(requested).values():
+            local_flows.renew(current)
         if self._round is None:
-            if now_s < self._due_s or not local_flows.role.ends_flows:
+            if now_s < self._due_s or local_flows.traffic.role.is_standby:
                 return
             self._due_s = now_s + self._interval_s
             flows = [flow for flow in local_flows.flows() if flow.key[_PROTOCOL_OFFSET] != _TCP]

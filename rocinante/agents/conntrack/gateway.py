@@ -9,9 +9,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from math import inf
+from socket import IPPROTO_TCP
 
-from rocinante.agents.authority import carries_flow
-from rocinante.agents.backlog import OVERLOADED, Backlog
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.cluster_sync import ClusterSync
@@ -24,15 +23,15 @@ from rocinante.agents.conntrack.ctnetlink import (
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
-from rocinante.agents.conntrack.flood import FLOODED
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.metrics import RAISE_MAX_HINT, TABLE_FULL_MESSAGE, ConntrackMetrics
+from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.readiness import ReplicationFacts
+from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.role_switch import RoleSwitch
@@ -47,9 +46,6 @@ from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
-from rocinante.agents.conntrack.verification import ConnectionVerifier
-from rocinante.agents.conntrack.withheld_flows import WithheldFlows
-from rocinante.agents.constants import BACKLOG_S_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
@@ -76,6 +72,7 @@ class Gateway:
     _was_active_at_start = False
     _free_entries = inf
     _save_at = 0.0
+    _previous_alive_ms = 0
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
 
@@ -123,8 +120,6 @@ class Gateway:
         )
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
-        self._withheld_flows = WithheldFlows(local_flows, remote_flows)
-        self._verifier = ConnectionVerifier(local_flows, remote_flows, self._ctnetlink.forget_acks)
         self._auditor = FlowAuditor(self._local_flows)
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
@@ -151,20 +146,16 @@ class Gateway:
 
     def attach_balancer(self, balancer: LocalBalancer) -> None:
         """Connects the balancer of a gateway with services. Call it before `start`."""
-        self._local_flows.balancer = balancer
+        self._local_flows.removals.balancer = balancer
 
     @property
     def is_withdrawn(self) -> bool:
         """Whether this gateway has withdrawn the routes of its services, so that it carries no flow."""
-        return self._local_flows.is_withdrawn
+        return self._local_flows.traffic.is_withdrawn
 
     @is_withdrawn.setter
     def is_withdrawn(self, is_withdrawn: bool) -> None:
-        self._local_flows.is_withdrawn = is_withdrawn
-
-    def verify_all_connections(self) -> None:
-        """Has the balancer send keepalives for all open connections. Thread-safe."""
-        self._verifier.has_resynchronized = True
+        self._local_flows.traffic.is_withdrawn = is_withdrawn
 
     def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
@@ -182,8 +173,8 @@ class Gateway:
         """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
         first loop iteration."""
         if (saved_state := self._roles.saved_state) is not None:
-            self._local_flows.last_written_ms = saved_state.alive_ms
-            self._local_flows.had_cut_record = saved_state.had_cut_record
+            self._local_flows.new_flows.last_written_ms = self._previous_alive_ms = saved_state.alive_ms
+            self._local_flows.removals.had_cut_record = saved_state.had_cut_record
             self._remote_flows.local_datacenter = saved_state.home
         self._roles.start(self._update_clock())
         self._was_active_at_start = self._roles.is_active
@@ -202,7 +193,7 @@ class Gateway:
     @property
     def sync_delay_ms(self) -> int:
         """The delay that is in effect. Thread-safe."""
-        return self._local_flows.delay_ms
+        return self._local_flows.queue.delay_ms
 
     def suspend_sync_delay(self) -> None:
         """Queues the delayed flows, and delays no others for a while."""
@@ -234,15 +225,13 @@ class Gateway:
         self._last_iteration_at = now
         self._roles.take_over_if_due()
         self._helper_monitor.check_due_entries(now)
-        self._withheld_flows.update()
-        self._local_flows.release_held_cuts()
+        self._local_flows.traffic.follow_routes()
         self._sharing.update_delay(now)
         if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
             self._cluster.flush(now, self.event_pause_s)
         self._scanner.poller.run_step(now)
         self._flow_installer.run_step()
         self._roles.finish_takeover_if_installed()
-        self._verifier.run_step(now)
         self._timeout_refresher.refresh_due_entries(now)
         if self._reply_holder is not None:
             self._reply_holder.release_due_packets(release_all=self._cluster.is_unavailable)
@@ -255,7 +244,7 @@ class Gateway:
         if self._cluster.watcher.is_live:  # without a live watch, the committed records may still arrive
             # A gateway that now carries all traffic writes the uncommitted flows immediately, because their original
             # gateway may have died.
-            inherits_flows = self._local_flows.is_sole_forwarder and not self._flow_installer.is_installing
+            inherits_flows = self._local_flows.traffic.role.is_sole_forwarder and not self._flow_installer.is_installing
             self._flow_installer.end_uncommitted_flows(
                 self._remote_flows.take_timed_out_flows(inf if inherits_flows else now)
             )
@@ -275,14 +264,14 @@ class Gateway:
         """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
         if self._flow_installer.is_busy or self._scanner.poller.is_busy:
             return 0.0
-        if not self._cluster.probe.has_responded or self._local_flows.pending_count:
+        if not self._cluster.probe.has_responded or self._local_flows.queue.pending_count:
             return self._cluster.get_flush_wait_s()
         if self._cluster.writer.unacked_flow_count or self._auditor.is_in_flight or self._cluster.probe.is_in_flight:
             timeout_s = constants.FLUSH_INTERVAL_S_MAX
         else:
             timeout_s = max(self._save_at - self._monotonic(), 0.0)
         now = self._monotonic()
-        timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(now), max(self._verifier.due_s - now, 0.0))
+        timeout_s = min(timeout_s, self._helper_monitor.get_timeout_s(now))
         if (due_ms := self._cluster.delay.due_ms) is not None and not self.event_pause_s:
             timeout_s = min(timeout_s, max(due_ms - self._clock.cluster_ms(), 1) / 1000)
         return timeout_s if self._reply_holder is None else min(timeout_s, self._reply_holder.poll_timeout_s)
@@ -292,7 +281,6 @@ class Gateway:
         Stops after a time limit, or as soon as `should_abort()` returns True."""
         if self._reply_holder is not None:
             self._reply_holder.close()
-        self._local_flows.release_held_cuts(releases_all=True)
         self.share_all_flows(should_abort)
         self._update_clock()
         self._save_state(is_final=True)
@@ -302,8 +290,8 @@ class Gateway:
         if self._state_store is None or not self._scanner.has_scanned:
             return
         if self._cluster.is_receiving:
-            self._synced_until_ms = self._local_flows.now_ms - int(1000 * constants.WATCH_LAG_S_MAX)
-        has_all = self._local_flows.role.installs_flows and self._local_flows.role.ends_flows
+            self._synced_until_ms = self._local_flows.table.now_ms - int(1000 * constants.WATCH_LAG_S_MAX)
+        has_all = self._local_flows.traffic.role.installs_flows and not self._local_flows.traffic.role.is_standby
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
         recent = (
             collect_recent_record_ids(self._local_flows.flows(), self._synced_until_ms) if is_final else frozenset()
@@ -311,11 +299,11 @@ class Gateway:
         cuts = collect_cut_record_ids(self._remote_flows) if is_final else None
         self._state_store.save(
             ConntrackSavedState(
-                alive_ms=self._local_flows.now_ms,
+                alive_ms=self._local_flows.table.now_ms,
                 alive_s=self._monotonic(),
                 known_ms=self._synced_until_ms,
                 has_all=has_all,
-                told_active=self._local_flows.role is GatewayRole.FORCED_ACTIVE,
+                told_active=self._local_flows.traffic.role is GatewayRole.FORCED_ACTIVE,
                 recent=recent,
                 staying=self._scope.static_addresses,
                 cuts=cuts,
@@ -335,28 +323,31 @@ class Gateway:
 
     @property
     def is_standby(self) -> bool:
-        return not self._local_flows.role.ends_flows
-
-    @property
-    def has_all_flows(self) -> bool:
-        """Whether the kernel has every flow of the cluster, and this gateway receives the new ones."""
-        is_running = not self._was_paused
-        is_incomplete = self.is_taking_over or self._flow_installer.missing_count or self._find_sync_problem()
-        return is_running and self._cluster.is_in_sync and self._local_flows.role.installs_flows and not is_incomplete
+        return self._local_flows.traffic.role.is_standby
 
     def carries_traffic(self, address: bytes) -> bool:
         """Returns whether the packets for a destination address may arrive at this gateway."""
         if address in self._scope.virtual:
-            return address in self._scope.held_virtual or self._local_flows.role is GatewayRole.FORCED_ACTIVE
-        return address in self._scope.local_addresses or self._local_flows.role.ends_flows
+            return address in self._scope.held_virtual or self._local_flows.traffic.role is GatewayRole.FORCED_ACTIVE
+        return address in self._scope.local_addresses or not self._local_flows.traffic.role.is_standby
 
-    def carries_entry(self, entry: ConntrackEntry, *, needs_current_packet: bool) -> bool:
-        """Returns whether the packets of an entry's connection pass through this gateway, as of the last scan."""
-        if (flow := self._local_flows.get(entry_to_record(entry, 0, 0)[0])) is None:
-            return False
-        if needs_current_packet:
-            return self._local_flows.now_ms - flow.packet_ms < constants.CURRENT_PACKET_AGE_MS
-        return carries_flow(self._local_flows.get_evidence(flow))
+    def carries_entry(self, entry: ConntrackEntry) -> bool:
+        """Returns whether this gateway carries an entry's flow, as of the last scan."""
+        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        return flow is not None and self._local_flows.traffic.find_carrier(flow).is_this_gateway
+
+    def estimate_idle_s(self, entry: ConntrackEntry) -> float:
+        """Returns the time for which an entry that has just been read has had no packet, or less."""
+        return (self._local_flows.table.now_ms - self._local_flows.traffic.estimate_packet_ms(entry)) / 1000
+
+    def count_remote_responses(self, entry: ConntrackEntry) -> int:
+        """Returns a number that grows with the responses that the other gateways' records show."""
+        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        return 0 if flow is None else flow.base_counters[2]
+
+    def report_responses(self, entry: ConntrackEntry) -> None:
+        """Writes an entry's current counters within a second. Thread-safe."""
+        self._scanner.poller.requests.append(entry)
 
     def close(self) -> None:
         if self._reply_holder is not None:
@@ -389,101 +380,66 @@ class Gateway:
         """Switches this gateway to standby because another gateway carries the traffic."""
         self._roles.release(reason)
 
-    def get_not_ready_reason(self) -> str:
-        """Returns the reason why this gateway should not carry the traffic, or "" if it is ready.
-
-        An active gateway is ready unless flows are missing because its table is full. It is always ready during a
-        cluster outage, because no other gateway has its connections then."""
-        if (missing := self._flow_installer.missing_count) and not self._cluster.is_unavailable:
-            return f"{TABLE_FULL_MESSAGE}, so {missing:,} flows from other gateways are not installed: {RAISE_MAX_HINT}"
-        if self._roles.is_active:
-            return ""
-        if problem := self._find_sync_problem():
-            return problem
-        if self._flow_installer.is_installing:
-            return "flows from other gateways are still being installed"
-        return self._find_capacity_problem()  # prevents failback to a full table
-
-    def _find_capacity_problem(self) -> str:
-        if self._free_entries < max(len(self._remote_flows) - len(self._local_flows), 1):
-            return f"the conntrack table has too few free entries for a takeover: {RAISE_MAX_HINT}"
-        return ""
-
-    def find_takeover_problem(self) -> str:
-        """Returns why this gateway might not continue the others' connections now, or "" if it would."""
-        is_stalled = self._monotonic() - self._last_iteration_at > BACKLOG_S_MAX
-        if self._is_behind or is_stalled:  # it then also handles the cluster's responses late
-            return OVERLOADED
-        if problem := self._find_sync_problem():
-            return problem
-        if self._flow_installer.missing_count:
-            return f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}"
-        if self.is_taking_over or not self._cluster.is_in_sync:
-            return "flows from other gateways are still being installed"
-        return self._find_capacity_problem()
+    def _collect_facts(self) -> ReplicationFacts:
+        """Thread-safe."""
+        now, cluster = self._monotonic(), self._cluster
+        return ReplicationFacts(
+            is_active=self._roles.is_active,
+            installs_flows=self._local_flows.traffic.role.installs_flows,
+            cluster_problem=cluster.find_problem(),
+            is_cluster_unavailable=cluster.is_unavailable,
+            is_write_blocked=cluster.is_write_blocked,
+            is_in_sync=cluster.is_in_sync,
+            has_scanned=self._scanner.has_scanned,
+            was_active_at_start=self._was_active_at_start,
+            is_taking_over=self.is_taking_over,
+            is_installing=self._flow_installer.is_installing,
+            is_flooded=self._local_flows.new_flows.is_flooded,
+            missing_count=self._flow_installer.missing_count,
+            uninstalled_count=len(self._remote_flows) - len(self._local_flows),
+            free_entries=self._free_entries,
+            waiting_count=cluster.waiting_count,
+            event_backlog_s=self._events.backlog.get_age_s(now),
+            watch_backlog_s=cluster.probe.watch_backlog.measure(now).age_s,
+            loop_age_s=now - self._last_iteration_at,
+        )
 
     @property
-    def _is_behind(self) -> bool:
-        return self._get_backlog_age_s() > BACKLOG_S_MAX
-
-    def _get_backlog_age_s(self) -> float:
-        now = self._monotonic()
-        return max(self._events.backlog.get_age_s(now), self._cluster.probe.watch_backlog.measure(now).age_s)
-
-    def _measure_backlog(self) -> Backlog:
-        """Returns the kernel's events and the other gateways' changes that this agent has not processed."""
-        unread = self._events.count_unread() if self._roles.has_event_backlog else 0
-        unapplied = self._cluster.probe.watch_backlog.measure(self._monotonic()).changes
-        return Backlog(self._get_backlog_age_s(), unread + unapplied)
-
-    def _find_sync_problem(self) -> str:
-        """Returns the reason why this gateway does not exchange flows with the cluster, or "" if it does."""
-        if problem := self._cluster.find_problem():
-            return problem
-        if not self._scanner.has_scanned:  # nothing is written or installed before the first scan
-            return "the first scan of the conntrack table has not finished"
-        return ""
+    def has_all_flows(self) -> bool:
+        return self._collect_facts().has_all_flows
 
     @property
     def is_replicated(self) -> bool:
-        """Whether the cluster has this gateway's connections, apart from the batch that is being written."""
-        if self._was_active_at_start and not self._scanner.has_scanned:  # only a scan finds the older connections
-            return False
-        if self._events.backlog.get_age_s(self._monotonic()) > BACKLOG_S_MAX:
-            return False
-        is_blocked = self._cluster.is_write_blocked or self._find_sync_problem()
-        return self._cluster.waiting_count <= (0 if is_blocked else constants.BATCH_RECORDS_MAX)
+        return self._collect_facts().is_replicated
+
+    def find_takeover_problem(self) -> str:
+        return self._collect_facts().find_takeover_problem() or ""
 
     def collect_metrics(self) -> ConntrackMetrics:
         """Returns a snapshot of the agent's state and counters."""
         audit_result = self._auditor.result
         written = self._cluster.writer.totals
-        counters = self._local_flows.counters
+        counters = self._local_flows.table.counters
         reply_holder = self._reply_holder
-        delayed = len(self._local_flows.delayed)
+        delayed = len(self._local_flows.queue.delayed)
         flows = len(self._local_flows) - delayed
-        waiting = self._cluster.waiting_count
-        reason = self.get_not_ready_reason()
-        missing = self._flow_installer.missing_count
+        facts = self._collect_facts()
+        waiting, missing = facts.waiting_count, facts.missing_count
+        reason, problem = facts.find_readiness_problem(), facts.find_health_problem()
         covered = audit_result.coverage * max(flows - waiting, 0)
-        backlog = self._measure_backlog()
-        needed = flows + missing + backlog.changes
-        table_full = self._free_entries <= 0
-        problem = reason or (
-            f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}" if table_full or missing else self._find_sync_problem()
-        )
-        problem = problem or (OVERLOADED if self._is_behind else FLOODED if self._local_flows.is_flooded else "")
+        unread = self._events.count_unread() if self._roles.has_event_backlog else 0
+        needed = flows + missing + unread + self._cluster.probe.watch_backlog.measure(self._monotonic()).changes
         return ConntrackMetrics(
             active=self._roles.is_active,
             ready=not reason,
-            why=reason,
+            why=reason or "",
             flows=flows,
             others=len(self._remote_flows),
             waiting=waiting,
             coverage=round(covered / needed, 4) if needed else 1.0,
             differing=audit_result.missing + audit_result.differing,
             write_s=written.last_s,
-            lag_s=round(self._cluster.writer.lag_s + backlog.age_s, 4),
+            lag_s=round(self._cluster.writer.lag_s + max(facts.event_backlog_s, facts.watch_backlog_s), 4),
             events=counters.events,
             records=written.records,
             batches=written.batches,
@@ -496,17 +452,17 @@ class Gateway:
             held_in_vain=reply_holder.released_early if reply_holder is not None else 0,
             cut=counters.cut,
             missing=missing,
-            table_full=table_full,
+            table_full=facts.free_entries <= 0,
             healthy=not problem,
-            problem=problem,
-            replicated=self.is_replicated,
-            active_active=self._local_flows.role is GatewayRole.ACTIVE_ACTIVE,
+            problem=problem or "",
+            replicated=facts.is_replicated,
+            active_active=self._local_flows.traffic.role is GatewayRole.ACTIVE_ACTIVE,
             delayed=delayed,
         )
 
     def _update_clock(self) -> float:
         """Updates the cluster time of the local flow table, and returns the current monotonic time."""
-        self._local_flows.now_ms = self._clock.cluster_ms()
+        self._local_flows.table.now_ms = self._clock.cluster_ms()
         return self._monotonic()
 
     @property
@@ -531,21 +487,23 @@ class Gateway:
         had_backlog, self._roles.has_event_backlog = self._roles.has_event_backlog, True
         self._update_addresses()  # event handling depends on the gateway's role
         if self._was_paused:  # other gateways may have newer records
-            self._local_flows.has_stale_events = True
+            self._local_flows.queue.has_stale_events = True
         on_update = (
-            self._local_flows.on_stale_event if self._local_flows.has_stale_events else self._local_flows.on_entry
+            self._local_flows.on_stale_event if self._local_flows.queue.has_stale_events else self._local_flows.on_entry
         )
-        self._local_flows.is_input_delayed = had_backlog or self._local_flows.has_stale_events
+        self._local_flows.traffic.is_input_delayed = had_backlog or self._local_flows.queue.has_stale_events
         started_s = self._monotonic()
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
-        self._local_flows.is_input_delayed = False
-        self._local_flows.counters.events += event_count
+        self._local_flows.traffic.is_input_delayed = False
+        self._local_flows.table.counters.events += event_count
         self._sharing.pacer.note_read(event_count, started_s)
         self._roles.has_event_backlog = event_count == constants.READ_EVENTS_MAX
         self._events.backlog.note_read(started_s, has_more=self._roles.has_event_backlog, has_lost=self._events.overrun)
         if not self._roles.has_event_backlog:
-            self._local_flows.mark_events_drained()
-        self._local_flows.has_stale_events = self._local_flows.has_stale_events and self._roles.has_event_backlog
+            self._local_flows.traffic.has_events_from_before_release = False
+        self._local_flows.queue.has_stale_events = (
+            self._local_flows.queue.has_stale_events and self._roles.has_event_backlog
+        )
         if self._events.overrun:
             self._events.overrun = False
             self._scanner.request_scan(constants.RESCAN_DELAY_S)
@@ -567,7 +525,7 @@ class Gateway:
     def _start_scan(self) -> None:
         self._timeouts.reload()
         if self._roles.addresses.detect_static_addresses(self._monotonic()):
-            self._local_flows.end_out_of_scope_flows()
+            self._local_flows.removals.end_flows(lambda entry: not self._scope.is_replicated(entry))
         self._events.backlog.note_scan_start()
         self._scanner.start()
 
@@ -584,6 +542,7 @@ class Gateway:
         if self._scanner.dump.is_complete:
             self._events.backlog.note_complete_scan()
         if not self._scanner.has_scanned:
+            self._handle_unattended_closes()
             self._handle_missing_flows()
             self._flow_installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
             if self._roles.is_active:
@@ -593,17 +552,27 @@ class Gateway:
             self._roles.is_active and (self._scanner.lost_count or self._flow_installer.has_failed_installs)
         ):
             self._flow_installer.start_bulk_install()
-        self._flow_installer.apply_remote_changes(self._local_flows.take_ended_orphans(), create=False)
+        self._flow_installer.apply_remote_changes(self._local_flows.orphans.take_ended(), create=False)
         self._auditor.start(self._cluster.writer.look_up)
+
+    def _handle_unattended_closes(self) -> None:
+        """Ends the flows that have closed here while no agent was running, and whose entries have expired since."""
+        removals = self._local_flows.removals
+        if not (closes := removals.balancer.take_unattended_closes()):
+            return
+        for key, value in list(self._flow_installer.iter_missing_flows()):
+            entry = record_to_entry(key, value, 0)
+            if entry is not None and entry.protocol == IPPROTO_TCP and not closes.isdisjoint((entry[:4], entry[4:8])):
+                removals.handle_unattended_close(key, value, self._previous_alive_ms)
 
     def _handle_missing_flows(self) -> None:
         """Handles the flows that the kernel had when the previous agent exited, and no longer has."""
         saved_state, self._roles.saved_state = self._roles.saved_state, None
-        role = self._local_flows.role
+        role = self._local_flows.traffic.role
         if saved_state is None or not (
-            saved_state.has_all and role.installs_flows and role.ends_flows and self._scanner.dump.is_complete
+            saved_state.has_all and role.installs_flows and not role.is_standby and self._scanner.dump.is_complete
         ):
             return
         for key, value in list(self._flow_installer.iter_missing_flows()):
             if saved_state.had_record(key, value, may_be_delayed=self._remote_flows.is_from_other_datacenter(key)):
-                self._local_flows.handle_missing_flow(key, value)
+                self._local_flows.removals.handle_missing_flow(key, value)

@@ -38,8 +38,8 @@ class HelperMonitor:
     def on_expectation(self, master: ConntrackEntry) -> None:
         """Queues the connection whose helper has announced a related one. The event does not include its zone."""
         key = entry_to_record(master, 0, 0)[0]
-        candidates = (zone + key[_ZONE_BYTES:] for zone in self._local_flows.helper_zones)
-        self._announced.update(filter(self._local_flows.helper_flows.__contains__, candidates))
+        candidates = (zone + key[_ZONE_BYTES:] for zone in self._local_flows.table.helper_zones)
+        self._announced.update(filter(self._local_flows.table.helper_flows.__contains__, candidates))
 
     def postpone(self, until_s: float) -> None:
         """Suspends the lookups, so that the records of other gateways can arrive first."""
@@ -47,12 +47,12 @@ class HelperMonitor:
 
     def get_timeout_s(self, now_s: float) -> float:
         """Returns the number of seconds until `check_due_entries` has work."""
-        if not self._local_flows.helper_flows:
+        if not self._local_flows.table.helper_flows:
             return inf
         return max(self._round_at_s - now_s, self._resume_at_s - now_s, 0.0)
 
     def check_due_entries(self, now_s: float) -> None:
-        flows = self._local_flows.helper_flows
+        flows = self._local_flows.table.helper_flows
         if not flows or now_s < self._resume_at_s:
             return
         announced, self._announced = self._announced, set()
@@ -67,9 +67,8 @@ class HelperMonitor:
         self._check(announced | due)
 
     def _check(self, keys: Iterable[bytes]) -> None:
-        flows = [flow for key in keys if (flow := self._local_flows.helper_flows.get(key)) is not None]
+        flows = [flow for key in keys if (flow := self._local_flows.table.helper_flows.get(key)) is not None]
         known = [(flow, entry) for flow in flows if (entry := record_to_entry(flow.key, flow.value, 0)) is not None]
         for index, current in self._ctnetlink.look_up([entry for _, entry in known]).items():
-            # Anything else is left to the scans, which detect traffic by comparing their successive results.
             if has_newer_seqadj(entry_to_record(current, 0, 0)[1], known[index][0].value):
                 self._local_flows.on_scanned_entry(current)

@@ -6,8 +6,7 @@ than replaced as long as its NAT mapping is correct. Its TCP windows become stal
 and would block the connection, so the agent disables window checks for it (liberal mode).
 
 When another gateway reports the end of a connection, the local entry is kept with a short timeout. If packets still
-arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted. A flow that
-this gateway's balancer has cut is *withheld*: it is installed only when its backend is usable again."""
+arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted."""
 
 from __future__ import annotations
 
@@ -16,11 +15,10 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
-from rocinante.agents.conntrack.local_balancer import get_route
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS,
@@ -36,7 +34,7 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions, read_last_packet_ms
+from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
@@ -98,9 +96,9 @@ class FlowInstaller:
             self._pending_installs
             or self._pending_liberal
             or self._uncounted
-            or self._local_flows.entries_to_delete
-            or self._local_flows.entries_to_recheck
-            or self._local_flows.keys_to_restore
+            or self._local_flows.removals.entries_to_delete
+            or self._local_flows.removals.entries_to_recheck
+            or self._local_flows.removals.keys_to_restore
         )
 
     def start_bulk_install(self) -> None:
@@ -128,13 +126,13 @@ class FlowInstaller:
     def run_step(self) -> None:
         """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
         self._delete_terminated_entries()
-        if self._local_flows.keys_to_restore:
+        if self._local_flows.removals.keys_to_restore:
             self._restore_copies()
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)
-        if self._local_flows.timeouts_to_extend:
-            extensions, self._local_flows.timeouts_to_extend = self._local_flows.timeouts_to_extend, []
+        if self._local_flows.copies.timeouts_to_extend:
+            extensions, self._local_flows.copies.timeouts_to_extend = self._local_flows.copies.timeouts_to_extend, []
             self._ctnetlink.set_timeouts(extensions)
         if self._pending_liberal is not None:
             self._disable_window_checks(liberal_batch := list(islice(self._pending_liberal, INSTALL_BATCH_SIZE)))
@@ -159,47 +157,34 @@ class FlowInstaller:
                 self._uncounted, self.missing_count = None, self._rejected_count
 
     def _restore_copies(self) -> None:
-        keys = self._local_flows.keys_to_restore[-INSTALL_BATCH_SIZE:]
-        del self._local_flows.keys_to_restore[-INSTALL_BATCH_SIZE:]
-        if self._local_flows.role.installs_flows:
+        keys = self._local_flows.removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        del self._local_flows.removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        if self._local_flows.traffic.role.installs_flows:
             self.apply_remote_changes([key for key in keys if self._local_flows.get(key) is None], create=True)
 
     def apply_remote_changes(self, keys: Iterable[bytes], *, create: bool) -> None:
         """Applies remote changes to the flows in `keys` by updating or ending their local entries. With `create`, also
         installs missing entries."""
         changes: list[EntryChange] = []
-        cuts: list[tuple[LocalFlow, bytes]] = []
         for key in keys:
             value = self._remote_flows.get(key)
             local_flow = self._get_current_flow(key, value)
             if value is not None and read_cut_time_ms(value) is not None:
                 if local_flow is not None:
-                    cuts.append((local_flow, value))
+                    self._local_flows.removals.apply_cut(key, value)
             elif local_flow is not None and value is not None and _is_stale_end_record(value, local_flow):
                 continue
             elif local_flow is not None:
-                if (change := self._plan_entry_update(key, local_flow.effective_value, value)) is not None:
+                if value is not None and not _is_rival(key, value, local_flow.value):
+                    self._local_flows.traffic.observe_record(local_flow, value)
+                if (change := self._plan_entry_update(key, local_flow.value, value)) is not None:
                     changes.append(change)
                 elif value is not None:
-                    self._local_flows.reconcile_remote_record(local_flow, value)
+                    self._local_flows.copies.reconcile_remote_record(local_flow, value)
             elif create and value is not None and (change := self._plan_entry_creation(key, value)) is not None:
                 changes.append(change)
-        if cuts:
-            self._apply_cuts(cuts)
         self._apply_changes(changes)
         self._delete_terminated_entries()
-
-    def _apply_cuts(self, cuts: list[tuple[LocalFlow, bytes]]) -> None:
-        """Applies cut records. It first reads the entries, because a packet since the last scan may contest a cut."""
-        contestable = [
-            (flow, entry)
-            for flow, value in cuts
-            if read_last_packet_ms(value) is not None and (entry := record_to_entry(flow.key, flow.value, 0))
-        ]
-        for index, current in self._ctnetlink.look_up([entry for _, entry in contestable]).items():
-            self._local_flows.observe_entry(contestable[index][0], current)
-        for flow, value in cuts:
-            self._local_flows.apply_cut(flow.key, value)
 
     def _get_current_flow(self, key: bytes, value: bytes | None) -> LocalFlow | None:
         """Returns the local flow for a key, or None if there is none or it is outdated.
@@ -212,26 +197,32 @@ class FlowInstaller:
         if not self._is_outdated(local_flow, value) or (entry := record_to_entry(key, local_flow.value, 0)) is None:
             return local_flow
         self._outdated_entries.append(entry)
-        self._local_flows.remove(local_flow)
+        self._local_flows.removals.remove(local_flow)
         return None
 
     def _is_outdated(self, flow: LocalFlow, value: bytes) -> bool:
         if _is_rival(flow.key, value, flow.value) and (entry := record_to_entry(flow.key, flow.value, 0)) is not None:
             current = self._ctnetlink.look_up([entry]).get(0)
-            return current is None or not self._local_flows.defend_nat(flow, current, value)
+            return current is None or not self._local_flows.copies.defend_nat(flow, current, value)
         if not is_tuple_reused(value, flow.value) and flow.written_ms != ENDED_REMOTELY:
             return False
-        # Otherwise its time comes from a scan.
-        return flow.epoch == NO_TRAFFIC_EPOCH or times_ms(value)[1] > times_ms(flow.value)[1]
+        is_own = flow.written_ms >= 0 or self._local_flows.queue.has_pending_write(flow)
+        return not is_own or times_ms(value)[1] > times_ms(flow.value)[1]  # otherwise its time may come from a scan
+
+    def _is_forwarding(self, flow: LocalFlow) -> bool:
+        traffic = self._local_flows.traffic
+        return not traffic.role.is_standby and traffic.has_packets_since_release(flow)
 
     def end_uncommitted_flows(self, keys: Iterable[bytes]) -> None:
         """Ends the flows that were received from other gateways before their Raft commit and were then never committed.
         If their packets now pass through this gateway, queues them for writing instead."""
         for key in keys:
-            if (local_flow := self._local_flows.get(key)) is None or self._local_flows.has_pending_write(local_flow):
+            if (local_flow := self._local_flows.get(key)) is None or self._local_flows.queue.has_pending_write(
+                local_flow
+            ):
                 continue
-            if self._local_flows.is_routed_here(local_flow) or self._local_flows.is_forwarding(local_flow):
-                self._local_flows.mark_dirty(local_flow)
+            if self._local_flows.traffic.holds_address(local_flow) or self._is_forwarding(local_flow):
+                self._local_flows.queue.mark_dirty(local_flow)
             else:
                 self.apply_remote_changes([key], create=False)
 
@@ -253,11 +244,11 @@ class FlowInstaller:
             if local_flow is None or self._get_current_flow(key, value) is None:
                 change = self._plan_entry_creation(key, value)
             elif _is_stale_end_record(value, local_flow) or (
-                is_tuple_reused(local_flow.value, value) and self._local_flows.has_pending_write(local_flow)
+                is_tuple_reused(local_flow.value, value) and self._local_flows.queue.has_pending_write(local_flow)
             ):
                 continue
             elif state_differs(value, local_flow.value) or self._expires_prematurely(local_flow.value, value):
-                change = self._plan_entry_update(key, local_flow.effective_value, value)
+                change = self._plan_entry_update(key, local_flow.value, value)
             else:
                 continue
             if change is not None:
@@ -267,33 +258,31 @@ class FlowInstaller:
         """Returns whether the local entry will soon expire although another gateway still forwards the connection. An
         established TCP connection has days left, so its entry needs no update."""
         deadline_ms = times_ms(local_value)[0]
-        return deadline_ms < self._local_flows.now_ms + _EXPIRY_HORIZON_MS and times_ms(value)[0] > deadline_ms
+        return deadline_ms < self._local_flows.table.now_ms + _EXPIRY_HORIZON_MS and times_ms(value)[0] > deadline_ms
 
     def _plan_entry_creation(self, key: bytes, value: bytes) -> EntryChange | None:
         """Returns the change that creates the entry for a missing flow, or None if the flow should not be installed."""
         if (
             value[STATE_OFFSET] in CLOSED_STATES
-            or self._local_flows.is_end_pending(key)
+            or self._local_flows.queue.is_end_pending(key)
             or not self._scope.matches_filters(key)
         ):
             return None
-        if (entry := record_to_entry(key, value, self._local_flows.now_ms)) is None or not self._scope.is_replicated(
-            entry
-        ):
+        if (
+            entry := record_to_entry(key, value, self._local_flows.table.now_ms)
+        ) is None or not self._scope.is_replicated(entry):
             return None
-        if key in self._local_flows.withheld and get_route(entry) in self._local_flows.balancer.ending_routes.all:
-            return None
-        return key, value, self._promote_half_open(entry)
+        return key, value, self._complete_copy(entry)
 
     def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
         needed. A `value` of None means that the flow has ended."""
-        now_ms = self._local_flows.now_ms
+        now_ms = self._local_flows.table.now_ms
         if value is None:
             if (final_entry := record_to_entry(key, local_value, now_ms)) is None:
                 return None
             final_timeout_s = min(final_entry.timeout_s, ENDED_FLOW_TIMEOUT_S)
-            deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.grace_ms
+            deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.table.grace_ms
             return key, deadline_ms.to_bytes(8) + local_value[8:], final_entry._replace(timeout_s=final_timeout_s)
         if _is_rival(key, value, local_value):  # it has lost in `_is_outdated`
             return None
@@ -308,10 +297,14 @@ class FlowInstaller:
         return (
             key,
             value,
-            self._promote_half_open(
-                entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)
-            ),
+            self._complete_copy(entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)),
         )
+
+    def _complete_copy(self, entry: ConntrackEntry) -> ConntrackEntry:
+        """Returns the entry with the longer timeout of a copy (copies.py), and a state that passes its packets."""
+        if entry.timeout_s < SHORT_TIMEOUT_S and (margin_s := self._local_flows.copies.get_margin_s(entry)):
+            return entry._replace(timeout_s=max(entry.timeout_s, margin_s))
+        return self._promote_half_open(entry)
 
     def _promote_half_open(self, entry: ConntrackEntry) -> ConntrackEntry:
         """Returns the entry with an unanswered SYN state promoted to SYN_RECV, in which conntrack accepts the rest of
@@ -319,7 +312,9 @@ class FlowInstaller:
 
         Another gateway may have forwarded the SYN-ACK, and its record may never arrive. That is so after a takeover,
         and with return addresses. Otherwise the SYN-ACK may be expected here."""
-        if entry.tcp_state in _UNREPLIED_STATES and (self._local_flows.role.is_active or self._scope.return_addresses):
+        if entry.tcp_state in _UNREPLIED_STATES and (
+            self._local_flows.traffic.role.is_active or self._scope.return_addresses
+        ):
             return entry._replace(tcp_state=TcpState.SYN_RECV)
         return entry
 
@@ -347,13 +342,13 @@ class FlowInstaller:
                     if has_newer_seqadj(value, local_flow.value)
                     else times_ms(local_flow.value)[1]
                 )
-                if not self._local_flows.is_forwarding(local_flow) or times_ms(value)[1] > since_ms:
+                if not self._is_forwarding(local_flow) or times_ms(value)[1] > since_ms:
                     to_replace.append(change)
         if to_update:
             rejected = self._ctnetlink.change([entry for _, _, entry in to_update])
             self._record_install_results(to_update, rejected, created=False)
             if expired := [to_update[index][0] for index, error in rejected.items() if error == errno.ENOENT]:
-                self._local_flows.missed_updates.update(expired)
+                self._local_flows.removals.missed_updates.update(expired)
                 self.has_failed_installs = self.has_failed_installs or self.is_installing
         if to_create:
             rejected = self._ctnetlink.create([entry for _, _, entry in to_create])
@@ -375,7 +370,7 @@ class FlowInstaller:
         If it belongs to the same connection, whose handshake another gateway has completed, it is updated instead."""
         key, value, entry = change
         for existing in self._ctnetlink.find_conflicts(entry):
-            existing_key, existing_value = entry_to_record(existing, self._local_flows.now_ms, 0)
+            existing_key, existing_value = entry_to_record(existing, self._local_flows.table.now_ms, 0)
             if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:
                 if not is_earlier_connection_stage(existing_value, value):
                     return False
@@ -385,10 +380,10 @@ class FlowInstaller:
                 return False
             if existing_key == key and _is_rival(key, value, existing_value):  # its event may date from a pause
                 self._local_flows.on_scanned_entry(existing)
-                if (flow := self._local_flows.get(key)) and self._local_flows.defend_nat(flow, existing, value):
+                if (flow := self._local_flows.get(key)) and self._local_flows.copies.defend_nat(flow, existing, value):
                     return False
             local_flow = self._local_flows.get(existing_key)
-            if existing_key != key and local_flow is not None and self._local_flows.is_forwarding(local_flow):
+            if existing_key != key and local_flow is not None and self._is_forwarding(local_flow):
                 return False
         # An uncommitted record may arrive late, when the entry already belongs to a newer connection.
         return self._remote_flows.get_committed(key) is not None
@@ -399,11 +394,11 @@ class FlowInstaller:
         return any(not self._scope.is_replicated(existing) for existing in self._ctnetlink.find_conflicts(entry))
 
     def _delete_terminated_entries(self) -> None:
-        if self._local_flows.entries_to_delete:
-            entries, self._local_flows.entries_to_delete = self._local_flows.entries_to_delete, []
+        if self._local_flows.removals.entries_to_delete:
+            entries, self._local_flows.removals.entries_to_delete = self._local_flows.removals.entries_to_delete, []
             self._deleter.delete(entries)
-        if self._local_flows.entries_to_recheck:
-            entries, self._local_flows.entries_to_recheck = self._local_flows.entries_to_recheck, []
+        if self._local_flows.removals.entries_to_recheck:
+            entries, self._local_flows.removals.entries_to_recheck = self._local_flows.removals.entries_to_recheck, []
             for entry in self._ctnetlink.look_up(entries).values():
                 self._local_flows.on_tuple_reused(entry)
 
@@ -414,27 +409,27 @@ class FlowInstaller:
             record_to_entry(flow.key, flow.value, 0) for flow in flows if flow.value[STATE_OFFSET] not in CLOSED_STATES
         ]
         self._ctnetlink.set_liberal([entry for entry in entries if entry is not None])
-        if self._local_flows.role.is_active:
+        if self._local_flows.traffic.role.is_active:
             self._promote_own_handshakes([flow for flow in flows if flow.value[STATE_OFFSET] in _UNREPLIED_STATES])
 
     def _promote_own_handshakes(self, flows: list[LocalFlow]) -> None:
         """Applies `_promote_half_open` to the handshakes that started before this gateway took over the traffic."""
         entries = [
-            record_to_entry(flow.key, flow.value, self._local_flows.now_ms)
+            record_to_entry(flow.key, flow.value, self._local_flows.table.now_ms)
             for flow in flows
-            if not (flow.created_ms and self._local_flows.is_forwarding(flow))
+            if not (flow.created_ms and self._is_forwarding(flow))
         ]
         self._ctnetlink.change([self._promote_half_open(entry) for entry in entries if entry is not None])
 
     def _record_install_results(
         self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True
     ) -> None:
-        if created and rejected and self._local_flows.role.installs_flows:
+        if created and rejected and self._local_flows.traffic.role.installs_flows:
             self._rejected_count += sum(error in _TABLE_FULL_ERRNOS for error in rejected.values())
             self.missing_count = max(self.missing_count, self._rejected_count)
-        for index, (key, value, entry) in enumerate(changes):
+        for index, (key, value, _) in enumerate(changes):
             if index not in rejected:
-                self._local_flows.mark_installed(key, value, created=created, timeout_s=entry.timeout_s)
+                self._local_flows.copies.mark_installed(key, value, created=created)
 
 
 def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from operator import attrgetter
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries
 from rocinante.agents.conntrack.entry import ConntrackEntry
@@ -13,14 +13,6 @@ Route = tuple[int, bytes, int, bytes, int]
 """The protocol, a frontend's address and port, and a backend's address and port."""
 get_route: Final = attrgetter("protocol", "destination", "destination_port", "reply_source", "reply_source_port")
 """Returns the `Route` of a conntrack entry."""
-
-
-class EndingRoutes(NamedTuple):
-    """The routes whose flows the balancer cuts."""
-
-    all: Set[Route] = frozenset()
-    commanded: Set[Route] = frozenset()
-    """Those that end because of an operator's command. The balancer has only inferred the others."""
 
 
 class ScanObserver(Protocol):
@@ -41,17 +33,14 @@ class LocalBalancer(Protocol):
         """The netlink port ID in the events of its own deletions."""
 
     @property
-    def ending_routes(self) -> EndingRoutes: ...
+    def ending_routes(self) -> Set[Route]:
+        """The routes whose flows it cuts because of an operator's command."""
 
-    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
-        """Resets the open TCP connections of its services among these, which have no entry. `is_contestable` means that
-        another gateway may turn out to carry them."""
+    def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
+        """Resets the open TCP connections of its services among these, which have been cut."""
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
-        """Sends a keepalive to the ends of those connections, which reset them if they have closed them."""
-
-    def take_reset_connections(self) -> Collection[ConntrackEntry]:
-        """Returns the original tuples of the connections whose clients have confirmed a reset since the last call."""
+    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
+        """Returns the addresses and ports of the FINs and RSTs that have passed while no agent was running."""
 
     def is_balanced(self, entry: ConntrackEntry, /) -> bool:
         """Returns whether an entry belongs to one of its services, so that it counts the entry itself."""
@@ -67,16 +56,13 @@ class NoBalancer:
     """The `LocalBalancer` of a gateway without services."""
 
     deleter_port = 0
-    ending_routes = EndingRoutes()
+    ending_routes = frozenset[Route]()
 
-    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
+    def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
         """Does nothing, because only the clients of services are reset."""
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
-        """Does nothing, because only the clients of services are probed."""
-
-    def take_reset_connections(self) -> Collection[ConntrackEntry]:
-        return ()
+    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
+        return frozenset()
 
     def is_balanced(self, _entry: ConntrackEntry, /) -> bool:
         return False

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar
 
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
-
-TABLE_FULL_MESSAGE: Final = "the conntrack table is full"
-RAISE_MAX_HINT: Final = "raise net.netfilter.nf_conntrack_max"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,6 @@ from rocinante.agents.conntrack.entry import (
     ConntrackEntry,
     ConntrackStatus,
     default_timeout_index,
-    get_copy_timeout_s,
 )
 from rocinante.agents.conntrack.netlink import ATTRIBUTE, AttributeValuePosition, MessageLayout, encode_attribute
 from rocinante.flows import TcpState
@@ -38,8 +37,6 @@ _LIBERAL: Final = 0x0A
 _CLOSE_INIT: Final = 0x04
 """IP_CT_TCP_FLAG_CLOSE_INIT. With this flag, a SYN that reuses the tuple of a closed connection starts a new
 connection. Without it, the kernel would keep using the old entry and its sequence number adjustments."""
-_MAXACK_SET: Final = 0x20
-"""IP_CT_TCP_FLAG_MAXACK_SET. With this flag, a reset closes an entry only if it matches the last acknowledgment."""
 _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
 """Maps an address length in bytes to AF_INET or AF_INET6."""
@@ -170,7 +167,6 @@ class _EntryRequestEncoder:
 SET_TIMEOUT: Final = _EntryRequestEncoder(CT_NEW, _TIMEOUT)
 SET_LIBERAL: Final = _EntryRequestEncoder(CT_NEW, (4, [(1, _build_tcp_flags_spec(_LIBERAL))]))
 """Request that disables window checks for a TCP entry and changes nothing else."""
-FORGET_ACKS: Final = _EntryRequestEncoder(CT_NEW, (4, [(1, [(kind, bytes((0, _MAXACK_SET))) for kind in (4, 5)])]))
 DELETE, DELETE_BY_REPLY = _EntryRequestEncoder(CT_DELETE), _EntryRequestEncoder(CT_DELETE, reply=True)
 FIND, FIND_BY_REPLY = _EntryRequestEncoder(CT_GET), _EntryRequestEncoder(CT_GET, reply=True)
 _SET_STATUS: Final = _EntryRequestEncoder(CT_NEW, _STATUS)
@@ -182,14 +178,14 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     """Encodes a request that creates another gateway's entry, including its NAT mapping. The kernel returns EEXIST if
     an entry exists for either direction.
 
-    A record outlives its entry, so the timeout is capped at `get_copy_timeout_s` of the kernel's default in
-    `default_timeouts_s` (entry.py). One above that default would be mistaken for a policy timeout."""
+    A record outlives its entry, so the timeout is capped at the kernel's default in `default_timeouts_s` (entry.py).
+    One above that default would be mistaken for a policy timeout."""
     (
         source, destination, source_port, destination_port,
         reply_source, reply_destination, reply_source_port, reply_destination_port,
-        protocol, zone, status, timeout_s, mark, tcp_state, _, _, _, _, _, _, extras,
+        protocol, zone, status, timeout_s, mark, tcp_state, _, _, _, _, _, _, extras, _,
     ) = entry  # fmt: skip
-    default_s = get_copy_timeout_s(default_timeouts_s[protocol | (status & 4) << 6])
+    default_s = default_timeouts_s[protocol | (status & 4) << 6]
     if timeout_s > default_s:
         timeout_s = min(timeout_s, _get_max_timeout_s(extras, default_s)) if extras else default_s
     tuple_values: tuple[object, ...]
@@ -277,7 +273,7 @@ def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
 
     If a local helper (FTP, SIP) created the entry, the status must include `ConntrackStatus.EXPECTED`, or the kernel
     rejects the request."""
-    default_s = get_copy_timeout_s(default_timeouts_s[default_timeout_index(entry.protocol, entry.status)])
+    default_s = default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
     timeout_s = min(entry.timeout_s, _get_max_timeout_s(entry.extras, default_s))
     values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == _TCP:

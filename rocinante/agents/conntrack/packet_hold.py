@@ -75,7 +75,7 @@ class ReplyPacketHolder:
         now_s = self._monotonic()
         to_release = []
         for packet_id, (key, deadline_s) in self._held_packets.items():
-            if self._local_flows.is_committed(key):
+            if self._local_flows.queue.is_committed(key):
                 to_release.append(packet_id)
             elif release_all or now_s >= deadline_s:
                 to_release.append(packet_id)

@@ -22,7 +22,6 @@ from rocinante.agents.conntrack.entry import (
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     default_timeout_index,
-    get_copy_timeout_s,
 )
 from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_length_batch
@@ -64,6 +63,7 @@ _MARK_SLICE: Final = slice(16, 20)
 _COUNTERS_SLICE: Final = slice(24, 56)
 _COUNTERS: Final = struct.Struct(">QQQQ")
 _ZERO_COUNTERS: Final = bytes(_COUNTERS.size)
+NO_COUNTS: Final = (0, 0, 0, 0)
 _COUNTER_MAX: Final = 2**64 - 1
 _TUPLE_SLICE: Final = slice(56, None)
 _FLAGS_SLICE: Final = slice(20, 22)
@@ -92,7 +92,7 @@ def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[
     (
         source, destination, source_port, destination_port, reply_source, reply_destination, reply_source_port,
         reply_destination_port, protocol, zone, status, timeout_s, mark, tcp_state, packets_original, bytes_original,
-        packets_reply, bytes_reply, _, _, extras,
+        packets_reply, bytes_reply, _, _, extras, _,
     ) = entry  # fmt: skip
     if protocol in ICMP_ECHO_TYPES:
         destination_port, reply_destination_port = source_port, reply_source_port
@@ -141,10 +141,10 @@ def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
             state = _ESTABLISHED
         elif state == _SYN_SENT and value[STICKY_FLAGS_OFFSET] & _SEEN_REPLY:  # the SYN-ACK has passed a promoted copy
             state = _SYN_RECV
-        value = value[:STATE_OFFSET] + bytes((state,)) + value[STATE_OFFSET + 1 :]
+        value = with_state(value, state)
     if not previous or (previous[_COUNTERS_SLICE] == _ZERO_COUNTERS and len(previous) <= WIDE_BYTES):
         return value
-    value = _replace_counters(value, map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24)))
+    value = replace_counters(value, map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24)))
     return inherit_extension_fields(value, previous)
 
 
@@ -162,10 +162,7 @@ def merge_remote_record(value: bytes, remote_value: bytes) -> bytes:
 
 
 def inherit_extension_fields(value: bytes, previous: bytes) -> bytes:
-    """Copies the optional conntrack fields (extensions) that only the flow's previous record value has into `value`.
-
-    Version 0.2.0 gateways write no extension fields. If they were dropped here, such a gateway and this one would
-    overwrite each other's record indefinitely."""
+    """Copies the optional conntrack fields (extensions) that only the flow's previous record value has into `value`."""
     if len(previous) <= WIDE_BYTES or not (previous_extras := read_extensions(previous)):
         return value
     previous_extras.pop(ExtensionKind.CUT, None)  # belongs to an earlier connection
@@ -188,17 +185,6 @@ def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) ->
     policy_timeout = max(previous_extras[ExtensionKind.TIMEOUT], extras.get(ExtensionKind.TIMEOUT, b""))
     deadline = max(value[:8], previous[:8], (packet_ms + 1000 * int.from_bytes(policy_timeout)).to_bytes(8))
     return replace_extension_fields(deadline + value[8:], {**extras, ExtensionKind.TIMEOUT: policy_timeout})
-
-
-def compute_installed_deadline_ms(key: bytes, value: bytes, default_timeouts_s: Sequence[int], now_ms: int) -> int:
-    """Returns the latest time at which an entry that was just installed from a record expires without a packet.
-
-    Unless the record has a policy timeout, the entry's timeout is capped by `get_copy_timeout_s` (entry.py)."""
-    deadline_ms = times_ms(value)[0]
-    if len(value) > WIDE_BYTES and ExtensionKind.TIMEOUT in read_extensions(value):
-        return deadline_ms
-    timeout_s = default_timeouts_s[default_timeout_index(key[_PROTOCOL_OFFSET], value[STICKY_FLAGS_OFFSET])]
-    return min(deadline_ms, now_ms + 1000 * get_copy_timeout_s(timeout_s))
 
 
 def extend_established_deadline(
@@ -240,25 +226,21 @@ def replace_extension_fields(value: bytes, extras: Extensions) -> bytes:
     return append_variable_fields(widen_value(value), b"", data)
 
 
-def _replace_counters(value: bytes, counters: Iterable[int]) -> bytes:
+def replace_counters(value: bytes, counters: Iterable[int]) -> bytes:
     return value[:24] + _COUNTERS.pack(*counters) + value[56:]
 
 
-def get_counters(value: bytes) -> tuple[int, ...] | None:
-    """Returns the packet and byte counters of both directions, or None if the kernel does not count them."""
-    return None if value[_COUNTERS_SLICE] == _ZERO_COUNTERS else _COUNTERS.unpack_from(value, 24)
+def get_counters(value: bytes) -> tuple[int, ...]:
+    """Returns the packet and byte counters of the client, and then those of the responses."""
+    return NO_COUNTS if value[_COUNTERS_SLICE] == _ZERO_COUNTERS else _COUNTERS.unpack_from(value, 24)
 
 
-def add_base_counters(value: bytes, base: tuple[int, ...] | None) -> bytes:
-    """Adds `base`, the counters that another gateway had reached when the local entry was created, to the value's
-    counters."""
-    if base is None:
+def add_base_counters(value: bytes, base: tuple[int, ...]) -> bytes:
+    """Returns the value with the other gateways' share of the counters added (`LocalFlow.base_counters`)."""
+    if base == NO_COUNTS:
         return value
-    counters = _COUNTERS.unpack_from(value, 24)
-    return _replace_counters(
-        value,
-        (min(base_count + local_count, _COUNTER_MAX) for base_count, local_count in zip(base, counters, strict=True)),
-    )
+    totals = map(sum, zip(base, _COUNTERS.unpack_from(value, 24), strict=True))
+    return replace_counters(value, (min(max(total, 0), _COUNTER_MAX) for total in totals))
 
 
 def state_differs(value: bytes, previous: bytes) -> bool:
@@ -318,6 +300,14 @@ def with_update_time(value: bytes, now_ms: int) -> bytes:
     return value[:8] + now_ms.to_bytes(8) + value[16:]
 
 
+def with_state(value: bytes, state: int) -> bytes:
+    return value[:STATE_OFFSET] + bytes((state,)) + value[STATE_OFFSET + 1 :]
+
+
+def with_deadline(value: bytes, deadline_ms: int) -> bytes:
+    return deadline_ms.to_bytes(8) + value[8:]
+
+
 def make_end_record(value: bytes, now_ms: int) -> bytes:
     """Returns the final record of a flow, with its deadline and update time both set to `now_ms`."""
     return 2 * now_ms.to_bytes(8) + value[16:]
@@ -350,7 +340,7 @@ def record_to_entry(key: bytes, value: bytes, now_ms: int) -> ConntrackEntry | N
         flags & STICKY_FLAGS | (flags & _NAT_FLAGS) << 1,
         (remaining_ms if remaining_ms < _TIMEOUT_MS_MAX else _TIMEOUT_MS_MAX) // 1000, mark,
         tcp_state, packets_original, bytes_original, packets_reply, bytes_reply, ICMP_ECHO_TYPES.get(protocol, 0), 0,
-        pack_extensions(read_extensions(value)) if len(value) > WIDE_BYTES else b"",
+        pack_extensions(read_extensions(value)) if len(value) > WIDE_BYTES else b"", False,
     ))  # fmt: skip
 
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse, takewhile
 from typing import Final
 
-from rocinante.agents.conntrack.backend_field import lacks_backend, strip_backend
-from rocinante.agents.conntrack.record_conversion import make_end_record
-from rocinante.flows import iter_pairs, validate_batch
-from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.agents.conntrack.backend_field import strip_backend
+from rocinante.agents.conntrack.record_conversion import make_end_record, with_state
+from rocinante.flows import TcpState, iter_pairs, validate_batch
+from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
@@ -28,7 +28,7 @@ still be alive."""
 
 
 class RemoteFlows:
-    """The latest records of flows written by other gateways. `DirtyFlows` sets the callbacks."""
+    """The latest records of flows written by other gateways. `LocalFlows` sets the callbacks."""
 
     def __init__(self) -> None:
         self.is_own_record: Callable[[bytes, bytes], bool] = lambda _key, _value: False
@@ -54,8 +54,6 @@ class RemoteFlows:
         it can be delivered again."""
         self._uncommitted: dict[bytes, tuple[bytes, float]] = {}
         """Record and commit deadline of each uncommitted flow, by key, oldest first."""
-        self.keys_without_backend: set[bytes] = set()
-        """Keys of the flows whose last record lacked its backend, as those of a 0.7.0 gateway do."""
         self.local_datacenter = ""
         """This gateway's datacenter, learned from the origin of its own records, or "" if unknown."""
         self._newest_own_ms = -1
@@ -131,7 +129,6 @@ class RemoteFlows:
         self._is_in_full_sync = True
         self._records = {}
         self._unconfirmed_cuts = set(self._cut_records)
-        self.keys_without_backend.clear()
 
     def finish_full_sync(self) -> list[bytes]:
         """Completes a full sync and discards the previous records. Returns the keys of those that it has not resent."""
@@ -159,13 +156,11 @@ class RemoteFlows:
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
         remote_keys: dict[bytes, None] = {}
         is_own_record = self.is_own_record
-        without_backend = self.keys_without_backend
         for key, stored in iter_pairs(batch, info):
-            if lacks_backend(stored):
-                without_backend.add(key)
-            elif without_backend:
-                without_backend.discard(key)
             value = strip_backend(stored)
+            if len(value) > WIDE_BYTES and ExtensionKind.LAST_PACKET in read_extensions(value):
+                # A gateway of 0.10.0 expects the carrier to overrule this cut, as it does the end of an open record.
+                value = make_end_record(with_state(value, TcpState.ESTABLISHED), _get_updated_ms(value))
             deadline_ms, updated_ms = times_ms(value)
             if retained:
                 retained.pop(key, None)
@@ -281,7 +276,6 @@ class RemoteFlows:
             if self._cut_records and self._cut_records.get(key, ("",))[0] == origin:
                 del self._cut_records[key]
             self._superseded_cuts.pop(key, None)
-            self.keys_without_backend.discard(key)
 
 
 def _get_updated_ms(value: bytes) -> int:

@@ -50,11 +50,11 @@ class RoleSwitch:
         self.finished_takeovers = 0
         """Number of times that this bulk install has finished."""
         if install_mode is InstallMode.ALWAYS:
-            local_flows.set_role(GatewayRole.ACTIVE_ACTIVE)
+            local_flows.traffic.set_role(GatewayRole.ACTIVE_ACTIVE)
 
     @property
     def is_active(self) -> bool:
-        return self._local_flows.role.is_active
+        return self._local_flows.traffic.role.is_active
 
     @property
     def is_taking_over(self) -> bool:
@@ -67,18 +67,18 @@ class RoleSwitch:
         if self.saved_state is not None and self.saved_state.told_active and not scope.virtual:
             self.take_over("restoring the active role set by the `takeover` command before the restart", forced=True)
         if scope.virtual:
-            self._local_flows.set_role(self._standby_role)
+            self._local_flows.traffic.set_role(self._standby_role)
         self.follow_addresses(now_s)
         self.addresses.detect_static_addresses(now_s, at_start=True)
         if scope.held_virtual:
             age_s = self.addresses.get_virtual_address_age_s()
             if self.saved_state is not None and now_s - age_s > self.saved_state.alive_s:
                 self.saved_state = None  # other gateways carried the traffic while no agent was running
-            self._local_flows.was_sole_forwarder = (
+            self._local_flows.new_flows.was_sole_forwarder = (
                 self.saved_state is not None and self.saved_state.has_all and scope.holds_all_virtual_addresses
             )
             self.take_over("this gateway holds the virtual address")
-            self._local_flows.active_since_ms -= int(1000 * age_s)
+            self._local_flows.traffic.released_ms -= int(1000 * age_s)
         elif scope.virtual:
             self.saved_state = None
 
@@ -87,7 +87,7 @@ class RoleSwitch:
         self.addresses.refresh(now_s)
         if self.addresses.lost_virtual and not self.is_active:
             # Packets may have arrived while the address was here.
-            self._local_flows.set_role(GatewayRole.PARTIALLY_ACTIVE)
+            self._local_flows.traffic.set_role(GatewayRole.PARTIALLY_ACTIVE)
             self.release("the virtual address was added and removed again")
         elif not self._scope.virtual or not self.is_active:
             return
@@ -95,8 +95,8 @@ class RoleSwitch:
             self.release("the virtual address was removed")
         elif self.addresses.lost_virtual:
             self.release("the virtual address was removed and added again")
-        elif self._scope.holds_all_virtual_addresses and not self._local_flows.is_sole_forwarder:
-            self._local_flows.set_role(GatewayRole.ACTIVE)
+        elif self._scope.holds_all_virtual_addresses and not self._local_flows.traffic.role.is_sole_forwarder:
+            self._local_flows.traffic.set_role(GatewayRole.ACTIVE)
             self._awaits_install = True
             if self._scanner.has_scanned:
                 self.install_missing_flows()
@@ -117,7 +117,7 @@ class RoleSwitch:
         `forced` means that a command, rather than a virtual address, triggered the takeover."""
         self._awaits_install = True
         by_addresses = GatewayRole.ACTIVE if self._scope.holds_all_virtual_addresses else GatewayRole.PARTIALLY_ACTIVE
-        self._local_flows.set_role(GatewayRole.FORCED_ACTIVE if forced else by_addresses)
+        self._local_flows.traffic.set_role(GatewayRole.FORCED_ACTIVE if forced else by_addresses)
         self._timeouts.reload()
         if self._scanner.has_scanned:
             self._log_line(f"{reason}: taking over, installing {len(self._remote_flows):,} flows from other gateways")
@@ -128,7 +128,7 @@ class RoleSwitch:
 
     def release(self, reason: str) -> None:
         """Switches this gateway to standby because another gateway carries the traffic."""
-        self._local_flows.set_role(self._standby_role, has_event_backlog=self.has_event_backlog)
+        self._local_flows.traffic.set_role(self._standby_role, has_event_backlog=self.has_event_backlog)
         self.saved_state = None
         self._log_line(f"{reason}: switching to standby")
         if self._install_mode is InstallMode.ON_TAKEOVER:
@@ -139,8 +139,6 @@ class RoleSwitch:
         """Starts installing the remote flows that the kernel lacks.
 
         TCP window checks are first disabled for existing entries, because other gateways may have forwarded some of
-        their packets. Withheld flows are installed too, so that the balancer cuts them again and resets their
-        clients."""
-        self._local_flows.withheld.clear()
+        their packets."""
         self._installer.start_window_check_disabling()
         self._installer.start_bulk_install()

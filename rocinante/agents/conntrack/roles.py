@@ -44,7 +44,6 @@ class GatewayRole(Enum):
         return self not in (GatewayRole.UNMANAGED, GatewayRole.STANDBY)
 
     @cached_property
-    def ends_flows(self) -> bool:
-        """Whether the gateway writes the end of a connection whose local entry was removed. Other roles do so only if
-        they have seen packets of the connection since assuming the role."""
-        return self not in (GatewayRole.HOT_STANDBY, GatewayRole.STANDBY)
+    def is_standby(self) -> bool:
+        """Whether other gateways hold the virtual addresses. A standby ends no record of an open connection."""
+        return self in (GatewayRole.HOT_STANDBY, GatewayRole.STANDBY)

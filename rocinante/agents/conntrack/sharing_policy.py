@@ -39,29 +39,31 @@ class SharingPolicy:
     @property
     def _gets_responses(self) -> bool:
         """Whether the responses of the flows that begin here come back here, and so need no other gateway's copy."""
-        role = self._local_flows.role
+        role = self._local_flows.traffic.role
         if role is GatewayRole.ACTIVE_ACTIVE:
-            return bool(self._scope.return_addresses) and not self._local_flows.is_withdrawn
+            return bool(self._scope.return_addresses) and not self._local_flows.traffic.is_withdrawn
         return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
 
     @property
     def _may_wait(self) -> bool:
         """Whether a new flow works before it is shared."""
-        return not self._has_hold and (self._gets_responses or not self._local_flows.role.ends_flows)
+        return not self._has_hold and (self._gets_responses or self._local_flows.traffic.role.is_standby)
 
     @property
     def event_pause_s(self) -> float:
         local_flows = self._local_flows
-        if not (pause_s := self.pacer.get_pause_s(local_flows.delay_ms / 1000)):
+        if not (pause_s := self.pacer.get_pause_s(local_flows.queue.delay_ms / 1000)):
             return 0.0
-        is_asymmetric = local_flows.now_ms - local_flows.asymmetric_flow_ms < constants.ASYMMETRIC_FLOW_MEMORY_MS
+        is_asymmetric = (
+            local_flows.table.now_ms - local_flows.new_flows.asymmetric_flow_ms < constants.ASYMMETRIC_FLOW_MEMORY_MS
+        )
         return pause_s if self._may_wait and not is_asymmetric else 0.0
 
     def update_delay(self, now_s: float) -> None:
         """Queues the delayed flows that are due. All are, unless this gateway keeps their traffic."""
         if self._delay_ms:
             is_delaying = self._gets_responses and now_s >= self._delay_resumes_s
-            if self._local_flows.delay_ms and not is_delaying:
+            if self._local_flows.queue.delay_ms and not is_delaying:
                 self._cluster.flush_due_s = now_s
             self._cluster.delay.set_delay(self._delay_ms if is_delaying else 0)
             self._cluster.delay.share_due_flows()
@@ -75,8 +77,8 @@ class SharingPolicy:
         is_behind = backlog_s > constants.FLOOD_BACKLOG_S
         is_strained = is_behind or free_entries < constants.FLOOD_FREE_SHARE * len(local_flows)
         is_flooded = (
-            self._flood.update(local_flows.counters.unassured, now_s, is_strained=is_strained) and self._may_wait
+            self._flood.update(local_flows.table.counters.unassured, now_s, is_strained=is_strained) and self._may_wait
         )
-        if is_flooded != local_flows.is_flooded:
-            local_flows.is_flooded = is_flooded
+        if is_flooded != local_flows.new_flows.is_flooded:
+            local_flows.new_flows.is_flooded = is_flooded
             self._log_line(FLOODED if is_flooded else "the flood has ended, and all flows are shared again")

@@ -32,38 +32,38 @@ class SyncDelay:
     @property
     def due_ms(self) -> int | None:
         """The time at which `share_due_flows` may have a stream to queue."""
-        return self._streams[0][0] + self._local_flows.delay_ms if self._streams else None
+        return self._streams[0][0] + self._local_flows.queue.delay_ms if self._streams else None
 
     def set_delay(self, delay_ms: int) -> None:
         """Changes the delay. With 0, all delayed flows are queued."""
         local_flows = self._local_flows
-        local_flows.delay_ms = delay_ms
+        local_flows.queue.delay_ms = delay_ms
         if not delay_ms:
             self._streams.clear()
-            for flow in list(local_flows.delayed.values()):
-                local_flows.end_delay(flow)
+            for flow in list(local_flows.queue.delayed.values()):
+                local_flows.queue.end_delay(flow)
 
     def set_aside_new_flows(self) -> None:
         """Takes the flows that must not be written yet out of the queue. Call it before each write."""
         local_flows = self._local_flows
-        if not local_flows.delay_ms:
+        if not local_flows.queue.delay_ms:
             return
-        for flow in local_flows.list_unshared_flows():
+        for flow in local_flows.queue.list_unshared_flows():
             if flow.value[STATE_OFFSET] in CLOSED_STATES:
-                local_flows.forget(flow)
+                local_flows.removals.remove(flow)
             elif not _is_stream(flow):
-                if not local_flows.has_outlived_delay(flow):
-                    local_flows.delay(flow)
-            elif flow.created_ms + local_flows.delay_ms > local_flows.now_ms:
+                if not local_flows.queue.has_outlived_delay(flow):
+                    local_flows.queue.delay(flow)
+            elif flow.created_ms + local_flows.queue.delay_ms > local_flows.table.now_ms:
                 heappush(self._streams, (flow.created_ms, flow.key))
-                local_flows.delay(flow)
+                local_flows.queue.delay(flow)
 
     def share_due_flows(self) -> None:
         """Queues the streams that have outlived the delay. The next write sets aside one that has reused a key."""
         local_flows = self._local_flows
-        while (due_ms := self.due_ms) is not None and due_ms <= local_flows.now_ms:
-            if (flow := local_flows.delayed.get(heappop(self._streams)[1])) is not None:
-                local_flows.end_delay(flow)
+        while (due_ms := self.due_ms) is not None and due_ms <= local_flows.table.now_ms:
+            if (flow := local_flows.queue.delayed.get(heappop(self._streams)[1])) is not None:
+                local_flows.queue.end_delay(flow)
 
 
 def _is_stream(flow: LocalFlow) -> bool:

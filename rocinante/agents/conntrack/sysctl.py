@@ -131,14 +131,20 @@ _SYSCTL_WARNINGS: Final = {
     (
         "nf_conntrack_acct",
         "0",
-    ): "the kernel does not count packets, so flows have no counters: set net.netfilter.nf_conntrack_acct=1 "
-    "to enable them",
+    ): "the kernel does not count packets, so this gateway cannot tell which flows it carries: "
+    "set net.netfilter.nf_conntrack_acct=1",
     (
         "nf_conntrack_tcp_loose",
         "1",
     ): "a packet that arrives before its flow is installed may get a new NAT mapping, which breaks the connection: "
     "set net.netfilter.nf_conntrack_tcp_loose=0",
 }
+
+
+def enable_accounting() -> None:
+    """Makes the kernel count the packets of new entries. The agent's unit has done so already, and forbids it."""
+    with suppress(OSError):
+        (_SYSCTL_DIR / "nf_conntrack_acct").write_text("1")
 
 
 def check_sysctls() -> list[str]:

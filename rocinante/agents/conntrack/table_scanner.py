@@ -63,7 +63,7 @@ class TableScanner:
         self.due_s = inf
         self.lost_count = 0
         self._local_flows.start_scan()
-        self._observer = observer = self._local_flows.balancer.observe_scan()
+        self._observer = observer = self._local_flows.removals.balancer.observe_scan()
         self.dump.start(
             skips_closed=self._local_flows.skips_closed, closed=None if observer is None else observer.closed
         )
@@ -80,10 +80,10 @@ class TableScanner:
         cpu_start_s = self._cpu_time()
         entries: list[ConntrackEntry] = []
         self.dump.read(entries.append)
-        local_flows.is_input_delayed = is_delayed
+        local_flows.traffic.is_input_delayed = is_delayed
         for entry in entries:
             local_flows.on_entry(entry, from_event=False, from_dump=True)
-        local_flows.is_input_delayed = False
+        local_flows.traffic.is_input_delayed = False
         if self._observer is not None:
             self._observer.add(entries)
         if not self.dump.running and self.dump.is_complete:
@@ -92,7 +92,7 @@ class TableScanner:
         if self.dump.running:
             return False
         interval_s = self._compute_interval_s()
-        local_flows.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
+        local_flows.table.grace_ms = int(1500 * max(interval_s, constants.SCAN_INTERVAL_S))
         if self.dump.is_complete:  # a record lasts until the next scan, but a copy does not
             has_copies = self._install_mode is InstallMode.ALWAYS
             self.poller.note_scan(self._started_s, self._shortest_interval_s if has_copies else interval_s)
@@ -109,9 +109,9 @@ class TableScanner:
         for entry in self._ctnetlink.look_up(entries).values():
             local_flows.on_scanned_entry(entry)
         self.lost_count = local_flows.finish_scan(unseen)
-        self._timeout_refresher.sync_tracked_entries(local_flows.flows(), local_flows.now_ms)
+        self._timeout_refresher.sync_tracked_entries(local_flows.flows(), local_flows.table.now_ms)
         if self._observer is not None:
-            local_flows.balancer.finish_scan(self._observer)
+            local_flows.removals.balancer.finish_scan(self._observer)
 
     @property
     def _shortest_interval_s(self) -> float:

@@ -85,6 +85,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             return_addresses=tuple(sorted(map(format_address, own))),
             list_used_return_addresses=self._upkeep.list_used_addresses,
             take_scanned_counts=self._plane.take_scanned_counts,
+            get_idle_times=lambda: self._plane.idle_times,
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 
@@ -98,7 +99,6 @@ class BalancingGatewayAgent(ConntrackAgent):
         if self._takeovers != self.gateway.finished_takeovers:
             self._takeovers = self.gateway.finished_takeovers
             self.balancer.recount()  # some of the installed flows may lead to a disabled or dead backend
-            self.gateway.verify_all_connections()  # a standby's entries miss the closes that never reached it
         if (now_s := time.monotonic()) >= self._check_at_s:
             self._check_at_s = now_s + PREREQUISITES_INTERVAL_S
             listen = {item.address for config in self.balancer.configs.values() for item in config.listen}

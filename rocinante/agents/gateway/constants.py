@@ -22,22 +22,25 @@ RESET_RETENTION_S: Final = 900
 """Time after a cut during which the packets of the connection get a reset."""
 RESET_PAUSES_S: Final = (1, 1, 1, 2, 2, 4, 4, 4, 8, 8, 16, 32, *[60] * 13)
 """The pauses between the probes for one end of a cut connection. They last almost `RESET_RETENTION_S`."""
-DELAYED_PROBE_S: Final = 7
-"""Delay of a probe that needs the other gateways' entries to be settled. It exceeds `CUT_HOLD_MS` by the time in which
-they contest a cut, and this gateway installs the entry again."""
-SYNC_GAP_S_MAX: Final = 10.0
-"""Time out of sync after which a gateway verifies all its connections. A closed entry outlasts a shorter gap, and
-its removal puts the connection in doubt."""
-RESET_REPEATS_PER_S: Final = 10_000
-"""Maximum rate of repeated probes, so that a large cut does not delay replication."""
+RESET_REPEATS_PER_S: Final = 2_500
+"""Maximum rate of repetitions, each of four probes, so that a large cut does not delay replication."""
 RESET_BUFFER_BYTES: Final = 32 * MIB
 """Size of the send buffer for probes. Those for a dead host use it until the neighbor lookup fails."""
-STRAYS_MAX: Final = 65_536
-"""Maximum number of connections without an entry that the kernel remembers, per address family."""
-STRAY_WAIT_S: Final = 30
-"""Time for which a synchronized gateway waits for the entry of a connection before it resets the client."""
-STRAY_RETENTION_S: Final = 130
-"""Time for which such a connection is remembered. It exceeds the longest pause between TCP's retransmissions."""
+STALL_S: Final = 30
+"""Time for which a client must repeat a segment before the gateway may reset its connection."""
+STALL_SAMPLE_S: Final = 5
+STALL_SAMPLES_MAX: Final = 65_536
+"""The time for which the kernel keeps one segment of a connection, and the number of them per address family."""
+STALL_RETENTION_S: Final = 130
+"""Time for which the agent remembers that segment. It exceeds the longest pause between TCP's retransmissions."""
+UNATTENDED_CLOSES_MAX: Final = 262_144
+UNATTENDED_CLOSE_RETENTION_S: Final = 432_000
+"""Number of closes that the kernel records while no agent runs, per address family, and the time that it keeps them."""
+UDP_RESPONSE_WAIT_S: Final = 2.0
+UDP_REMOTE_RESPONSE_WAIT_S: Final = 5.0
+"""Time for which a dead backend may leave a datagram unanswered, if its responses come here or to another gateway."""
+UDP_RESPONSE_REPORT_S: Final = 10.0
+"""Interval at which that other gateway reports further responses. After the first, the wait is `STALL_S`."""
 LINK_LAG_MS_MAX: Final = 5_000
 """Lag of a link beyond which the gateway does not count as synchronized."""
 UPKEEP_INTERVAL_S: Final = 1.0

@@ -10,15 +10,15 @@ A cut deletes this gateway's entries, and the replication logic decides whether 
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.local_balancer import EndingRoutes, Route, ScanObserver, get_route
+from rocinante.agents.conntrack.local_balancer import Route, ScanObserver, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
@@ -27,12 +27,14 @@ from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.tcp_reset import ResetSender
+from rocinante.agents.gateway.unanswered_flows import ResponseReports, UnansweredFlows
 from rocinante.backends import settings
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend, ServiceConfig
-from rocinante.flows import Backend, TcpState
+from rocinante.flows import Backend
 from rocinante.flows.record import CLOSED_STATES
 
+T = TypeVar("T")
 _PROTOCOL_NUMBERS: Final = {settings.Protocol.TCP: 6, settings.Protocol.UDP: 17}
 _TCP: Final = 6
 _SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
@@ -48,7 +50,7 @@ def explain_unsupported(config: ServiceConfig) -> str:
     return ""
 
 
-class GatewayView(Protocol):
+class GatewayView(ResponseReports, Protocol):
     """The failover state of the gateway. It is read from another thread."""
 
     @property
@@ -56,7 +58,9 @@ class GatewayView(Protocol):
 
     def carries_traffic(self, address: bytes) -> bool: ...
 
-    def carries_entry(self, entry: ConntrackEntry, *, needs_current_packet: bool) -> bool: ...
+    def carries_entry(self, entry: ConntrackEntry) -> bool: ...
+
+    def estimate_idle_s(self, entry: ConntrackEntry) -> float: ...
 
 
 _Served = Mapping[EntryFilter, tuple[str, Frontend]]
@@ -76,17 +80,21 @@ class NftablesDataPlane:
         self._table = table
         self._entries = entries
         self._resets = resets
+        self._unanswered = UnansweredFlows(gateway)
+        self._unattended_closes = table.list_closes()
         self._frontends: frozenset[EntryFilter] = frozenset()
         """The frontends of the last applied plan."""
         self._swept: frozenset[EntryFilter] = frozenset()
         """The frontends that have had rules since their unbalanced entries were deleted."""
         self._table_lock = threading.Lock()
+        self._deletion_lock = threading.Lock()
         self._scan: _Scan | None = None
         """The replication's last scan, unless an operation has made it outdated."""
         self._finished_scan: _Scan | None = None
         self.plan: Plan | None = None
         """The last applied plan. Any thread may read it and the following attributes."""
-        self.ending_routes = EndingRoutes()
+        self.ending_routes: Set[Route] = frozenset()
+        self._dead_routes: Set[Route] = frozenset()
         self.return_paths = NO_RETURN_PATHS
         self.used_return_addresses: frozenset[bytes] | None = None
         """The translated sources that flows had in the last count, or None if that is unknown."""
@@ -94,6 +102,8 @@ class NftablesDataPlane:
         """The backends for which this gateway's return address has hardly any free port."""
         self.carried_counts: ConnectionCounts = {}
         """The connections in the last count whose packets pass through this gateway."""
+        self.idle_times: Mapping[str, Mapping[Backend, float]] = {}
+        """The seconds for which those of a backend without new flows have had no packet."""
 
     @property
     def addresses(self) -> frozenset[bytes]:
@@ -138,12 +148,13 @@ class NftablesDataPlane:
     def apply(self, plan: Plan) -> None:
         frontends = frozenset(_make_filter(item) for service in plan.values() for item in service.config.frontends)
         with self._table_lock:
-            if not self._table.is_intact():
-                self._resets.cancel_repetitions()
             if self._table.update(build_ruleset(plan, self.return_paths)):
                 self._swept = frozenset()
             self.plan = plan
-        self.ending_routes = _collect_ending_routes(plan, frontends)
+        # A copy of a UDP flow without a backend would keep its client from getting one.
+        unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != _TCP]
+        self.ending_routes = frozenset([*list_filters(plan), *unbalanced])
+        self._dead_routes = frozenset(list_filters(plan, are_dead=True))
         self._frontends = frontends
         self._delete_unbalanced_entries(frontends - self._swept)
         self._swept = frontends
@@ -153,7 +164,7 @@ class NftablesDataPlane:
         served = self._list_served(plan)
         if served and self._gateway.is_taking_over:
             raise DataPlaneError("the flows of other gateways are not installed yet")
-        tally = EntryTally(served, counts_ports=bool(self.return_paths.own))
+        tally = self._create_tally(plan, served)
         entries = iter(self._entries.list_entries(served, skips_closed=True, closed=tally.closed))
         while batch := list(islice(entries, CARRIED_SAMPLE_SIZE)):
             tally.add(batch)
@@ -164,7 +175,7 @@ class NftablesDataPlane:
         plan = self.plan
         if plan is None or self._gateway.is_taking_over or not (served := self._list_served(plan)):
             return None
-        self._scan = scan = _Scan(EntryTally(served, counts_ports=bool(self.return_paths.own)), served)
+        self._scan = scan = _Scan(self._create_tally(plan, served), served)
         return scan.tally
 
     def finish_scan(self, observer: ScanObserver) -> None:
@@ -178,6 +189,10 @@ class NftablesDataPlane:
             return None
         return None if self._gateway.is_taking_over else self._evaluate(scan.tally, plan, scan.served)
 
+    def _create_tally(self, plan: Plan, served: _Served) -> EntryTally:
+        kept_hosts = {backend.address for service in plan.values() for backend in service.kept}
+        return EntryTally(served, kept_hosts, self._gateway.estimate_idle_s, counts_ports=bool(self.return_paths.own))
+
     def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
         return {
@@ -190,19 +205,21 @@ class NftablesDataPlane:
     def _evaluate(self, tally: EntryTally, plan: Plan, served: _Served) -> ConnectionCounts:
         if plan == self.plan:
             self.carried_counts = _group_by_backend(self._estimate_carried(tally.sample, tally.totals), plan, served)
+            idle_times: dict[str, dict[Backend, float]] = {}
+            for name, backend, idle_s in _identify_backends(tally.idle_s, plan, served):
+                times = idle_times.setdefault(name, {})
+                times[backend] = min(idle_s, times.get(backend, idle_s))
+            self.idle_times = idle_times
             if tally.closed is not None:
                 self._record_return_ports(tally.count_ports(), is_complete=bool(served))
         return _group_by_backend(tally.totals, plan, served)
 
     def _estimate_carried(self, sample: Sequence[ConntrackEntry], totals: Counter[Route]) -> Counter[Route]:
-        """A routed gateway carries the responses to its own return address, and any flow that has had a packet here
-        recently. An older packet proves nothing, because the route may have moved since."""
+        """A routed gateway carries the responses to its own return address, and the flows whose clients it sees."""
         own = self.return_paths.own
         sampled = Counter(map(get_route, sample))
         carried = Counter(
-            get_route(entry)
-            for entry in sample
-            if entry.reply_destination in own or self._gateway.carries_entry(entry, needs_current_packet=bool(own))
+            get_route(entry) for entry in sample if entry.reply_destination in own or self._gateway.carries_entry(entry)
         )
         return Counter({route: round(totals[route] * count / sampled[route]) for route, count in carried.items()})
 
@@ -216,25 +233,30 @@ class NftablesDataPlane:
         )
 
     def cut(self, plan: Plan) -> int:
-        spared = set(list_ending_filters(plan, are_spared=True))
-        entries = self._entries.list_entries(spared, skips_closed=True)
-        deleted = [entry for entry in entries if _is_unanswered(entry) and get_route(entry) in spared]
-        self._entries.delete(deleted)
-        deleted += self._entries.delete_matching(set(list_ending_filters(plan)))
+        dead = set(list_filters(plan, are_dead=True))
+        entries = (entry for entry in self._entries.list_entries(dead, skips_closed=True) if get_route(entry) in dead)
+        deleted = self._unanswered.select(entries, self.return_paths.own, time.monotonic())
+        with self._deletion_lock:
+            self._entries.delete(deleted)
+            deleted += self._entries.delete_matching(set(list_filters(plan)))
         self._resets.submit(self._select_open(deleted))
         self._scan = None
         return sum(entry.tcp_state not in CLOSED_STATES for entry in deleted)
 
-    def reset_connections(self, deleted: Sequence[ConntrackEntry], *, is_contestable: bool = False) -> None:
+    def cut_stalled(self, entries: Iterable[ConntrackEntry]) -> None:
+        """Cuts those of these stalled connections whose backend is dead. Thread-safe."""
+        if stalled := self._select_open(entry for entry in entries if get_route(entry) in self._dead_routes):
+            with self._deletion_lock:
+                self._entries.delete(stalled)
+            self._resets.submit(stalled)
+
+    def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
         if entries := self._select_open(filter(self.is_balanced, deleted)):
-            self._resets.submit(entries, delays_backends=is_contestable)
+            self._resets.submit(entries)
 
-    def verify_connections(self, entries: Sequence[ConntrackEntry], attempt: int) -> None:
-        """A standby sends keepalives too, because it may be the only gateway that has seen a close."""
-        self._resets.submit_keepalives(filter(self.is_balanced, entries), attempt)
-
-    def take_reset_connections(self) -> Collection[ConntrackEntry]:
-        return self._resets.take_confirmations()
+    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
+        keys, self._unattended_closes = self._unattended_closes, set()
+        return set(map(_decode_connection, keys))
 
     def close(self) -> None:
         for resource in (self._resets, self._entries, self._table):
@@ -254,50 +276,46 @@ class NftablesDataPlane:
         passes the rules, so a client that keeps sending would never get a backend. A TCP connection that some other
         server has accepted stays."""
         filters = set(map(_make_unbalanced_filter, frontends))
-        self._entries.delete(
-            [
-                entry
-                for entry in self._entries.list_entries(filters)
-                if get_route(entry) in filters and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)
-            ]
-        )
+        entries = [
+            entry
+            for entry in self._entries.list_entries(filters)
+            if get_route(entry) in filters and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)
+        ]
+        with self._deletion_lock:
+            self._entries.delete(entries)
 
 
-def _is_unanswered(entry: ConntrackEntry) -> bool:
-    """The copy of an unanswered handshake is in the SYN_RECV state."""
-    is_copy = entry.tcp_state == TcpState.SYN_RECV and not entry.status & _SEEN_REPLY
-    return is_copy or entry.tcp_state == TcpState.SYN_SENT
+def _decode_connection(key: bytes) -> tuple[object, ...]:
+    """Returns the addresses and ports in an element of the table's sets, in which a port is padded to four bytes."""
+    source, destination = key[: len(key) // 2], key[len(key) // 2 :]
+    return source[:-4], destination[:-4], int.from_bytes(source[-4:-2]), int.from_bytes(destination[-4:-2])
+
+
+def _identify_backends(by_route: Mapping[Route, T], plan: Plan, served: _Served) -> Iterator[tuple[str, Backend, T]]:
+    for (protocol, address, port, target_address, target_port), value in by_route.items():
+        target = Backend(target_address, target_port)
+        if (owner := served.get(EntryFilter(protocol, address, port))) and target != Backend(address, port):
+            name, frontend = owner
+            yield name, plan[name].identify_backend(frontend, target), value
 
 
 def _group_by_backend(totals: Counter[Route], plan: Plan, served: _Served) -> ConnectionCounts:
     counts = {name: Counter[Backend]() for name in plan}
-    for (protocol, address, port, target_address, target_port), count in totals.items():
-        target = Backend(target_address, target_port)
-        if (owner := served.get(EntryFilter(protocol, address, port))) and target != Backend(address, port):
-            name, frontend = owner
-            counts[name][plan[name].identify_backend(frontend, target)] += count
+    for name, backend, count in _identify_backends(totals, plan, served):
+        counts[name][backend] += count
     return counts
 
 
-def list_ending_filters(plan: Plan, *, are_spared: bool = False) -> Iterator[EntryFilter]:
-    """Yields a filter for each frontend and each of its backends whose flows must end, or that are spared."""
+def list_filters(plan: Plan, *, are_dead: bool = False) -> Iterator[EntryFilter]:
+    """Yields a filter for each frontend and each of its ending backends, or each of its dead ones."""
     for service in plan.values():
+        backends = service.dead if are_dead else service.ending
         for frontend in service.counted_frontends:
-            for backend in service.spared if are_spared else service.ending - service.spared:
+            for backend in backends:
                 target = Backend(backend.address, frontend.address.port) if frontend.is_extra else backend
                 is_same_family = len(target.address) == len(frontend.address.address)
-                if is_same_family and service.identify_backend(frontend, target) in service.ending:
+                if is_same_family and service.identify_backend(frontend, target) in backends:
                     yield _make_filter(frontend)._replace(target_address=target.address, target_port=target.port)
-
-
-def _collect_ending_routes(plan: Plan, frontends: Iterable[EntryFilter]) -> EndingRoutes:
-    """Treats the UDP flows without a backend as commanded, because a copy would keep its client from getting one."""
-    unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != _TCP]
-    commanded = {name: replace(service, ending=service.commanded) for name, service in plan.items()}
-    return EndingRoutes(
-        frozenset(list_ending_filters(plan)).union(unbalanced),
-        frozenset(list_ending_filters(commanded)).union(unbalanced),
-    )
 
 
 def _make_unbalanced_filter(frontend: EntryFilter) -> EntryFilter:

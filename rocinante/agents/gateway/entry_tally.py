@@ -4,7 +4,8 @@ Performs no I/O."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Set
+from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -25,8 +26,19 @@ _TCP: Final = 6
 class EntryTally:
     """Implements `ScanObserver`."""
 
-    def __init__(self, frontends: Iterable[EntryFilter], *, counts_ports: bool) -> None:
+    def __init__(
+        self,
+        frontends: Iterable[EntryFilter],
+        kept_hosts: Set[bytes],
+        estimate_idle_s: Callable[[ConntrackEntry], float],
+        *,
+        counts_ports: bool,
+    ) -> None:
         self._frontends = {frontend[:3] for frontend in frontends}
+        self._kept_hosts = kept_hosts
+        self._estimate_idle_s = estimate_idle_s
+        self.idle_s: dict[Route, float] = {}
+        """The shortest idle time of the open connections, only for the backends on `kept_hosts`."""
         self.totals = Counter[Route]()
         """The open connections."""
         self.sample: list[ConntrackEntry] = []
@@ -43,6 +55,9 @@ class EntryTally:
             self._ports.update(_get_port_use(entry) for entry in served if entry.reply_destination != entry.source)
         opened = [entry for entry in served if entry.tcp_state not in CLOSED_STATES]
         self.totals.update(map(get_route, opened))
+        for entry in opened if self._kept_hosts else ():
+            if entry.reply_source in self._kept_hosts and self.idle_s.get(route := get_route(entry)) != 0:
+                self.idle_s[route] = min(self._estimate_idle_s(entry), self.idle_s.get(route, inf))
         self.sample += opened[-self._open_count % self._spacing :: self._spacing]
         self._open_count += len(opened)
         while len(self.sample) >= CARRIED_SAMPLE_SIZE:

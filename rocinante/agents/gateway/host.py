@@ -49,8 +49,6 @@ class ReplicationView(Protocol):
 
     def find_takeover_problem(self) -> str: ...
 
-    def verify_all_connections(self) -> None: ...
-
 
 class RulesView(Protocol):
     """What this process has applied. It is read from several threads."""

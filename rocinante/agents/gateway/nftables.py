@@ -41,6 +41,10 @@ class NftablesTable:
     def exists(self) -> bool:
         return self._socket.has_table(TABLE_NAME)
 
+    def list_closes(self) -> set[bytes]:
+        """Returns the keys that the rules have recorded while no agent was running. The first update discards them."""
+        return {key for version in (4, 6) for key in self._socket.list_keys(TABLE_NAME, f"closed{version}")}
+
     def update(self, ruleset: Ruleset) -> bool:
         """Gives the table this content. Returns whether it was replaced, because its previous content was unknown.
         Raises DataPlaneError.
@@ -94,7 +98,9 @@ class NftablesTable:
         """Creates a table without any effect on packets, which belongs to this process and so survives `flush ruleset`.
 
         The kernel tracks and translates connections only while some rule needs that. Until the main table is restored,
-        the packets of established connections would otherwise reach this host's own TCP stack, which resets them."""
+        the packets of established connections would otherwise reach this host's own TCP stack, which resets them.
+
+        The table ends with the process, which makes the main table record the connections that close (ruleset.py)."""
         error = self._socket.create_owned_table(HOOKS_TABLE_NAME)
         if error in (errno.EPERM, errno.EEXIST):
             raise DataPlaneError(

@@ -4,6 +4,7 @@ cannot do the job. All tables are of the family `inet`."""
 from __future__ import annotations
 
 import os
+import socket
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -16,6 +17,8 @@ from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested, 
 
 EVENT_GROUP: Final = 1 << 6
 """NFNLGRP_NFTABLES."""
+ATTENDED_PRIORITY: Final = 0x526F636A
+"""The `meta priority` by which the owned table tells the rules that an agent is running. A mark is the operator's."""
 _NEW_TABLE: Final = 0xA00
 _GET_TABLE: Final = 0xA01
 _NEW_CHAIN: Final = 0xA03
@@ -79,19 +82,21 @@ class NftablesSocket:
             raise DataPlaneError(f"cannot fill the nftables map {name}: {os.strerror(error)}")
 
     def create_owned_table(self, name: str) -> int:
-        """Creates a table that lasts as long as this socket, with a NAT chain whose only rule is `ct direction
-        original`. Returns the errno, or 0."""
+        """Creates a table that lasts as long as this socket. Returns the errno, or 0. It has two chains:
+
+        hooks      nat, prerouting:          ct direction original
+        attended   filter, prerouting -103:  tcp flags & (fin | rst) != 0 meta priority set ATTENDED_PRIORITY
+        """
         table = _encode_text(1, name)
-        prerouting = encode_nested(4, [_encode_number(1, 0), _encode_number(2, 0)])
-        load_direction = _encode_expression("ct", [_encode_number(1, 1), _encode_number(2, 1)])
-        original = encode_nested(3, [encode_attribute(1, b"\0")])
-        compare = _encode_expression("cmp", [_encode_number(1, 1), _encode_number(2, 0), original])
-        objects = {
-            _NEW_TABLE: table + _encode_number(2, _OWNER_FLAG),
-            _NEW_CHAIN: table + _encode_text(3, "hooks") + prerouting + _encode_text(7, "nat"),
-            _NEW_RULE: table + _encode_text(2, "hooks") + encode_nested(4, [load_direction, compare]),
-        }
-        return self._create(objects.items())
+        objects = [(_NEW_TABLE, table + _encode_number(2, _OWNER_FLAG))]
+        for chain, kind, priority, rule in (
+            ("hooks", "nat", 0, [_encode_expression("ct", 1, 1), _encode_comparison(0, is_equal=True)]),
+            ("attended", "filter", -103, _encode_attended_rule()),
+        ):
+            prerouting = encode_nested(4, [_encode_number(1, 0), _encode_number(2, priority % (1 << 32))])
+            objects.append((_NEW_CHAIN, table + _encode_text(3, chain) + prerouting + _encode_text(7, kind)))
+            objects.append((_NEW_RULE, table + _encode_text(2, chain) + encode_nested(4, rule)))
+        return self._create(objects)
 
     def close(self) -> None:
         self._socket.close()
@@ -130,7 +135,29 @@ def _encode_element(value: bytes) -> tuple[bytes, bytes]:
     return element[:_INDEX_OFFSET], element[_INDEX_OFFSET + _INDEX.size :]
 
 
-def _encode_expression(name: str, attributes: list[bytes]) -> bytes:
+def _encode_attended_rule() -> list[bytes]:
+    return [
+        _encode_expression("meta", 1, 16),  # l4proto
+        _encode_comparison(socket.IPPROTO_TCP, is_equal=True),
+        _encode_expression("payload", 1, 2, 13, 1),  # the flags in the transport header
+        _encode_expression("bitwise", 1, 1, 1, b"\x05", b"\0"),
+        _encode_comparison(0, is_equal=False),
+        _encode_expression("immediate", 1, _INDEX.pack(ATTENDED_PRIORITY)),
+        _encode_expression("meta", None, 2, 1),  # sets the priority
+    ]
+
+
+def _encode_comparison(byte: int, *, is_equal: bool) -> bytes:
+    return _encode_expression("cmp", 1, int(not is_equal), bytes((byte,)))
+
+
+def _encode_expression(name: str, *values: int | bytes | None) -> bytes:
+    """Encodes an expression from the values of its attributes 1, 2 and so on. All use register 1."""
+    attributes = [
+        _encode_number(kind, value) if isinstance(value, int) else encode_nested(kind, [encode_attribute(1, value)])
+        for kind, value in enumerate(values, 1)
+        if value is not None
+    ]
     return encode_nested(1, [_encode_text(1, name), encode_nested(2, attributes)])
 
 

@@ -5,12 +5,15 @@
 | balance | passes the first packet of a flow to the chain of its frontend |
 | ipv4_NAME, ipv6_NAME | translates the destination by the map of that name, or rejects the flow without a backend |
 | extra4_NAME, extra6_NAME | does the same for the extra ports, and keeps the port |
-| prerouting, strays | handles the TCP packets that belong to no connection |
+| prerouting | selects the TCP packets for the next three |
+| strays | handles the packets that belong to no connection |
+| samples | keeps one recent segment of a connection that may have stalled (stalls.py) |
+| closes | records the connections that close while no agent runs, because their entries soon expire |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
 | sources, transit, returns, tests | only with a return address (return_rules.py) |
 
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
-respond with a reset. It is recorded for strays.py. Only the packets of a connection that was cut get a reset."""
+respond with a reset. Only the packets of a connection that was cut get a reset."""
 
 from __future__ import annotations
 
@@ -20,8 +23,9 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.buckets import BUCKETS, HASH_SEED, assign_buckets
+from rocinante.agents.gateway.nftables_socket import ATTENDED_PRIORITY
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
-from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE
+from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCES, REPEATED_PROBE_ACKS
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance, Frontend, Protocol
@@ -41,9 +45,13 @@ _HOOKS: Final = {
 }
 _CONNECTION_SETS: Final = {
     "cut": (constants.RESET_RETENTION_S, constants.RESET_CONNECTIONS_MAX),
-    "strays": (constants.STRAY_RETENTION_S, constants.STRAYS_MAX),
+    "probed": (constants.RESET_RETENTION_S, constants.RESET_CONNECTIONS_MAX),
+    "sampled": (constants.STALL_SAMPLE_S, constants.STALL_SAMPLES_MAX),
+    "segments": (constants.STALL_SAMPLE_S, constants.STALL_SAMPLES_MAX),
+    "closed": (constants.UNATTENDED_CLOSE_RETENTION_S, constants.UNATTENDED_CLOSES_MAX),
 }
 """The timeout and the size of each."""
+_EMPTY_SEGMENT_BYTES_MAX: Final = 120
 
 
 class _Family(NamedTuple):
@@ -53,6 +61,11 @@ class _Family(NamedTuple):
     @property
     def connection(self) -> str:
         return f"{self.header} saddr . tcp sport . {self.header} daddr . tcp dport"
+
+    @property
+    def segment(self) -> str:
+        """Has the ports, and the sequence and acknowledgment numbers. nft 1.0.6 cannot list a key of five parts."""
+        return f"{self.header} saddr . {self.header} daddr . @th,0,96"
 
 
 _FAMILIES: Final = {4: _Family(4, "ip"), 16: _Family(6, "ip6")}
@@ -111,7 +124,9 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
     chains |= {
         "balance": tuple(_build_dispatch_rules(chain_names)),
         "strays": tuple(_build_stray_rules(chain_names)),
-        "prerouting": ("ct state invalid,new meta l4proto tcp jump strays",),
+        "samples": tuple(_build_sample_rules()),
+        "closes": tuple(_build_close_rules()),
+        "prerouting": tuple(_build_selection_rules(plan)),
         "output": tuple(_build_probe_rules()),
     }
     return Ruleset(chains | build_return_chains(plan, paths), maps)
@@ -120,9 +135,9 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
 def render_table(ruleset: Ruleset, *, fills_maps: bool = True) -> str:
     """Returns the nft script that replaces the table, whether or not it exists."""
     lines = [f"add table {_TABLE}", f"delete table {_TABLE}", f"table {_TABLE} {{"]
-    for version, _ in _FAMILIES.values():
+    for family in _FAMILIES.values():
         lines += (
-            f"set {name}{version} {{ type ipv{version}_addr . inet_service . ipv{version}_addr . inet_service; "
+            f"set {name}{family.version} {{ typeof {family.segment if name == 'segments' else family.connection}; "
             f"flags dynamic,timeout; timeout {timeout_s}s; size {size}; }}"
             for name, (timeout_s, size) in _CONNECTION_SETS.items()
         )
@@ -175,25 +190,55 @@ def _build_dispatch_rules(chain_names: Mapping[Frontend, str]) -> Iterable[str]:
             yield f"{header} daddr . meta l4proto . th dport vmap {{ {', '.join(elements)} }}"
 
 
+def _build_selection_rules(plan: Plan) -> Iterable[str]:
+    yield "ct state invalid,new meta l4proto tcp jump strays"
+    yield "tcp flags & (fin | rst) != 0 jump closes"
+    dead = {backend for service in plan.values() if service.config.protocol is Protocol.TCP for backend in service.dead}
+    for size, (_, header) in _FAMILIES.items():
+        if hosts := ", ".join(sorted({backend.host for backend in dead if len(backend.address) == size})):
+            # A healthy client repeats its keepalives, so only a segment with data or a FIN counts.
+            match = f"ct direction original ct reply {header} saddr {{ {hosts} }}"
+            yield f"{match} tcp flags & (fin | psh) != 0 jump samples"
+            yield f"{match} meta l4proto tcp meta length > {_EMPTY_SEGMENT_BYTES_MAX} jump samples"
+
+
 def _build_stray_rules(frontends: Iterable[Frontend]) -> Iterable[str]:
     addresses = [frontend.address for frontend in frontends if frontend.protocol is Protocol.TCP]
-    for family in _FAMILIES.values():  # the sender has given up the connection, or begins another one
-        for name in _CONNECTION_SETS:
-            yield f"tcp flags & (syn | rst) != 0 delete @{name}{family.version} {{ {family.connection} }}"
+    confirmation = f"tcp flags & rst != 0 tcp sequence {REPEATED_PROBE_ACKS[-1]}"
+    for family in _FAMILIES.values():
+        stop_probing = f"delete @probed{family.version} {{ {family.connection} }}"
+        yield f"{confirmation} {stop_probing}"
+        yield f"tcp flags & syn != 0 {stop_probing} delete @cut{family.version} {{ {family.connection} }}"
     yield "tcp flags & (syn | ack) == syn return"
     for size, family in _FAMILIES.items():
         yield f"{family.connection} @cut{family.version} reject with tcp reset"
         if elements := [f"{address.host} . {address.port}" for address in addresses if len(address.address) == size]:
             match = f"{family.header} daddr . tcp dport {{ {', '.join(elements)} }}"
-            yield f"{match} tcp flags & (syn | rst) == 0 update @strays{family.version} {{ {family.connection} }}"
+            yield f"{match} tcp flags & (syn | rst) == 0 jump samples"
             yield f"{match} drop"
 
 
+def _build_sample_rules() -> Iterable[str]:
+    for family in _FAMILIES.values():
+        sampled = f"@sampled{family.version}"
+        yield (
+            f"{family.connection} != {sampled} add {sampled} {{ {family.connection} }} "
+            f"add @segments{family.version} {{ {family.segment} }}"
+        )
+
+
+def _build_close_rules() -> Iterable[str]:
+    yield f"meta priority {ATTENDED_PRIORITY >> 16:x}:{ATTENDED_PRIORITY & 0xFFFF:x} meta priority set none return"
+    for family in _FAMILIES.values():
+        yield f"ct status dnat add @closed{family.version} {{ {family.connection} }}"
+
+
 def _build_probe_rules() -> Iterable[str]:
-    """Only a first probe has the acknowledgment number 0. A repeated one is dropped once its receiver has closed."""
-    probe = f"tcp sequence {PROBE_SEQUENCE} tcp window 0 tcp flags == ack"
+    """A repeated probe is dropped once its receiver has closed."""
+    sequences, acks = (", ".join(map(str, numbers)) for numbers in (PROBE_SEQUENCES, REPEATED_PROBE_ACKS))
+    probe = f"tcp window 0 tcp flags == ack tcp sequence {{ {sequences} }}"
     for version, header in _FAMILIES.values():
         response = f"{header} daddr . tcp dport . {header} saddr . tcp sport"
-        yield f"{probe} tcp ackseq 0 update @cut{version} {{ {response} }}"
-        yield f"{probe} {response} @cut{version} notrack accept"
-    yield f"{probe} tcp ackseq <= 1 drop"
+        yield f"{probe} tcp ackseq 0 update @cut{version} {{ {response} }} update @probed{version} {{ {response} }}"
+        yield f"{probe} {response} @probed{version} notrack accept"
+    yield f"{probe} tcp ackseq {{ 0, {acks} }} drop"

@@ -7,10 +7,11 @@ connection to the set that this rule matches (ruleset.py), so the host's next pa
 drops the probe.
 
 Probes are repeated, because a backend may be unreachable for now, and a client's response may still be routed to a dead
-gateway. Once a host has confirmed the end with a reset of its own, the rules refuse the next probe.
+gateway. A Linux NAT passes a probe only if both of its numbers are behind the connection's, and responds to any other
+with a reset of its own. A repetition therefore has one probe for each combination of halves of the sequence space. Once
+the last of them has caused a reset, the rules refuse further repetitions.
 
-A *keepalive* is a probe that the rules ignore, for a connection that has an entry. Only a host that has closed the
-connection responds with a reset, which then closes the entry."""
+Never probe a connection that may be alive: the reset of such a NAT would close its entries."""
 
 from __future__ import annotations
 
@@ -19,18 +20,19 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from functools import partial
+from itertools import cycle
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack.constants import FINAL_FLUSH_S
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 
-PROBE_SEQUENCE: Final = 0x526F6369
-_KEEPALIVE_SEQUENCE: Final = PROBE_SEQUENCE + 1
 _HALF_SEQUENCE_SPACE: Final = 1 << 31
+PROBE_SEQUENCES: Final = (0x526F6369, 0x526F6369 + _HALF_SEQUENCE_SPACE)
+REPEATED_PROBE_ACKS: Final = (1, 2, 3 + _HALF_SEQUENCE_SPACE, 4 + _HALF_SEQUENCE_SPACE)
+"""A first probe has 0. A probe's acknowledgment number becomes the sequence number of the reset that it causes."""
 _SEGMENT: Final = struct.Struct(">HHIIBBHHH")
 _IPV4_HEADER: Final = struct.Struct(">BxH4xBBxx4s4s")
 _IPV6_HEADER: Final = struct.Struct(">B3xHBB16s16s")
@@ -50,10 +52,6 @@ class Probe(NamedTuple):
     source_port: int
     destination_port: int
     is_repeated: bool = False
-    is_for_client: bool = False
-    sequence: int = PROBE_SEQUENCE
-    keepalive_ack: int = 0
-    """Becomes the sequence number of the reset, which conntrack drops in one half of the sequence space."""
 
 
 class ProbeSchedule:
@@ -92,75 +90,37 @@ class ProbeQueue:
         self._clients: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         self._backends: deque[ConntrackEntry] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         """The connections whose client, or whose backend, has not been sent a probe yet."""
-        self._delayed: deque[tuple[float, Probe]] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
         self._schedule = ProbeSchedule()
-        self._keepalives = deque[Probe](maxlen=constants.RESET_CONNECTIONS_MAX)
-        self._confirmations: deque[Probe] = deque(maxlen=constants.RESET_CONNECTIONS_MAX)
 
     @property
     def is_empty(self) -> bool:
-        return not (self._clients or self._backends or self._delayed or self._schedule or self._keepalives)
+        return not (self._clients or self._backends or self._schedule)
 
-    def add(self, entries: Collection[ConntrackEntry], now_s: float, *, delays_backends: bool = False) -> None:
-        """Queues the probes of connections that have no entry any more.
-
-        A stray, which has no reply tuple, gets a single one, because its address may be forged. A backend's response
-        can arrive here although another gateway carries the client's packets, so `delays_backends` first lets that
-        gateway restore the entry."""
+    def add(self, entries: Collection[ConntrackEntry]) -> None:
+        """Queues the probes of connections that have no entry any more. A stray, which has no reply tuple, gets a
+        single one, because its address may be forged."""
         self._clients.extend(entries)
-        backends = [entry for entry in entries if entry.reply_source]
-        if delays_backends:
-            self._delayed.extend([(now_s + constants.DELAYED_PROBE_S, _make_backend_probe(item)) for item in backends])
-        else:
-            self._backends.extend(backends)
-
-    def add_keepalives(self, entries: Iterable[ConntrackEntry], attempt: int) -> None:
-        probes = (make(entry) for entry in entries for make in (_make_client_probe, _make_backend_probe))
-        ack = attempt % 2 * _HALF_SEQUENCE_SPACE
-        self._keepalives.extend([probe._replace(sequence=_KEEPALIVE_SEQUENCE, keepalive_ack=ack) for probe in probes])
-
-    def cancel_repetitions(self) -> None:
-        """Call it before the rules are replaced. They then refuse every repetition, which would confirm nothing."""
-        self._schedule = ProbeSchedule()
-
-    def take_confirmations(self) -> list[ConntrackEntry]:
-        """Returns the original tuples of the connections whose clients have closed them since the last call."""
-        probes = [self._confirmations.popleft() for _ in range(len(self._confirmations))]
-        return [
-            ConntrackEntry(
-                probe.destination, probe.source, probe.destination_port, probe.source_port, protocol=socket.IPPROTO_TCP
-            )
-            for probe in probes
-        ]
+        self._backends.extend([entry for entry in entries if entry.reply_source])
 
     def send_next(self, now_s: float) -> bool:
         """Sends the next first probe and returns True, or else repeats a limited number of those that are due."""
-        schedule = self._schedule  # `cancel_repetitions` may replace it
         if self._clients:
             entry = self._clients.popleft()
             probe, is_repeatable = _make_client_probe(entry), bool(entry.reply_source)
         elif self._backends:
             probe, is_repeatable = _make_backend_probe(self._backends.popleft()), True
-        elif self._delayed and self._delayed[0][0] <= now_s:
-            probe, is_repeatable = self._delayed.popleft()[1], True
-        elif self._keepalives:
-            probe, is_repeatable = self._keepalives.popleft(), False
         else:
-            schedule.repeat_due(
-                partial(self._attempt, schedule), now_s, int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S)
-            )
+            self._schedule.repeat_due(self._attempt, now_s, int(constants.RESET_REPEATS_PER_S * _REPEAT_TICK_S))
             return False
-        if (repetition := self._attempt(schedule, probe)) and is_repeatable:
-            schedule.add(repetition, now_s)
+        if (repetition := self._attempt(probe)) and is_repeatable:
+            self._schedule.add(repetition, now_s)
         return True
 
-    def _attempt(self, schedule: ProbeSchedule, probe: Probe) -> Probe | None:
+    def _attempt(self, probe: Probe) -> Probe | None:
         """Returns the probe for the next attempt, if one is needed."""
         try:
             self._send(probe)
         except PermissionError:  # the connection has ended, or the firewall forbids the probe
-            if probe.is_repeated and probe.is_for_client and schedule is self._schedule:
-                self._confirmations.append(probe)
             return None
         except OSError:  # the rules have not seen it
             return probe
@@ -168,7 +128,7 @@ class ProbeQueue:
 
 
 def _make_client_probe(entry: ConntrackEntry) -> Probe:
-    return Probe(entry.destination, entry.source, entry.destination_port, entry.source_port, is_for_client=True)
+    return Probe(entry.destination, entry.source, entry.destination_port, entry.source_port)
 
 
 def _make_backend_probe(entry: ConntrackEntry) -> Probe:
@@ -181,8 +141,6 @@ class ResetSender:
 
     def __init__(self) -> None:
         self._queue = ProbeQueue(self._send)
-        self.cancel_repetitions = self._queue.cancel_repetitions
-        self.take_confirmations = self._queue.take_confirmations
         self._wakeup = threading.Event()
         self._is_closed = False
         self._sockets: dict[int, socket.socket] = {}
@@ -202,12 +160,8 @@ class ResetSender:
         """Whether the process may send raw packets."""
         return bool(self._sockets)
 
-    def submit(self, entries: Collection[ConntrackEntry], *, delays_backends: bool = False) -> None:
-        self._queue.add(entries, time.monotonic(), delays_backends=delays_backends)
-        self._wakeup.set()
-
-    def submit_keepalives(self, entries: Iterable[ConntrackEntry], attempt: int) -> None:
-        self._queue.add_keepalives(entries, attempt)
+    def submit(self, entries: Collection[ConntrackEntry]) -> None:
+        self._queue.add(entries)
         self._wakeup.set()
 
     def close(self) -> None:
@@ -231,14 +185,15 @@ class ResetSender:
     def _send(self, probe: Probe) -> None:
         if (sock := self._sockets.get(len(probe.source))) is None:
             raise PermissionError("no raw socket")
-        sock.sendto(encode_probe(probe), (socket.inet_ntop(sock.family, probe.destination), 0))
+        numbers = zip(cycle(PROBE_SEQUENCES), REPEATED_PROBE_ACKS if probe.is_repeated else (0,))
+        for sequence, ack in numbers:
+            sock.sendto(encode_probe(probe, sequence, ack), (socket.inet_ntop(sock.family, probe.destination), 0))
 
 
-def encode_probe(probe: Probe) -> bytes:
+def encode_probe(probe: Probe, sequence: int, ack: int) -> bytes:
     """Encodes the IP packet of a probe. The kernel completes an IPv4 header."""
     source, destination = probe.source, probe.destination
-    ack = probe.keepalive_ack or probe.is_repeated
-    fields = probe.source_port, probe.destination_port, probe.sequence, ack, _DATA_OFFSET, _ACK, 0
+    fields = probe.source_port, probe.destination_port, sequence, ack, _DATA_OFFSET, _ACK, 0
     # The ones' complement sum of 16-bit words is the remainder of a division by 0xFFFF.
     total = int.from_bytes(source + destination + _SEGMENT.pack(*fields, 0, 0)) + socket.IPPROTO_TCP + _SEGMENT.size
     segment = _SEGMENT.pack(*fields, -total % 0xFFFF, 0)

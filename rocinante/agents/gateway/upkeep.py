@@ -1,11 +1,10 @@
 """The periodic work of a balancing gateway that waits for the cluster or for backends: learning the return addresses,
-testing its own, resetting the strays, and noticing gaps in the replication. Performs no I/O of its own, and takes the
-time as an argument."""
+testing its own, and finding stalled connections. Performs no I/O of its own, and takes the time as an argument."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -14,17 +13,17 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
 from rocinante.agents.gateway.host import GatewayHost, ReplicationView, RulesView
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
-from rocinante.agents.gateway.strays import StrayTracker, decode_stray, list_lagging_links
-from rocinante.agents.gateway.sync_gaps import SyncGapDetector
+from rocinante.agents.gateway.stalls import StallTracker
 from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
 from rocinante.flows import format_address
 from rocinante.formats.backends import ServiceStatus
-from rocinante.formats.datacenter_links import LinkView
+from rocinante.formats.datacenter_links import LinkState, LinkView
 
 
 class UpkeepPlane(RulesView, Protocol):
@@ -34,6 +33,8 @@ class UpkeepPlane(RulesView, Protocol):
     def set_return_paths(self, paths: ReturnPaths) -> None: ...
 
     def reset_connections(self, deleted: list[ConntrackEntry]) -> None: ...
+
+    def cut_stalled(self, entries: Iterable[ConntrackEntry]) -> None: ...
 
 
 class UpkeepQueries(Protocol):
@@ -55,10 +56,10 @@ class UpkeepQueries(Protocol):
 
     def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]: ...
 
-    def list_strays(self) -> list[bytes]: ...
+    def list_segments(self) -> list[bytes]: ...
 
-    def look_up(self, entries: Sequence[ConntrackEntry]) -> Container[int]:
-        """Returns the indexes of the entries that the kernel has, unless it has seen only their SYN."""
+    def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
+        """Returns the entries that the kernel has by index, unless it has seen only their SYN."""
 
 
 class GatewayUpkeep:
@@ -84,8 +85,7 @@ class GatewayUpkeep:
         self._listed: set[str] = set()
         """The return addresses in those reports."""
         self._counted_by_s = -math.inf
-        self._strays = StrayTracker()
-        self._gaps = SyncGapDetector()
+        self._stalls = StallTracker()
         self._differing_routes: object = None
         """The announced and the decided routes, if the former did not follow the latter in the last round."""
         self.problem = ""
@@ -106,10 +106,10 @@ class GatewayUpkeep:
                 self._return_check.duplicates = self._find_duplicates()
                 # The responses for a standby go to the gateway with which it shares its address.
                 self._return_check.run_round({} if self._gateway.is_standby else plan)
-            self._reset_lost_strays(self._check_links(now_s), now_s)
+            self._reset_stalled_connections(self._check_links(), now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:
-            self.problem = f"cannot maintain the return paths or reset stray connections: {error}"
+            self.problem = f"cannot maintain the return paths or reset stalled connections: {error}"
 
     def list_used_addresses(self) -> tuple[str, ...]:
         """Returns the other return addresses that flows have, for this gateway's reports. A new gateway thus learns
@@ -157,19 +157,23 @@ class GatewayUpkeep:
         interfaces = self._queries.find_transit_interfaces(others)
         self._plane.set_return_paths(ReturnPaths(self._addresses.own, others, interfaces))
 
-    def _reset_lost_strays(self, links: Finding, now_s: float) -> None:
-        keys = self._queries.list_strays()
-        may_reset = bool(keys) and self._host.may_reset(links)
-        strays = list(map(decode_stray, self._strays.select_lost(keys, now_s, is_synchronized=may_reset)))
-        arrived = self._queries.look_up(strays)
-        self._plane.reset_connections([entry for index, entry in enumerate(strays) if index not in arrived])
+    def _reset_stalled_connections(self, links: Finding, now_s: float) -> None:
+        is_synchronized = self._host.may_reset(links)
+        stalls = self._stalls.select_stalled(self._queries.list_segments(), now_s, is_synchronized=is_synchronized)
+        entries = self._queries.look_up([stall.connection for stall in stalls])
+        self._plane.cut_stalled(entries.values())
+        self._plane.reset_connections(
+            [stall.connection for index, stall in enumerate(stalls) if stall.was_synchronized and index not in entries]
+        )
 
-    def _check_links(self, now_s: float) -> Finding:
-        """Also has all connections verified if a gap in the replication has ended."""
+    def _check_links(self) -> Finding:
+        """Finds the other datacenters that can have entries that are still to arrive."""
         with suppress(RocinanteError):
             if not self._gateway.find_takeover_problem():  # otherwise the request would probably time out
-                self._host.lagging_links = list_lagging_links(self._queries.list_links())
-                if self._gateway.has_all_flows and self._gaps.has_gap_ended(self._host.lagging_links, now_s):
-                    self._gateway.verify_all_connections()
+                self._host.lagging_links = tuple(
+                    link.datacenter
+                    for link in self._queries.list_links()
+                    if link.state is not LinkState.LIVE or link.lag_ms > LINK_LAG_MS_MAX
+                )
                 return Finding.failed("a link is down or lags") if self._host.lagging_links else PASSED
         return UNKNOWN

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from rocinante.agents.balancer.readiness import BgpState
@@ -54,12 +54,12 @@ class SystemQueries:
     def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]:
         return find_transit_interfaces(return_addresses)
 
-    def list_strays(self) -> list[bytes]:
-        return [key for version in (4, 6) for key in self._nftables.list_keys(TABLE_NAME, f"strays{version}")]
+    def list_segments(self) -> list[bytes]:
+        return [key for version in (4, 6) for key in self._nftables.list_keys(TABLE_NAME, f"segments{version}")]
 
-    def look_up(self, entries: Sequence[ConntrackEntry]) -> Container[int]:
+    def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
         found = self._kernel.look_up(entries)  # the copy of a lone SYN passes no packet of the open connection
-        return {index for index, entry in found.items() if entry.tcp_state != TcpState.SYN_SENT}
+        return {index: entry for index, entry in found.items() if entry.tcp_state != TcpState.SYN_SENT}
 
     def close(self) -> None:
         self._nftables.close()

@@ -268,5 +268,5 @@ def test_ends_that_miss_the_cut_are_reset_when_they_return(
     for end in connection:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
-    cut_set = f"list set inet rocinante_services cut{4 if family is IPV4 else 6}"
+    cut_set = f"list set inet rocinante_services probed{4 if family is IPV4 else 6}"
     wait_until(lambda: "elements" not in gateway.run("nft", cut_set), "both ends have confirmed", poll_s=0.2)

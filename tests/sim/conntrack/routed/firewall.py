@@ -6,8 +6,9 @@ one in docs/tcp-udp.md."""
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache
+from math import inf
 from operator import attrgetter
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -15,13 +16,13 @@ from zlib import crc32
 
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
-from rocinante.agents.gateway.constants import RETURN_PORTS, STRAY_RETENTION_S
+from rocinante.agents.gateway.constants import RETURN_PORTS, STALL_SAMPLE_S
 from rocinante.agents.gateway.entry_filter import EntryFilter
 from rocinante.agents.gateway.return_rules import ReturnPaths
-from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCE
+from rocinante.agents.gateway.tcp_reset import REPEATED_PROBE_ACKS
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend
-from tests.sim.conntrack.kernel.packet import ACK, RST, SYN, TCP, UDP, ConntrackTuple, Packet
+from tests.sim.conntrack.kernel.packet import ACK, FIN, RST, SYN, TCP, UDP, ConntrackTuple, Packet
 from tests.sim.conntrack.kernel.table import KernelEntry, KernelModel
 
 if TYPE_CHECKING:
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
 SERVICE_ADDRESS: Final = bytes((192, 0, 2, 1))
 SERVICE_PORT: Final = 7000
 SERVICE_NAMES: Final = {TCP: "stream", UDP: "datagram"}
-_STRAY_KEY: Final = struct.Struct(">4sH2x4sH2x")
+_CONNECTION_KEY: Final = struct.Struct(">4sH2x4sH2x")
+_SEGMENT_KEY: Final = struct.Struct(">4s4sHHII")
 _PROBE: Final = struct.Struct(">12x4s4sHHII")
 _get_route: Final = attrgetter("protocol", "destination", "destination_port", "reply_source", "reply_source_port")
 
@@ -60,13 +62,17 @@ class BalancingKernel(KernelModel):
     """The content of the agent's table, if that exists."""
     random: Random
     cut: set[ConntrackTuple]
-    strays: dict[ConntrackTuple, float]
-    """The time of each stray's last packet."""
+    probed: set[ConntrackTuple]
+    closed: set[ConntrackTuple]
+    segments: dict[ConntrackTuple, tuple[float, Packet]]
+    """The last sample of each connection, with its time."""
+    is_attended: Callable[[], bool]
+    """Whether an agent's process exists, which owns the second table."""
 
     def replace_table(self, rules: Rules | None) -> None:
         self.rules = rules
-        self.cut = set()
-        self.strays = {}
+        self.cut, self.probed, self.closed = set(), set(), set()
+        self.segments = {}
 
     def choose_backend(self, protocol: int, client: bytes) -> Backend | None:
         targets = self.rules.plan[SERVICE_NAMES[protocol]].targets if self.rules else None
@@ -74,18 +80,29 @@ class BalancingKernel(KernelModel):
 
     def receive(self, packet: Packet) -> Packet | None:
         """Returns the translated packet, or a reset for its sender, or None."""
-        forwarded = self.forward(packet)
-        if packet.protocol != TCP or self.rules is None or (forwarded is not None and packet.flags != SYN):
+        forwarded, connection = self.forward(packet), packet.ct_tuple
+        if packet.protocol != TCP or self.rules is None:
             return forwarded
-        connection = packet.ct_tuple
-        if packet.flags & (SYN | RST):
+        if forwarded is not None and packet.flags != SYN:
+            if packet.flags & (FIN | RST) and not self.is_attended():
+                self.closed.add(connection)
+            dead = {backend.address for backend in self.rules.plan[SERVICE_NAMES[TCP]].dead}
+            if forwarded.destination in dead and packet.end != packet.sequence:
+                self._sample(packet)
+            return forwarded
+        if packet.flags & SYN or (packet.flags & RST and packet.sequence == REPEATED_PROBE_ACKS[-1]):
+            self.probed.discard(connection)
+        if packet.flags & SYN:
             self.cut.discard(connection)
-            self.strays.pop(connection, None)
-        elif connection in self.cut:
+        elif not packet.flags & RST and connection in self.cut:
             return build_reset(packet)
-        elif packet.destination == SERVICE_ADDRESS:
-            self.strays[connection] = self.now()
+        elif not packet.flags & RST and packet.destination == SERVICE_ADDRESS:
+            self._sample(packet)
         return forwarded
+
+    def _sample(self, packet: Packet) -> None:
+        if self.now() >= self.segments.get(packet.ct_tuple, (-inf,))[0] + STALL_SAMPLE_S:
+            self.segments[packet.ct_tuple] = self.now(), packet
 
     def _choose_reply_tuple(self, packet: Packet) -> ConntrackTuple | None:
         backend = self.choose_backend(packet.protocol, packet.source) if packet.destination == SERVICE_ADDRESS else None
@@ -127,12 +144,17 @@ class FakeNftables:
         return 0
 
     def list_keys(self, _table: str, name: str) -> list[bytes]:
-        strays = self._kernel.strays.items() if name == "strays4" else ()
         return [
-            _STRAY_KEY.pack(source, source_port, destination, destination_port)
-            for (_, source, destination, source_port, destination_port), seen_at in strays
-            if self._kernel.now() < seen_at + STRAY_RETENTION_S
+            _SEGMENT_KEY.pack(*packet.ct_tuple[1:], packet.sequence, packet.acknowledged)
+            for seen_at, packet in (self._kernel.segments.values() if name == "segments4" else ())
+            if self._kernel.now() < seen_at + STALL_SAMPLE_S
         ]
+
+    def list_closes(self) -> set[bytes]:
+        return {
+            _CONNECTION_KEY.pack(source, source_port, destination, destination_port)
+            for _, source, destination, source_port, destination_port in self._kernel.closed
+        }
 
     def close(self) -> None:
         """The table stays."""
@@ -169,9 +191,8 @@ class FakeFilteredTable:
 def _convert(entry: KernelEntry, now: float) -> ConntrackEntry:
     state = entry.tcp.state if entry.tcp else NO_STATE
     timeout_s = int(entry.deadline_s - now)
-    return ConntrackEntry(
-        *entry.original[1:], *entry.reply[1:], entry.original[0], 0, entry.status, timeout_s, 0, state
-    )
+    fields = *entry.original[1:], *entry.reply[1:], entry.original[0], 0, entry.status, timeout_s, 0, state
+    return ConntrackEntry(*fields, *entry.counters or (), has_counters=entry.counters is not None)
 
 
 class FakeRawSocket:
@@ -185,10 +206,11 @@ class FakeRawSocket:
         source, destination, source_port, destination_port, sequence, ack = _PROBE.unpack_from(data)
         kernel = self._host.kernel
         response = TCP, destination, source, destination_port, source_port
-        if kernel.rules is not None and sequence == PROBE_SEQUENCE:
-            if ack and response not in kernel.cut:
+        if kernel.rules is not None:
+            if ack and response not in kernel.probed:
                 raise PermissionError
             kernel.cut.add(response)
+            kernel.probed.add(response)
         self._host.send_probe(Packet(TCP, source, destination, source_port, destination_port, ACK, sequence, ack))
 
     def settimeout(self, *_: object) -> None:

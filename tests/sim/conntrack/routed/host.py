@@ -216,6 +216,7 @@ class RoutedGateway(GatewayHost):
         assert isinstance(self.netlink.kernel, BalancingKernel)
         self.kernel = self.netlink.kernel
         self.kernel.random = self.scheduler.random
+        self.kernel.is_attended = lambda: self.agent.exists
         self.kernel.replace_table(None)
 
     def boot(self) -> None:

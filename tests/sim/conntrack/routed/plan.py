@@ -32,7 +32,7 @@ class Plan:
     """The interval of the balancer's polling and of its health checks. In the product, most are a second or less."""
     link_latency_s: float = 0.05
     agent_options: AgentOptions = field(default_factory=lambda: AgentOptions(InstallMode.ALWAYS, 0.0, 0.002, (0,)))
-    kernel_settings: KernelSettings = field(default_factory=lambda: KernelSettings(liberal=True, events=1, acct=False))
+    kernel_settings: KernelSettings = field(default_factory=lambda: KernelSettings(liberal=True, events=1))
 
     def __str__(self) -> str:
         flags = (
@@ -61,5 +61,5 @@ def draw_plan(random: Random, sync_delay_s: float = 0.0) -> Plan:
             random.random() < 0.5,
             sync_delay_s=sync_delay_s,
         ),
-        kernel_settings=KernelSettings(liberal=True, events=1, acct=random.random() < 0.3),
+        kernel_settings=KernelSettings(liberal=True, events=1, acct=random.random() < 1),
     )

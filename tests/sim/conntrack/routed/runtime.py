@@ -54,7 +54,6 @@ _POLLING_FACTORS: Final = {
     "agents.gateway.constants.UPKEEP_INTERVAL_S": 1.0,
     "agents.gateway.tcp_reset._REPEAT_TICK_S": 0.5,
     "agents.probe.PROBE_INTERVAL_S": 0.75,
-    "agents.conntrack.constants.VERIFICATION_INTERVAL_S": 0.25,
     "agents.conntrack.constants.STATE_SAVE_INTERVAL_S": 0.75,
     "client.constants.BACKEND_STATUS_POLL_S": 1.0,
 }

@@ -10,9 +10,11 @@ from typing import cast
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.local_balancer import NoBalancer, get_route
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import FlowRecord, decode_batch, encode_batch
 from tests.support.conntrack_entries import NOW
 
@@ -20,18 +22,30 @@ from tests.support.conntrack_entries import NOW
 class FakeGateway:
     """A gateway's `LocalFlows` and `RemoteFlows`, connected as in the agent."""
 
-    def __init__(self, scope: ReplicationScope | None = None) -> None:
+    def __init__(self, scope: ReplicationScope | None = None, **options) -> None:
         self.remote_flows = RemoteFlows()
-        self.local_flows = LocalFlows(scope or ReplicationScope(), self.remote_flows)
-        self.local_flows.now_ms = NOW
+        self.remote_flows.is_synced = True
+        self.local_flows = LocalFlows(scope or ReplicationScope(), self.remote_flows, **options)
+        self.local_flows.table.now_ms = NOW
+
+    def set_role(self, role: GatewayRole, **options) -> None:
+        """Changes the role a moment after the last packet."""
+        self.local_flows.table.now_ms += 1
+        self.local_flows.traffic.set_role(role, **options)
+
+    def cut(self, connection: ConntrackEntry) -> None:
+        """Deletes an entry as the gateway's balancer does for a disabled backend."""
+        balancer = self.local_flows.removals.balancer = NoBalancer()
+        balancer.deleter_port, balancer.ending_routes = 7, {get_route(connection)}
+        self.local_flows.on_destroy(connection, balancer.deleter_port)
 
     def flush(self) -> list[FlowRecord]:
         """Writes the pending flows and returns their records. As with a real cluster, this gateway also receives
         them."""
         records = []
-        for _, batch in self.local_flows.take_batches(100):
+        for _, batch in self.local_flows.queue.take_batches(100):
             records += decode_batch(batch)
-            self.remote_flows.apply_batch("dc1", batch, self.local_flows.now_ms)
+            self.remote_flows.apply_batch("dc1", batch, self.local_flows.table.now_ms)
         return records
 
     def replicate_to(self, other: FakeGateway, connection: ConntrackEntry) -> None:
@@ -42,7 +56,7 @@ class FakeGateway:
     def install_remote_flow(self) -> bytes:
         """Marks the only remote flow as installed and returns its key."""
         ((key, value),) = self.remote_flows.items()
-        self.local_flows.mark_installed(key, value)
+        self.local_flows.copies.mark_installed(key, value)
         return key
 
     def scan(self, *entries: ConntrackEntry) -> int:
@@ -54,7 +68,7 @@ class FakeGateway:
 
     def receive(self, *records: FlowRecord, origin: str = "dc1") -> None:
         for batch in encode_batch(records):
-            self.remote_flows.apply_batch(origin, batch, self.local_flows.now_ms)
+            self.remote_flows.apply_batch(origin, batch, self.local_flows.table.now_ms)
 
 
 class FakeKernel:

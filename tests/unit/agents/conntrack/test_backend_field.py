@@ -1,4 +1,4 @@
-"""Tests the backend in the records of gateways, and the handling of records that lack it."""
+"""Tests the backend in the records of gateways."""
 
 from __future__ import annotations
 
@@ -85,33 +85,8 @@ def test_uncommitted_record_is_stored_without_its_backend():
 @pytest.mark.parametrize("connection", LAYOUTS)
 def test_replica_is_not_rewritten(connection):
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.ACTIVE)
+    gateway.set_role(GatewayRole.ACTIVE)
     gateway.receive(write(connection)[1])
     gateway.install_remote_flow()
     gateway.scan(connection)
     assert gateway.flush() == []
-
-
-@pytest.mark.parametrize(
-    ("role", "is_rewritten"),
-    [(GatewayRole.ACTIVE, True), (GatewayRole.ACTIVE_ACTIVE, False), (GatewayRole.HOT_STANDBY, False)],
-)
-def test_record_without_backend_is_rewritten_once_by_the_forwarder(role, is_rewritten):
-    _, record = write(DNAT)
-    gateway = FakeGateway()
-    gateway.local_flows.set_role(role)
-    for expected in [record.backend] * is_rewritten, []:
-        gateway.local_flows.now_ms += 1000
-        gateway.receive(unpack_record(*entry_to_record(DNAT, gateway.local_flows.now_ms, gateway.local_flows.grace_ms)))
-        gateway.install_remote_flow()
-        gateway.scan(DNAT)
-        assert [item.backend for item in gateway.flush()] == expected
-
-
-def test_upgraded_agent_adds_the_backend_to_its_predecessors_records():
-    _, record = write(DNAT)
-    gateway = FakeGateway()
-    gateway.receive(replace(record, backend=None))
-    gateway.scan(DNAT)
-    assert [item.backend for item in gateway.flush()] == [record.backend]
-    assert not gateway.remote_flows.keys_without_backend

@@ -147,11 +147,11 @@ def test_counters_never_decrease() -> None:
     assert get_counters(inherit_omitted_fields(record_value(entry()), before)) == (4, 400, 5, 5_000_000)
     later = record_value(entry(), **counters | {"bytes_reply": 6_000_000})
     assert inherit_omitted_fields(later, before) == later
-    assert get_counters(record_value(entry())) is None
+    assert get_counters(record_value(entry())) == (0, 0, 0, 0)
 
 
 def test_counters_continue_after_takeover() -> None:
     before = record_value(entry(), packets_original=4, bytes_original=2**64 - 5)
     after = add_base_counters(record_value(entry(), packets_original=1, bytes_original=100), get_counters(before))
     assert get_counters(after) == (5, 2**64 - 1, 0, 0)
-    assert add_base_counters(before, None) is before
+    assert get_counters(add_base_counters(before, (-9, 0, 0, 0)))[0] == 0

@@ -40,22 +40,22 @@ def build_dump(counters=None):
 
 
 def count(datagram, *, skips_closed):
-    tally = EntryTally([EntryFilter(kind, item, 80) for item in SERVICES for kind in (TCP, UDP)], counts_ports=True)
+    tally = EntryTally(
+        [EntryFilter(kind, item, 80) for item in SERVICES for kind in (TCP, UDP)], set(), id, counts_ports=True
+    )
     entries = list(DumpDecoder().decode(datagram, pytest.fail, skips_closed=skips_closed, closed=tally.closed))
     tally.add(entries)
     return entries, tally
 
 
-def test_skipping_gives_the_same_open_entries_and_ports():
-    (all_entries, expected), (entries, tally) = (count(build_dump(), skips_closed=skips) for skips in (False, True))
+@pytest.mark.parametrize("counters", [None, [1, 60, 1, 60]])
+def test_skipping_gives_the_same_open_entries_and_ports(counters):
+    dump = build_dump(counters)
+    (all_entries, expected), (entries, tally) = (count(dump, skips_closed=skips) for skips in (False, True))
+    assert {item.has_counters for item in entries} == {counters is not None}
     assert [item for item in entries if item.tcp_state != TIME_WAIT] == [
         item for item in all_entries if item.tcp_state != TIME_WAIT
     ]
     assert Counter(item.tcp_state for item in entries)[TIME_WAIT] <= 8, "two of each layout"
     assert tally.totals == expected.totals
     assert tally.count_ports() == expected.count_ports() != {}
-
-
-@pytest.mark.parametrize("counters", [[1, 60, 1, 60], [0] * 4])
-def test_entries_with_counters_are_not_skipped(counters):
-    assert len(count(build_dump(counters), skips_closed=True)[0]) == 400

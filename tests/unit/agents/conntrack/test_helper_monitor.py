@@ -90,7 +90,7 @@ def test_expectation_causes_a_lookup_at_once_and_in_the_next_round(zone):
 
 def test_installed_connection_is_checked_after_a_takeover():
     gateway = MonitoredGateway()
-    gateway.local_flows.set_role(GatewayRole.ACTIVE)
+    gateway.set_role(GatewayRole.ACTIVE)
     FakeGateway().replicate_to(gateway, CONTROL)
     gateway.install_remote_flow()
     gateway.store(adjusted := adjust(CONTROL))
@@ -100,7 +100,7 @@ def test_installed_connection_is_checked_after_a_takeover():
 def test_adjustment_is_written_after_the_address_has_moved_away():
     gateway = MonitoredGateway(CONTROL)
     gateway.store(adjusted := adjust(CONTROL))
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     assert gateway.check(0) == [adjusted.extras]
 
 

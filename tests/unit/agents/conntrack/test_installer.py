@@ -73,9 +73,9 @@ def gateways_after_failback() -> tuple[FakeGateway, FakeGateway]:
     the second."""
     first, second = FakeGateway(), FakeGateway()
     first.replicate_to(second, entry("192.0.2.1:1 > 203.0.113.9:443"))
-    first.local_flows.set_role(GatewayRole.STANDBY)
+    first.set_role(GatewayRole.STANDBY)
     second.replicate_to(first, entry("192.0.2.2:2 > 203.0.113.9:443"))
-    first.local_flows.set_role(GatewayRole.UNMANAGED)
+    first.set_role(GatewayRole.UNMANAGED)
     return first, second
 
 
@@ -105,11 +105,11 @@ def test_takeover_updates_half_open_entry_established_on_other_gateway() -> None
 def test_handshake_before_takeover_is_promoted_to_established() -> None:
     """Another gateway may have forwarded the SYN-ACK without writing the flow."""
     gateway = FakeGateway()
-    gateway.local_flows.now_ms += 1
+    gateway.local_flows.table.now_ms += 1
     gateway.local_flows.on_entry(entry("192.0.2.1:1 > 203.0.113.9:443", tcp_state=1))
     gateway.flush()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
-    gateway.local_flows.set_role(GatewayRole.FORCED_ACTIVE)
+    gateway.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.FORCED_ACTIVE)
     gateway.local_flows.on_entry(entry("192.0.2.2:1 > 203.0.113.9:443", tcp_state=1))
     assert run_takeover(gateway, FakeKernel()) == [("set_liberal", 1), ("set_liberal", 2), ("change", 1)]
 
@@ -120,16 +120,16 @@ def test_earlier_record_deadline_does_not_shorten_entry() -> None:
 
     def receive_record(timeout_s: int) -> None:
         gateway.receive(
-            unpack_record(*entry_to_record(udp._replace(timeout_s=timeout_s), gateway.local_flows.now_ms, 0))
+            unpack_record(*entry_to_record(udp._replace(timeout_s=timeout_s), gateway.local_flows.table.now_ms, 0))
         )
 
     receive_record(40)
     for is_standby, remaining_s in ((False, 110), (True, 100), (True, 90)):
-        gateway.local_flows.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
+        gateway.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
         gateway.scan(udp._replace(timeout_s=remaining_s))
-        gateway.local_flows.now_ms += 10_000
+        gateway.local_flows.table.now_ms += 10_000
     receive_record(30)
-    gateway.local_flows.set_role(GatewayRole.FORCED_ACTIVE)
+    gateway.set_role(GatewayRole.FORCED_ACTIVE)
     assert run_takeover(gateway, FakeKernel()) == []
     receive_record(200)
     assert run_takeover(gateway, FakeKernel()) == [("change", 7)]
@@ -142,11 +142,11 @@ class ExpiringKernel(FakeKernel):
 
 def test_copy_that_expires_just_before_its_renewal_is_installed_again() -> None:
     gateway, udp = FakeGateway(), entry(protocol=17, tcp_state=NO_STATE)
-    gateway.local_flows.set_role(GatewayRole.ACTIVE_ACTIVE)
+    gateway.set_role(GatewayRole.ACTIVE_ACTIVE)
     key, value = entry_to_record(udp._replace(timeout_s=5), NOW, 0)
     gateway.receive(unpack_record(key, value))
-    gateway.local_flows.mark_installed(key, value)
-    gateway.local_flows.now_ms += 6_000
+    gateway.local_flows.copies.mark_installed(key, value)
+    gateway.local_flows.table.now_ms += 6_000
     gateway.receive(unpack_record(*entry_to_record(udp._replace(timeout_s=120), NOW + 6_000, 0)))
     kernel = cast(CtnetlinkClient, ExpiringKernel())
     flow_installer = FlowInstaller(gateway.local_flows, gateway.remote_flows, ReplicationScope(), kernel, kernel)

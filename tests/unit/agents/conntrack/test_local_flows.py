@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
-from rocinante.agents.conntrack.local_balancer import NoBalancer
 from rocinante.agents.conntrack.record_conversion import entry_to_record, is_replicable, record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
@@ -38,7 +37,7 @@ def test_record_includes_nat_translation() -> None:
     assert record.flags == FlowFlag.SEEN_REPLY | FlowFlag.ASSURED | FlowFlag.NAT_SRC
     assert (record.mark, record.original.zone, record.tcp_state) == (7, 3, TcpState.ESTABLISHED)
     assert (record.packets_original, record.bytes_original) == (4, 500)
-    assert record.deadline_ms - NOW == 300_000 + gateway.local_flows.grace_ms
+    assert record.deadline_ms - NOW == 300_000 + gateway.local_flows.table.grace_ms
 
 
 @given(entries())
@@ -75,10 +74,10 @@ def test_active_flow_without_events_is_refreshed() -> None:
     gateway.local_flows.on_entry(udp)
     deadline_ms = gateway.flush()[0].deadline_ms
     for _ in range(30):
-        gateway.local_flows.now_ms += 10_000
+        gateway.local_flows.table.now_ms += 10_000
         gateway.local_flows.on_entry(udp)
         deadline_ms = max([deadline_ms, *(record.deadline_ms for record in gateway.flush())])
-        assert deadline_ms > gateway.local_flows.now_ms + 50_000
+        assert deadline_ms > gateway.local_flows.table.now_ms + 50_000
 
 
 def test_idle_flow_is_not_rewritten() -> None:
@@ -86,7 +85,7 @@ def test_idle_flow_is_not_rewritten() -> None:
     gateway.local_flows.on_entry(entry(timeout_s=300))
     gateway.flush()
     for remaining_s in range(290, 0, -10):
-        gateway.local_flows.now_ms += 10_000
+        gateway.local_flows.table.now_ms += 10_000
         gateway.local_flows.on_entry(entry(timeout_s=remaining_s))
         assert not gateway.flush()
 
@@ -97,14 +96,14 @@ def test_flow_expiry_is_published_only_by_gateway_that_last_wrote_it() -> None:
     (record,) = first.flush()
     second.receive(record)
     key, value = entry_to_record(entry(), NOW, 0)
-    second.local_flows.mark_installed(key, value)
+    second.local_flows.copies.mark_installed(key, value)
     second.local_flows.on_destroy(entry(timeout_s=0))
     assert not second.flush(), "the entry expired on a gateway that saw no packets"
-    first.local_flows.now_ms += 5
+    first.local_flows.table.now_ms += 5
     first.local_flows.on_destroy(entry(timeout_s=0))
     (end,) = first.flush()
     assert end.deadline_ms == NOW + 5
-    second.local_flows.now_ms += 5
+    second.local_flows.table.now_ms += 5
     second.receive(end)
     assert len(second.remote_flows) == 0
 
@@ -115,13 +114,13 @@ def test_delayed_end_spares_flow_that_another_gateway_has_written_since(has_move
     first.local_flows.on_entry(entry())
     first.flush()
     first.local_flows.on_destroy(entry(timeout_s=0))
-    second.local_flows.now_ms += 30_000
+    second.local_flows.table.now_ms += 30_000
     second.local_flows.on_entry(entry())
-    first.local_flows.now_ms += 60_000
+    first.local_flows.table.now_ms += 60_000
     if has_moved:
         first.receive(*second.flush())
     assert [record.deadline_ms for record in first.flush()] == ([] if has_moved else [NOW])
-    assert first.local_flows.pending_count == 0
+    assert first.local_flows.queue.pending_count == 0
 
 
 def test_flow_ended_before_first_write_is_skipped() -> None:
@@ -134,15 +133,15 @@ def test_flow_ended_before_first_write_is_skipped() -> None:
 def test_failed_write_is_requeued() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
-    ((flows, _),) = gateway.local_flows.take_batches(10)
+    ((flows, _),) = gateway.local_flows.queue.take_batches(10)
     assert not gateway.flush()
-    gateway.local_flows.requeue(flows)
+    gateway.local_flows.queue.requeue(flows)
     assert len(gateway.flush()) == 1
-    ((flows, _),) = [*gateway.local_flows.take_batches(10)] or [([], b"")]
+    ((flows, _),) = [*gateway.local_flows.queue.take_batches(10)] or [([], b"")]
     gateway.local_flows.on_entry(entry(mark=1))
-    ((flows, _),) = gateway.local_flows.take_batches(10)
+    ((flows, _),) = gateway.local_flows.queue.take_batches(10)
     gateway.local_flows.on_destroy(entry(timeout_s=0))
-    gateway.local_flows.requeue(flows)
+    gateway.local_flows.queue.requeue(flows)
     assert gateway.flush()[0].deadline_ms == NOW, "the cluster may have the flow, so its end must be written"
 
 
@@ -155,7 +154,9 @@ def test_new_flows_are_deferred_but_updates_sent_when_cluster_is_full() -> None:
     gateway.local_flows.on_entry(old._replace(tcp_state=4))
 
     def take_hosts(*, full: bool) -> list[int]:
-        return [flow.key[7] for flows, _ in gateway.local_flows.take_batches(10, only_stored=full) for flow in flows]
+        return [
+            flow.key[7] for flows, _ in gateway.local_flows.queue.take_batches(10, only_stored=full) for flow in flows
+        ]
 
     assert take_hosts(full=True) == [1]
     assert take_hosts(full=True) == []
@@ -166,14 +167,14 @@ def test_update_is_sent_to_full_cluster_once_watch_confirms_flow() -> None:
     """The watch delivers the flow's first record only after a batch with its next record has been rejected."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
-    ((_, first),) = gateway.local_flows.take_batches(10)
-    gateway.local_flows.now_ms += 5
+    ((_, first),) = gateway.local_flows.queue.take_batches(10)
+    gateway.local_flows.table.now_ms += 5
     gateway.local_flows.on_entry(entry(mark=7))
-    ((rejected, _),) = gateway.local_flows.take_batches(10)
-    gateway.local_flows.requeue(rejected)
-    assert not list(gateway.local_flows.take_batches(10, only_stored=True)), "the cluster may not have the flow"
-    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.now_ms)
-    ((_, update),) = gateway.local_flows.take_batches(10, only_stored=True)
+    ((rejected, _),) = gateway.local_flows.queue.take_batches(10)
+    gateway.local_flows.queue.requeue(rejected)
+    assert not list(gateway.local_flows.queue.take_batches(10, only_stored=True)), "the cluster may not have the flow"
+    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.table.now_ms)
+    ((_, update),) = gateway.local_flows.queue.take_batches(10, only_stored=True)
     assert [record.mark for record in decode_batch(update)] == [7]
 
 
@@ -181,19 +182,19 @@ def test_update_is_sent_to_full_cluster_once_resync_confirms_flow() -> None:
     """So many batches have been rejected that the agent no longer recognizes the cluster's record as its own."""
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
-    ((_, first),) = gateway.local_flows.take_batches(10)
-    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.now_ms)
+    ((_, first),) = gateway.local_flows.queue.take_batches(10)
+    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.table.now_ms)
     gateway.local_flows.on_entry(entry(mark=7))
     for _ in range(6):
-        gateway.local_flows.now_ms += 2_000
-        ((rejected, _),) = gateway.local_flows.take_batches(10)
-        gateway.local_flows.requeue(rejected)
+        gateway.local_flows.table.now_ms += 2_000
+        ((rejected, _),) = gateway.local_flows.queue.take_batches(10)
+        gateway.local_flows.queue.requeue(rejected)
     gateway.remote_flows.start_full_sync()
-    gateway.local_flows.start_full_sync()
-    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.now_ms)
+    gateway.local_flows.queue.start_full_sync()
+    gateway.remote_flows.apply_batch("dc1", first, gateway.local_flows.table.now_ms)
     gateway.remote_flows.finish_full_sync()
-    gateway.local_flows.finish_full_sync()
-    ((_, update),) = gateway.local_flows.take_batches(10, only_stored=True)
+    gateway.local_flows.queue.finish_full_sync()
+    ((_, update),) = gateway.local_flows.queue.take_batches(10, only_stored=True)
     assert [record.mark for record in decode_batch(update)] == [7]
 
 
@@ -204,7 +205,7 @@ def test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced(o
     (own,) = gateway.flush()
     records = {"dc1": own, "dc2": replace(own, tcp_state=TcpState.CLOSE, updated_ms=own.updated_ms - 1)}
     gateway.remote_flows.start_full_sync()
-    gateway.local_flows.start_full_sync()
+    gateway.local_flows.queue.start_full_sync()
     for origin in order:
         gateway.receive(records[origin], origin=origin)
     gateway.remote_flows.finish_full_sync()
@@ -223,13 +224,13 @@ def test_scan_detects_missed_events() -> None:
     gateway.local_flows.finish_scan()
     ended, started = gateway.flush()
     assert (ended.original.source[-1], ended.deadline_ms, started.original.source[-1]) == (2, NOW, 3)
-    assert (len(gateway.local_flows), gateway.local_flows.counters.missed) == (2, 1)
+    assert (len(gateway.local_flows), gateway.local_flows.table.counters.missed) == (2, 1)
 
 
 def test_restarted_agent_skips_flows_already_stored() -> None:
     before, after = FakeGateway(), FakeGateway()
     before.replicate_to(after, entry())
-    after.local_flows.now_ms += 3_000
+    after.local_flows.table.now_ms += 3_000
     after.local_flows.on_entry(entry())
     assert not after.flush()
     after.local_flows.on_entry(entry(tcp_state=4))
@@ -301,7 +302,7 @@ def test_expired_record_is_distinguished_from_flow_end(updated_ms: int, is_repor
 
 def test_standby_replicates_flow_from_delayed_conntrack_event() -> None:
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_stale_event(entry(protocol=17, tcp_state=NO_STATE))
     assert len(gateway.flush()) == 1
 
@@ -314,7 +315,7 @@ def test_scan_detects_seq_adjustment_during_agent_downtime() -> None:
     )
     key, value = entry_to_record(entry(), NOW, 0)
     gateway.receive(unpack_record(key, value))
-    gateway.local_flows.last_written_ms = NOW - 1
+    gateway.local_flows.new_flows.last_written_ms = NOW - 1
     gateway.scan(adjusted)
     assert [ExtensionKind.SEQ_ADJUST in unpack_extensions(record.application_data) for record in gateway.flush()] == [
         True
@@ -327,7 +328,7 @@ def test_returning_traffic_extends_remote_record() -> None:
     key, value = entry_to_record(udp._replace(timeout_s=10), NOW, 0)
     gateway.receive(unpack_record(key, value))
     for is_standby, timeout_s in ((True, 80), (False, 80)):
-        gateway.local_flows.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
+        gateway.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
         gateway.scan(udp._replace(timeout_s=timeout_s))
     assert [record.deadline_ms > NOW + 80_000 for record in gateway.flush()] == [True]
 
@@ -339,8 +340,7 @@ def test_scan_ignores_an_entry_that_was_removed_after_its_start(remaining_s, del
     def remove_during_scan(*, is_in_dump):
         gateway = FakeGateway()
         flows = gateway.local_flows
-        flows.set_role(GatewayRole.ACTIVE_ACTIVE)
-        flows.balancer = NoBalancer()  # a gateway with its own balancer holds its cuts
+        gateway.set_role(GatewayRole.ACTIVE_ACTIVE)
         flows.on_entry(entry())
         gateway.flush()
         flows.start_scan()
@@ -348,7 +348,6 @@ def test_scan_ignores_an_entry_that_was_removed_after_its_start(remaining_s, del
         if is_in_dump:
             flows.on_entry(entry(timeout_s=remaining_s), from_event=False, from_dump=True)
         flows.finish_scan()
-        flows.release_held_cuts(releases_all=True)
         return gateway.flush(), flows.flows()
 
     final_records, flows = remove_during_scan(is_in_dump=True)

@@ -96,9 +96,9 @@ def test_replicated_flow_expires_once_its_address_is_known_host_local() -> None:
     gateway.local_flows.on_entry(entry("192.0.2.9:1 > 203.0.113.9:443"))
     assert len(gateway.flush()) == 2
     scope_under_test.set_addresses(frozenset({LOCAL_ADDRESS}), frozenset({LOCAL_ADDRESS}))
-    gateway.local_flows.end_out_of_scope_flows()
+    gateway.local_flows.removals.end_flows(lambda item: not scope_under_test.is_replicated(item))
     (end,) = gateway.flush()
-    assert (end.deadline_ms, len(gateway.local_flows)) == (gateway.local_flows.now_ms, 1)
+    assert (end.deadline_ms, len(gateway.local_flows)) == (gateway.local_flows.table.now_ms, 1)
 
 
 class FakeAddressMonitor:
@@ -179,7 +179,7 @@ def test_connmark_event_with_short_timeout_does_not_shorten_flow_expiry(default_
     gateway.local_flows._default_timeouts_s = [default_timeout_s] * 512
     gateway.local_flows.on_entry(entry(timeout_s=432_000))
     (before,) = gateway.flush()
-    gateway.local_flows.now_ms += 1_000
+    gateway.local_flows.table.now_ms += 1_000
     gateway.local_flows.on_entry(entry(timeout_s=300, mark=7, tcp_state=NO_STATE))
     (marked,) = gateway.flush()
     assert (marked.mark, marked.deadline_ms >= before.deadline_ms) == (7, True)

@@ -24,17 +24,17 @@ UDP_ENTRY = entry(protocol=17, timeout_s=120, tcp_state=NO_STATE)
 def active_and_standby(connection: ConntrackEntry) -> tuple[FakeGateway, FakeGateway]:
     """Returns an active gateway that forwards the connection, and a standby gateway that has received its record."""
     first, second = FakeGateway(), FakeGateway()
-    second.local_flows.set_role(GatewayRole.STANDBY)
+    second.set_role(GatewayRole.STANDBY)
     first.replicate_to(second, connection)
     return first, second
 
 
 @pytest.mark.parametrize("connection", [entry(), UDP_ENTRY], ids=["tcp", "udp"])
-def test_manual_entry_deletion_propagates_to_other_gateways(connection: ConntrackEntry) -> None:
+def test_balancers_cut_propagates_to_other_gateways(connection: ConntrackEntry) -> None:
     first, second = active_and_standby(connection)
     key = second.install_remote_flow()
-    first.local_flows.now_ms += 100
-    first.local_flows.on_destroy(connection, DELETER_PORT)
+    first.local_flows.table.now_ms += 100
+    first.cut(connection)
     (record,) = first.flush()
     assert record.deadline_ms == NOW + 100 + KERNEL_CUT_RETENTION_MS, (
         "disconnected gateways must be able to learn of the cut later"
@@ -42,26 +42,26 @@ def test_manual_entry_deletion_propagates_to_other_gateways(connection: Conntrac
     assert record.tcp_state is TcpState.CLOSE or record.reply is None, "an older agent must not install the record"
     second.receive(record)
     assert not list(second.remote_flows.items())
-    second.local_flows.apply_cut(key, second.remote_flows.get(key) or b"")
-    assert [item[:4] for item in second.local_flows.entries_to_delete] == [connection[:4]]
+    second.local_flows.removals.apply_cut(key, second.remote_flows.get(key) or b"")
+    assert [item[:4] for item in second.local_flows.removals.entries_to_delete] == [connection[:4]]
     second.local_flows.on_destroy(connection, DELETER_PORT)
     assert not second.flush(), "the agent's own deletion must not be written"
 
 
 def test_new_connection_survives_late_deletion_of_same_tuple() -> None:
     first, second = active_and_standby(entry())
-    first.local_flows.on_destroy(entry(), DELETER_PORT)
+    first.cut(entry())
     (record,) = first.flush()
-    first.local_flows.now_ms = second.local_flows.now_ms = NOW + 2_000
+    first.local_flows.table.now_ms = second.local_flows.table.now_ms = NOW + 2_000
     first.local_flows.on_entry(entry())
     (new_record,) = first.flush()
     assert new_record.tcp_state is TcpState.ESTABLISHED
     second.receive(record)
-    second.local_flows.set_role(GatewayRole.UNMANAGED)
+    second.set_role(GatewayRole.UNMANAGED)
     second.local_flows.on_entry(entry())
     key = record.original.key()
-    second.local_flows.apply_cut(key, second.remote_flows.get(key) or b"")
-    assert not second.local_flows.entries_to_delete, (
+    second.local_flows.removals.apply_cut(key, second.remote_flows.get(key) or b"")
+    assert not second.local_flows.removals.entries_to_delete, (
         "the connection started after the cut, which this gateway received late"
     )
     assert len(second.flush()) == 1
@@ -72,46 +72,43 @@ def test_delayed_deletion_removes_entry_installed_from_newer_record(is_standby: 
     """The gateway that made the cut could not reach the cluster, and the connection continued through the first
     gateway."""
     first, second = active_and_standby(entry())
-    first.local_flows.now_ms = second.local_flows.now_ms = NOW + 2_000
+    first.local_flows.table.now_ms = second.local_flows.table.now_ms = NOW + 2_000
     first.replicate_to(second, entry(mark=1))
     ((key, value),) = second.remote_flows.items()
-    second.local_flows.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
-    second.local_flows.mark_installed(key, value)
-    second.local_flows.apply_cut(key, mark_as_cut(key, value, NOW + 1_000, NOW + 2_100, KERNEL_CUT_RETENTION_MS))
-    assert len(second.local_flows.entries_to_delete) == 1
+    second.set_role(GatewayRole.STANDBY if is_standby else GatewayRole.UNMANAGED)
+    second.local_flows.copies.mark_installed(key, value)
+    second.local_flows.removals.apply_cut(
+        key, mark_as_cut(key, value, NOW + 1_000, NOW + 2_100, KERNEL_CUT_RETENTION_MS)
+    )
+    assert len(second.local_flows.removals.entries_to_delete) == 1
     assert not second.flush(), "a write would revive the connection"
 
 
 def test_restarted_agent_applies_deletion_only_to_older_connections() -> None:
     first, second = active_and_standby(entry())
-    first.local_flows.on_destroy(entry(), DELETER_PORT)
+    first.cut(entry())
     second.receive(*first.flush())
     for known_ms, deleted in ((NOW - 60_000, 1), (NOW + 1, 0)):
         returned = FakeGateway()
         returned.local_flows = LocalFlows(ReplicationScope(), second.remote_flows)
-        returned.local_flows.now_ms = NOW + 5_000
-        returned.local_flows.last_full_scan_ms = known_ms
+        returned.local_flows.table.now_ms = NOW + 5_000
+        returned.local_flows.table.last_full_scan_ms = known_ms
         returned.scan(entry())
-        assert len(returned.local_flows.entries_to_delete) == deleted
+        assert len(returned.local_flows.removals.entries_to_delete) == deleted
 
 
 def test_conntrack_flush_on_standby_keeps_active_gateway_flows() -> None:
-    first, second = active_and_standby(entry())
-    first.local_flows.set_role(GatewayRole.STANDBY)
+    first, _ = active_and_standby(entry())
+    first.set_role(GatewayRole.STANDBY)
     first.local_flows.on_destroy(entry(), DELETER_PORT)
     assert not first.flush()
     assert len(first.remote_flows) == 1, "the flow must be installed when the traffic returns"
-    first.local_flows.on_entry(entry("192.0.2.9:1 > 203.0.113.9:443"))
-    first.flush()
-    first.local_flows.on_destroy(entry("192.0.2.9:1 > 203.0.113.9:443"), DELETER_PORT)
-    assert len(first.flush()) == 1, "this gateway has forwarded packets of this connection"
-    first.receive(*second.flush())
 
 
 def test_standby_flush_keeps_flows_seen_before_agent_pause() -> None:
     """The traffic moved to another gateway while the agent was paused."""
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     for state, timeout_s in ((1, 120), (2, 60), (3, 432_000)):
         gateway.local_flows.on_stale_event(entry(tcp_state=state, timeout_s=timeout_s))
     assert [record.tcp_state for record in gateway.flush()] == [TcpState.ESTABLISHED]
@@ -122,10 +119,9 @@ def test_standby_flush_keeps_flows_seen_before_agent_pause() -> None:
 def test_standby_flush_keeps_flows_seen_before_demotion() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
-    gateway.local_flows.set_role(GatewayRole.STANDBY, has_event_backlog=True)
+    gateway.set_role(GatewayRole.STANDBY, has_event_backlog=True)
     gateway.local_flows.on_entry(entry(mark=1))
     gateway.local_flows.on_entry(entry("192.0.2.9:1 > 203.0.113.9:443"))
-    gateway.local_flows.mark_events_drained()
     assert len(gateway.flush()) == 2, "no other gateway has seen these packets"
     gateway.local_flows.on_destroy(entry(), DELETER_PORT)
     gateway.local_flows.on_destroy(entry("192.0.2.9:1 > 203.0.113.9:443"), DELETER_PORT)
@@ -135,11 +131,11 @@ def test_standby_flush_keeps_flows_seen_before_demotion() -> None:
 def test_standby_flush_keeps_flow_after_earlier_stray_packet() -> None:
     """A neighbor kept sending packets to the previous gateway for a moment."""
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_entry(entry())
     gateway.flush()
     for remaining_s in (290, 280):
-        gateway.local_flows.now_ms += 10_000
+        gateway.local_flows.table.now_ms += 10_000
         gateway.scan(entry(timeout_s=remaining_s))
     gateway.local_flows.on_destroy(entry(), DELETER_PORT)
     assert not gateway.flush(), "the connection continues on another gateway"
@@ -148,7 +144,7 @@ def test_standby_flush_keeps_flow_after_earlier_stray_packet() -> None:
 def test_replied_udp_flow_survives_flush_on_standby() -> None:
     replied = UDP_ENTRY._replace(status=0x0A)
     first, _ = active_and_standby(replied)
-    first.local_flows.set_role(GatewayRole.STANDBY)
+    first.set_role(GatewayRole.STANDBY)
     first.local_flows.on_destroy(replied, DELETER_PORT)
     assert len(first.remote_flows) == 1, "the flow must be installed when the traffic returns"
 
@@ -158,8 +154,8 @@ def test_entries_flushed_without_events_stay_replicated_after_takeover() -> None
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry())
     gateway.flush()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
-    gateway.local_flows.set_role(GatewayRole.UNMANAGED)
+    gateway.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.UNMANAGED)
     assert gateway.scan() == 1
     assert not gateway.flush()
     assert len(gateway.remote_flows) == 1, "the flow must remain available for installation"
@@ -175,12 +171,8 @@ def test_kernel_eviction_does_not_end_flow() -> None:
     assert len(gateway.remote_flows) == 1
 
 
-@pytest.mark.parametrize(
-    ("deleter_port", "remaining_s", "kept", "cut"), [(DELETER_PORT, 200, 0, True), (0, 200, 1, False), (0, 0, 0, False)]
-)
-def test_missed_deletions_inherit_cause_from_observed_events(
-    deleter_port: int, remaining_s: int, kept: int, cut: bool
-) -> None:
+@pytest.mark.parametrize(("deleter_port", "remaining_s"), [(DELETER_PORT, 200), (0, 200), (0, 0)])
+def test_entry_that_vanishes_at_its_carrier_ends_whatever_happens_to_others(deleter_port, remaining_s) -> None:
     gateway = FakeGateway()
     reported, missed = (entry(f"192.0.2.{host}:1 > 203.0.113.9:443") for host in (1, 2))
     gateway.local_flows.on_entry(reported)
@@ -189,17 +181,15 @@ def test_missed_deletions_inherit_cause_from_observed_events(
     gateway.local_flows.start_scan()
     gateway.local_flows.on_destroy(reported._replace(timeout_s=remaining_s), deleter_port)
     gateway.local_flows.finish_scan()
-    ended = [record for record in gateway.flush() if record.original.source[-1] == 2]
-    assert len(ended) == 1 - kept
-    assert [bool(record.application_data) for record in ended] == [cut] * len(ended)
+    assert [record.deadline_ms for record in gateway.flush() if record.original.source[-1] == 2] == [NOW]
 
 
 def test_standby_does_not_replicate_entry_until_it_sees_packets() -> None:
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     for remaining_s in (300, 290, 280):
         gateway.scan(entry(timeout_s=remaining_s))
-        gateway.local_flows.now_ms += 10_000
+        gateway.local_flows.table.now_ms += 10_000
         assert not gateway.flush()
     gateway.local_flows.on_scanned_entry(entry(timeout_s=299))
     assert len(gateway.flush()) == 1
@@ -208,7 +198,7 @@ def test_standby_does_not_replicate_entry_until_it_sees_packets() -> None:
 def test_record_expires_if_connection_closed_while_agent_was_down() -> None:
     first, second = active_and_standby(entry())
     (key,) = (key for key, _ in second.remote_flows.items())
-    first.local_flows.handle_missing_flow(key, second.remote_flows.get(key) or b"")
+    first.local_flows.removals.handle_missing_flow(key, second.remote_flows.get(key) or b"")
     (record,) = first.flush()
     assert record.deadline_ms == NOW
 
@@ -218,12 +208,12 @@ def test_record_never_expires_before_connection() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(UDP_ENTRY)
     deadline_ms = gateway.flush()[0].deadline_ms
-    gateway.local_flows.now_ms += 50_000
+    gateway.local_flows.table.now_ms += 50_000
     for remaining_s in range(120, 0, -10):
         gateway.local_flows.on_scanned_entry(UDP_ENTRY._replace(timeout_s=remaining_s))
         deadline_ms = max([deadline_ms, *(record.deadline_ms for record in gateway.flush())])
-        gateway.local_flows.now_ms += 10_000
-        assert deadline_ms >= gateway.local_flows.now_ms
+        gateway.local_flows.table.now_ms += 10_000
+        assert deadline_ms >= gateway.local_flows.table.now_ms
 
 
 def test_flow_lost_by_cluster_is_rewritten() -> None:
@@ -234,20 +224,20 @@ def test_flow_lost_by_cluster_is_rewritten() -> None:
     gateway.flush()
     gateway.local_flows.on_entry(kept)
     records = gateway.flush()
-    gateway.local_flows.now_ms += 5_000
-    gateway.local_flows.start_full_sync()
+    gateway.local_flows.table.now_ms += 5_000
+    gateway.local_flows.queue.start_full_sync()
     gateway.receive(*records)
-    gateway.local_flows.finish_full_sync()
+    gateway.local_flows.queue.finish_full_sync()
     assert [record.original.source[-1] for record in gateway.flush()] == [1]
 
 
 def test_older_own_record_is_not_considered_remote() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry(mark=1))
-    ((_, first),) = gateway.local_flows.take_batches(10)
-    gateway.local_flows.now_ms += 5
+    ((_, first),) = gateway.local_flows.queue.take_batches(10)
+    gateway.local_flows.table.now_ms += 5
     gateway.local_flows.on_entry(entry(mark=2))
-    ((_, second),) = gateway.local_flows.take_batches(10)
+    ((_, second),) = gateway.local_flows.queue.take_batches(10)
     assert gateway.remote_flows.apply_batch("dc1", first, NOW) == []
     assert gateway.remote_flows.apply_batch("dc1", second, NOW) == []
 
@@ -267,11 +257,11 @@ def test_teardown_record_has_close_state_and_teardown_time(width: int) -> None:
 def test_deleted_record_of_live_connection_is_rewritten() -> None:
     first, second = active_and_standby(entry())
     (key,) = (key for key, _ in second.remote_flows.items())
-    first.local_flows.now_ms += 5
-    first.local_flows.handle_deleted_records([key])
+    first.local_flows.table.now_ms += 5
+    first.local_flows.orphans.handle_deleted_records([key])
     assert len(first.flush()) == 1
-    second.local_flows.mark_installed(key, second.remote_flows.get(key) or b"")
-    second.local_flows.handle_deleted_records([key])
+    second.local_flows.copies.mark_installed(key, second.remote_flows.get(key) or b"")
+    second.local_flows.orphans.handle_deleted_records([key])
     assert not second.flush(), "a standby gateway must not rewrite the record"
 
 
@@ -280,17 +270,19 @@ def test_entry_deletion_before_first_scan_is_replicated() -> None:
     before, after = FakeGateway(), FakeGateway()
     before.local_flows.on_entry(entry())
     records = before.flush()
+    after.remote_flows.is_synced = False
     after.local_flows.on_destroy(entry(), DELETER_PORT)
     after.receive(*records)
+    after.remote_flows.is_synced = True
     after.scan()
     (record,) = after.flush()
-    assert record.application_data
+    assert record.deadline_ms == NOW
     assert not list(after.remote_flows.items())
 
 
 def test_event_after_scan_marks_flow_dirty() -> None:
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_scanned_entry(entry())
     assert not gateway.flush()
     gateway.local_flows.on_entry(entry())
@@ -300,9 +292,9 @@ def test_event_after_scan_marks_flow_dirty() -> None:
 def test_initial_clock_correction_causes_no_writes() -> None:
     """The agent learns that the cluster time is an hour ahead of its own clock."""
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_scanned_entry(entry())
-    gateway.local_flows.now_ms += 3_600_000
+    gateway.local_flows.table.now_ms += 3_600_000
     gateway.local_flows.adjust_clock(3_600_000)
     for _ in range(3):
         gateway.scan(entry())
@@ -312,9 +304,9 @@ def test_initial_clock_correction_causes_no_writes() -> None:
 def test_flow_end_applies_despite_slow_local_clock() -> None:
     first, second = active_and_standby(entry())
     assert len(second.remote_flows) == 1
-    first.local_flows.now_ms += 10_000
+    first.local_flows.table.now_ms += 10_000
     first.local_flows.on_destroy(entry(timeout_s=0, tcp_state=7))
-    second.local_flows.now_ms -= 3_600_000
+    second.local_flows.table.now_ms -= 3_600_000
     second.receive(*first.flush())
     assert not len(second.remote_flows)
 
@@ -322,21 +314,21 @@ def test_flow_end_applies_despite_slow_local_clock() -> None:
 def test_takeover_writes_connection_missing_from_cluster() -> None:
     """Its record was deleted while no agent ran on this gateway, and no packet may have arrived since."""
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_scanned_entry(entry())
     assert not gateway.flush()
-    gateway.local_flows.set_role(GatewayRole.FORCED_ACTIVE)
+    gateway.set_role(GatewayRole.FORCED_ACTIVE)
     gateway.local_flows.on_scanned_entry(entry(timeout_s=30))
     assert len(gateway.flush()) == 1
 
 
 def test_remotely_closed_flow_is_republished_only_after_new_packets() -> None:
     gateway = FakeGateway()
-    gateway.local_flows.set_role(GatewayRole.STANDBY)
+    gateway.set_role(GatewayRole.STANDBY)
     gateway.local_flows.on_scanned_entry(entry())
     (flow,) = gateway.local_flows.flows()
-    gateway.local_flows.mark_installed(flow.key, flow.value, created=False)  # with a short timeout
-    gateway.local_flows.set_role(GatewayRole.FORCED_ACTIVE)
+    gateway.local_flows.copies.mark_installed(flow.key, flow.value, created=False)  # with a short timeout
+    gateway.set_role(GatewayRole.FORCED_ACTIVE)
     gateway.local_flows.on_scanned_entry(entry(timeout_s=30))
     assert not gateway.flush()
     gateway.local_flows.on_scanned_entry(entry())
@@ -356,15 +348,15 @@ def test_write_merges_higher_remote_counters() -> None:
 def test_in_flight_update_does_not_revive_deleted_connection() -> None:
     first, second = active_and_standby(entry())
     key = second.install_remote_flow()
-    first.local_flows.now_ms += 100
+    first.local_flows.table.now_ms += 100
     first.local_flows.on_entry(entry(mark=1))
-    ((_, late),) = first.local_flows.take_batches(10)
-    second.local_flows.set_role(GatewayRole.UNMANAGED)
-    second.local_flows.now_ms += 50
-    second.local_flows.on_destroy(entry(), DELETER_PORT)
+    ((_, late),) = first.local_flows.queue.take_batches(10)
+    second.set_role(GatewayRole.UNMANAGED)
+    second.local_flows.table.now_ms += 50
+    second.cut(entry())
     first.receive(*second.flush())
-    first.local_flows.apply_cut(key, first.remote_flows.get(key) or b"")
-    first.remote_flows.apply_batch("dc1", late, first.local_flows.now_ms)
+    first.local_flows.removals.apply_cut(key, first.remote_flows.get(key) or b"")
+    first.remote_flows.apply_batch("dc1", late, first.local_flows.table.now_ms)
     assert not list(first.remote_flows.items())
     (record,) = first.flush()
     assert record.updated_ms > NOW + 100

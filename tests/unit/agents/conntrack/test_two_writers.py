@@ -31,11 +31,11 @@ def test_remote_write_during_outage_is_merged() -> None:
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(entry(packets_original=1))
     first.flush()
-    first.local_flows.now_ms += 9_000
+    first.local_flows.table.now_ms += 9_000
     first.local_flows.on_entry(entry(packets_original=1, mark=1))
-    ((flows, _),) = first.local_flows.take_batches(10)
-    first.local_flows.requeue(flows)  # the cluster was unavailable
-    second.local_flows.now_ms += 5_000
+    ((flows, _),) = first.local_flows.queue.take_batches(10)
+    first.local_flows.queue.requeue(flows)  # the cluster was unavailable
+    second.local_flows.table.now_ms += 5_000
     second.replicate_to(first, entry(packets_original=7))
     (record,) = first.flush()
     assert (record.mark, record.packets_original) == (1, 7)
@@ -44,11 +44,11 @@ def test_remote_write_during_outage_is_merged() -> None:
 def test_concurrent_records_are_rewritten_with_higher_counters() -> None:
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(entry(packets_original=2))
-    ((_, batch),) = first.local_flows.take_batches(10)
-    second.local_flows.now_ms += 5
+    ((_, batch),) = first.local_flows.queue.take_batches(10)
+    second.local_flows.table.now_ms += 5
     second.replicate_to(first, entry(packets_original=10))
     (flow,) = first.local_flows.flows()
-    first.local_flows.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
+    first.local_flows.copies.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
     assert first.remote_flows.apply_batch("dc1", batch, NOW) == []
     (record,) = first.flush()
     assert record.packets_original == 10
@@ -58,7 +58,7 @@ def test_standby_writes_unreported_seq_adjustment() -> None:
     """The gateway's agent was not running when a helper adjusted the sequence numbers."""
     first, second = FakeGateway(), FakeGateway()
     second.replicate_to(first, entry())
-    first.local_flows.set_role(GatewayRole.STANDBY)
+    first.set_role(GatewayRole.STANDBY)
     first.local_flows.on_scanned_entry(adjusted_entry())
     (record,) = first.flush()
     assert record.application_data
@@ -69,7 +69,7 @@ def test_standby_writes_unreported_seq_adjustment() -> None:
 def test_entry_lacking_remote_seq_adjustment_is_replaced() -> None:
     first, second = FakeGateway(), FakeGateway()
     second.replicate_to(first, adjusted_entry())
-    first.local_flows.last_written_ms = NOW - 1
+    first.local_flows.new_flows.last_written_ms = NOW - 1
     first.local_flows.on_scanned_entry(entry(packets_original=3))
     assert run_takeover(first, FakeKernel()) == [("set_liberal", 7), ("replace", 7)]
 
@@ -78,12 +78,12 @@ def test_seq_adjustment_before_outage_reaches_active_gateway() -> None:
     """The record with the adjustment must be written first, so that the later record keeps the adjustment."""
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(adjusted_entry())  # the cluster is unavailable
-    first.local_flows.set_role(GatewayRole.STANDBY)
+    first.set_role(GatewayRole.STANDBY)
     second.local_flows.on_entry(entry(packets_original=3))
     remote_records = second.flush()
     first.receive(*remote_records)
     (flow,) = first.local_flows.flows()
-    first.local_flows.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
+    first.local_flows.copies.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
     (record,) = first.flush()
     assert record.updated_ms > remote_records[0].updated_ms
     second.receive(record)
@@ -97,9 +97,9 @@ def test_later_seq_adjustment_wins_despite_older_record(start_offset_ms: int, ex
     """This does not apply to the adjustment of an earlier connection with the same tuple."""
     first, second = FakeGateway(), FakeGateway()
     second.local_flows.on_entry(adjusted_entry())
-    first.local_flows.now_ms += start_offset_ms
+    first.local_flows.table.now_ms += start_offset_ms
     first.local_flows.on_entry(entry())
-    first.local_flows.now_ms = NOW + 5
+    first.local_flows.table.now_ms = NOW + 5
     first.local_flows.on_entry(entry(mark=1))
     first.receive(*second.flush())
     assert [method for method, _ in run_takeover(first, FakeKernel())] == expected_calls
@@ -112,16 +112,16 @@ def test_record_is_republished_if_remote_overwrite_loses_data(lost: ConntrackEnt
     first, second = FakeGateway(), FakeGateway()
     first.local_flows.on_entry(lost)
     first.flush()
-    first.local_flows.set_role(GatewayRole.STANDBY)
-    second.local_flows.now_ms += 4_000
+    first.set_role(GatewayRole.STANDBY)
+    second.local_flows.table.now_ms += 4_000
     second.replicate_to(first, entry(packets_original=2, timeout_s=300 if lasts_longer else 200))
     (flow,) = first.local_flows.flows()
     value = first.remote_flows.get(flow.key) or b""
-    first.local_flows.now_ms += 4_000
+    first.local_flows.table.now_ms += 4_000
     if lasts_longer:
-        first.local_flows.mark_installed(flow.key, value, created=False)
+        first.local_flows.copies.mark_installed(flow.key, value, created=False)
     else:
-        first.local_flows.reconcile_remote_record(flow, value)
+        first.local_flows.copies.reconcile_remote_record(flow, value)
     (record,) = first.flush()
     assert (record.packets_original, bool(record.application_data)) == (lost.packets_original, bool(lost.extras))
 
@@ -130,7 +130,7 @@ def test_record_is_republished_if_remote_overwrite_loses_data(lost: ConntrackEnt
 def test_reused_tuple_inherits_nothing_from_remote_record(state: int) -> None:
     first, second = FakeGateway(), FakeGateway()
     second.replicate_to(first, adjusted_entry()._replace(tcp_state=TcpState.TIME_WAIT))
-    first.local_flows.now_ms += 5_000
+    first.local_flows.table.now_ms += 5_000
     first.local_flows.on_entry(entry(tcp_state=state))
     (record,) = first.flush()
     assert (record.tcp_state, record.packets_original, record.application_data) == (state, 0, b"")
@@ -155,7 +155,7 @@ def test_older_record_does_not_shorten_udp_flow() -> None:
     first, second = FakeGateway(), FakeGateway()
     second.local_flows.on_entry(udp._replace(status=STATUS_REPLIED))
     first.receive(*second.flush(), origin="dc2")
-    first.local_flows.now_ms += 10
+    first.local_flows.table.now_ms += 10
     first.local_flows.on_entry(udp)
     assert first.flush()
     assert first.remote_flows.get(key) is None, "the gateway's own record is newer"
@@ -165,13 +165,13 @@ def test_remote_record_with_outdated_tcp_state_is_overwritten() -> None:
     """A gateway that could not reach the cluster writes late, with a record from before the traffic moved away from
     it."""
     first, second = FakeGateway(), FakeGateway()
-    second.local_flows.now_ms -= 5
+    second.local_flows.table.now_ms -= 5
     second.local_flows.on_entry(entry(tcp_state=2))
     first.local_flows.on_entry(entry())
     first.flush()
     first.receive(*second.flush())
     (flow,) = first.local_flows.flows()
-    first.local_flows.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
+    first.local_flows.copies.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
     (record,) = first.flush()
     assert record.tcp_state == 3
 
@@ -179,13 +179,13 @@ def test_remote_record_with_outdated_tcp_state_is_overwritten() -> None:
 def test_early_expiring_remote_record_is_extended_when_packets_arrive() -> None:
     udp = entry(protocol=17, tcp_state=NO_STATE)
     first, second = FakeGateway(), FakeGateway()
-    second.local_flows.now_ms -= 5
+    second.local_flows.table.now_ms -= 5
     second.local_flows.on_entry(udp._replace(timeout_s=10))
     first.local_flows.on_entry(udp)
     first.flush()
     first.receive(*second.flush())
     (flow,) = first.local_flows.flows()
-    first.local_flows.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
+    first.local_flows.copies.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
     assert not first.flush()
     first.local_flows.on_scanned_entry(udp)
     assert len(first.flush()) == 1
@@ -201,7 +201,7 @@ def test_record_uses_custom_timeout_after_first_packet() -> None:
     second.install_remote_flow()
     second.local_flows.on_entry(entry(protocol=17, tcp_state=NO_STATE, timeout_s=30, mark=1))
     (record,) = second.flush()
-    assert record.deadline_ms == NOW + 600_000 + second.local_flows.grace_ms
+    assert record.deadline_ms == NOW + 600_000 + second.local_flows.table.grace_ms
 
 
 def test_restarted_agent_replicates_custom_timeout_after_scan() -> None:
@@ -210,14 +210,14 @@ def test_restarted_agent_replicates_custom_timeout_after_scan() -> None:
     udp = entry(protocol=17, tcp_state=NO_STATE, timeout_s=30)
     first, restarted = FakeGateway(), FakeGateway()
     first.replicate_to(restarted, udp._replace(status=STATUS_REPLIED, timeout_s=600, extras=policy))
-    restarted.local_flows.now_ms += 1_000
+    restarted.local_flows.table.now_ms += 1_000
     restarted.local_flows.on_scanned_entry(udp)
     records = restarted.flush()
-    restarted.local_flows.now_ms += 1_000
+    restarted.local_flows.table.now_ms += 1_000
     restarted.local_flows.on_scanned_entry(udp._replace(mark=1))
     records += restarted.flush()
     assert [(record.deadline_ms, record.mark) for record in records] == [
-        (NOW + 600_000 + restarted.local_flows.grace_ms, mark) for mark in (0, 1)
+        (NOW + 600_000 + restarted.local_flows.table.grace_ms, mark) for mark in (0, 1)
     ]
     assert all(ExtensionKind.TIMEOUT in unpack_extensions(record.application_data) for record in records)
 
@@ -246,27 +246,20 @@ def test_seq_adjustments_are_ordered_by_position() -> None:
     assert has_newer_seqadj(earlier, wrapped), "sequence numbers wrap around"
 
 
-@pytest.mark.parametrize(
-    ("timeouts_s", "survives"),
-    [((300, 300, 300, 300), True), ((305, 295), False)],
-    ids=["packets arrive", "no packets arrive"],
-)
-def test_entry_of_deleted_record_survives_only_if_traffic_continues(
-    timeouts_s: tuple[int, ...], *, survives: bool
-) -> None:
-    """The flow belonged to another gateway until its record was deleted. Its entry slightly outlives the record that it
-    was installed from."""
+@pytest.mark.parametrize("survives", [True, False], ids=["packets arrive", "no packets arrive"])
+def test_entry_of_deleted_record_survives_only_if_traffic_continues(*, survives: bool) -> None:
+    """The flow belonged to another gateway until its record was deleted."""
     first, second = FakeGateway(), FakeGateway()
     second.replicate_to(first, entry())
     key = first.install_remote_flow()
     first.remote_flows.apply_deletes("dc1", [key])
-    first.local_flows.handle_deleted_records([key])
+    first.local_flows.orphans.handle_deleted_records([key])
     orphans, written = [], 0
-    for item in timeouts_s:
-        first.local_flows.now_ms += 10_000
-        first.scan(entry(timeout_s=item))
+    for _ in range(4):
+        first.local_flows.table.now_ms += 10_000
+        first.scan(entry(packets_original=int(survives), has_counters=True))
         written += len(first.flush())
-        orphans += first.local_flows.take_ended_orphans()
+        orphans += first.local_flows.orphans.take_ended()
     assert (orphans, written > 0) == ([] if survives else [key], survives)
 
 
@@ -277,15 +270,15 @@ def test_deletion_supersedes_in_flight_record() -> None:
     key = first.install_remote_flow()
     flow = first.local_flows.get(key)
     assert flow is not None
-    first.local_flows.mark_dirty(flow)
+    first.local_flows.queue.mark_dirty(flow)
     assert first.flush()
     first.remote_flows.apply_deletes("dc1", [key])
-    first.local_flows.handle_deleted_records([key])
-    assert first.local_flows.is_orphaned(key), "the audit must not write the flow again"
+    first.local_flows.orphans.handle_deleted_records([key])
+    assert key in first.local_flows.orphans.waiting, "the audit must not write the flow again"
     orphans = []
     for _ in range(4):
-        first.scan(entry(timeout_s=315))  # as it was installed, so it has had no packet
-        orphans += first.local_flows.take_ended_orphans()
+        first.scan(entry(has_counters=True))
+        orphans += first.local_flows.orphans.take_ended()
     assert orphans == [key]
 
 

@@ -43,7 +43,7 @@ class EagerGateway(FakeGateway):
         return {}
 
     def receive_uncommitted(self, batch: bytes) -> list[bytes]:
-        keys = self.remote_flows.apply_uncommitted_batch(batch, self.local_flows.now_ms, COMMIT_DEADLINE_S)
+        keys = self.remote_flows.apply_uncommitted_batch(batch, self.local_flows.table.now_ms, COMMIT_DEADLINE_S)
         self.flow_installer.apply_remote_changes(keys, create=True)
         return keys
 
@@ -52,7 +52,7 @@ def remote_batch(source: ConntrackEntry) -> bytes:
     """Returns the batch that another gateway would write for a connection."""
     other = FakeGateway()
     other.local_flows.on_entry(source)
-    [(_, batch)] = other.local_flows.take_batches(1)
+    [(_, batch)] = other.local_flows.queue.take_batches(1)
     return batch
 
 
@@ -96,7 +96,7 @@ def test_held_packet_waits_for_commit() -> None:
     key = gateway.local_flows.on_queued_packet(entry())
     assert key is not None
     gateway.remote_flows.apply_batch("dc1", batch, NOW)
-    assert gateway.local_flows.is_committed(key)
+    assert gateway.local_flows.queue.is_committed(key)
 
 
 def test_committed_record_overrides_uncommitted_record() -> None:
@@ -140,10 +140,10 @@ def test_consistency_check_does_not_revive_recently_deleted_flow(started_ms: int
     key, value = entry_to_record(entry(), NOW, 0)
     cut = mark_as_cut(key, value, NOW + 1_000, NOW + 1_000, KERNEL_CUT_RETENTION_MS)
     assert get_batch_kind(key, cut) is BatchKind.VARIABLE
-    gateway.local_flows.now_ms = started_ms
+    gateway.local_flows.table.now_ms = started_ms
     gateway.local_flows.on_entry(entry())
     gateway.flush()
-    gateway.local_flows.now_ms = NOW + 10_000
+    gateway.local_flows.table.now_ms = NOW + 10_000
 
     def look_up(_keys: Sequence[bytes]) -> Future[FlowLookupResult]:
         future: Future[FlowLookupResult] = Future()

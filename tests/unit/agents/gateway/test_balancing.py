@@ -19,7 +19,7 @@ from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
-from rocinante.agents.gateway.data_plane import NftablesDataPlane, list_ending_filters
+from rocinante.agents.gateway.data_plane import NftablesDataPlane, list_filters
 from rocinante.agents.gateway.entry_filter import EntryFilter, merge_filters
 from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_rules import ReturnPaths
@@ -31,6 +31,7 @@ from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
 FRONTEND = "192.0.2.1:80"
 FIRST, SECOND, THIRD = (parse_backend(f"10.0.0.{number}:8000") for number in (1, 2, 3))
 PLAN = {"db": plan_service("tcp", [FRONTEND], {str(SECOND): 1}, ending=[str(FIRST)])}
+DEAD_PLAN = {"db": replace(PLAN["db"], ending=frozenset(), kept=frozenset({FIRST}), dead=frozenset({FIRST}))}
 
 
 class FakeKernel:
@@ -59,13 +60,13 @@ class FakeKernel:
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         self.entries = [item for item in self.entries if item not in entries]
 
+    def list_closes(self) -> set[bytes]:
+        return set()
+
     def is_intact(self) -> bool:
         return not self.was_lost
 
-    def cancel_repetitions(self) -> None:
-        self.resets.clear()
-
-    def submit(self, entries: Iterable[ConntrackEntry], *, delays_backends: bool = False) -> None:
+    def submit(self, entries: Iterable[ConntrackEntry]) -> None:
         self.resets += entries
 
 
@@ -135,35 +136,16 @@ def test_standby_cuts_its_copies_without_resets() -> None:
     assert not kernel.resets
 
 
-def test_foreign_deletion_resets_only_the_clients_of_a_frontend() -> None:
+def test_cut_from_the_cluster_resets_only_the_clients_of_a_frontend() -> None:
     kernel = FakeKernel()
     kernel.plane.apply(PLAN)
     kernel.plane.reset_connections([flow(SECOND), flow(SECOND, "192.0.2.1:81")])
     assert kernel.resets == [flow(SECOND)]
 
 
-def test_replaced_rules_cancel_the_repeated_probes() -> None:
-    kernel = FakeKernel(flow(FIRST))
-    kernel.plane.cut(PLAN)
-    kernel.plane.apply(PLAN)
-    assert kernel.resets
-    kernel.was_lost = True
-    kernel.plane.apply(PLAN)
-    assert not kernel.resets
-
-
-def test_ending_routes_distinguish_commands_from_inferences() -> None:
-    service = plan_service("udp", [FRONTEND], {str(THIRD): 1}, ending=[str(FIRST), str(SECOND)])
-    plane = FakeKernel().plane
-    plane.apply({"dns": replace(service, commanded=frozenset({SECOND}))})
-    dead, disabled, unbalanced = (get_route(flow(target, protocol=17)) for target in (FIRST, SECOND, FRONTEND))
-    assert plane.ending_routes.all == {dead, disabled, unbalanced}
-    assert plane.ending_routes.commanded == {disabled, unbalanced}
-
-
 def test_extra_port_is_not_cut_while_its_host_has_a_usable_backend() -> None:
     service = plan_service("udp", [FRONTEND], {"10.0.0.1:8001": 1}, ending=[str(FIRST), str(SECOND)], extra_ports=(9,))
-    targets = {(item.target_address, item.target_port) for item in list_ending_filters({"vpn": service})}
+    targets = {(item.target_address, item.target_port) for item in list_filters({"vpn": service})}
     assert targets == {tuple(FIRST), tuple(SECOND), (SECOND.address, 9)}
 
 
@@ -203,14 +185,6 @@ def test_prerequisites_name_their_remedy() -> None:
     assert "CAP_NET_RAW" in resets
     assert check_forwarding([ipv6], (6).__eq__) == PASSED
     assert "net.ipv6.conf.all.forwarding=1" in check_forwarding([ipv4, ipv6], (4).__eq__).reason
-
-
-def test_spared_backend_loses_only_its_unanswered_handshakes() -> None:
-    staying = [flow(FIRST), flow(FIRST, tcp_state=TcpState.FIN_WAIT), flow(SECOND, tcp_state=TcpState.SYN_SENT)]
-    kernel = FakeKernel(*staying, flow(FIRST, tcp_state=TcpState.SYN_SENT))
-    assert kernel.plane.cut({"db": replace(PLAN["db"], spared=frozenset({FIRST}))}) == 1
-    assert kernel.entries == staying
-    assert not kernel.resets
 
 
 def test_exhausted_ports_are_named_and_closed_connections_count() -> None:
@@ -268,3 +242,43 @@ def test_scan_is_not_counted_during_a_takeover() -> None:
     kernel.gateway.is_taking_over = True
     assert kernel.plane.take_scanned_counts(PLAN) is None
     assert kernel.plane.observe_scan() is None
+
+
+def test_ending_routes_have_the_commands_and_the_unbalanced_flows() -> None:
+    service = plan_service("udp", [FRONTEND], {str(THIRD): 1}, kept=[str(FIRST)], ending=[str(SECOND)])
+    plane = FakeKernel().plane
+    plane.apply({"dns": replace(service, dead=frozenset({FIRST}))})
+    assert plane.ending_routes == {get_route(flow(target, protocol=17)) for target in (SECOND, FRONTEND)}
+
+
+def test_dead_backend_loses_only_the_unanswered_handshakes_that_pass_here() -> None:
+    handshake = flow(FIRST, tcp_state=TcpState.SYN_SENT, status=8, packets_original=1)
+    staying = [
+        flow(FIRST, packets_original=9),
+        handshake._replace(packets_original=0),
+        handshake._replace(tcp_state=TcpState.SYN_RECV, status=10),
+        handshake._replace(reply_source=SECOND.address),
+    ]
+    kernel = FakeKernel(*staying, handshake)
+    assert kernel.plane.cut(DEAD_PLAN) == 1
+    assert kernel.entries == staying
+    assert not kernel.resets
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+def test_stalled_connection_is_cut_only_if_its_backend_is_dead(is_active: bool) -> None:
+    kernel = FakeKernel(flow(FIRST), flow(SECOND))
+    kernel.gateway.is_active = is_active
+    kernel.plane.apply(DEAD_PLAN)
+    kernel.plane.cut_stalled(kernel.entries)
+    assert kernel.resets == [flow(FIRST)] * is_active
+    assert kernel.entries == [flow(FIRST)] * (not is_active) + [flow(SECOND)]
+
+
+def test_idle_time_is_the_shortest_of_a_backends_open_connections() -> None:
+    """`FakeGateway` takes the source port for the idle time."""
+    others = flow(FIRST, source_port=1, tcp_state=TcpState.TIME_WAIT), flow(SECOND, source_port=2)
+    kernel = FakeKernel(*(flow(FIRST, source_port=idle_s) for idle_s in (700, 90, 300)), *others)
+    kernel.plane.apply(DEAD_PLAN)
+    kernel.plane.count_connections(DEAD_PLAN)
+    assert kernel.plane.idle_times == {"db": {FIRST: 90}}

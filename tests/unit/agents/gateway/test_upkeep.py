@@ -13,7 +13,7 @@ from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.support.conntrack_entries import entry
 from tests.support.serving_hosts import LISTEN, OTHER, OWN, Gateway, RoutedGateway, RoutedPairMember
 
-STRAY = bytes((203, 0, 113, 1, 0x30, 0x39, 0, 0)) + LISTEN + bytes((0, 80, 0, 0))
+SEGMENT = bytes((203, 0, 113, 1)) + LISTEN + bytes((0x30, 0x39, 0, 80)) + bytes(8)
 LIVE = LinkView("dc2", "dc2", LinkState.LIVE)
 
 
@@ -102,47 +102,38 @@ def test_duplicate_return_address_is_named_until_it_has_been_changed(tmp_path, k
 def test_client_is_reset_only_after_its_entry_could_have_arrived(tmp_path, kind, changes, has_all_flows):
     host = kind(tmp_path)
     host.links = [LIVE]
-    host.strays = [STRAY]
+    host.segments = [SEGMENT]
     healthy = {name: getattr(host, name) for name in changes}
     vars(host).update(changes)
     host.replication.has_all_flows = has_all_flows
     host.run(100)
     vars(host).update(healthy)
     host.replication.has_all_flows = True
-    host.run(30)
+    host.run(35)
     assert not host.resets
     host.run(2)
-    assert [(entry.source_port, entry.destination) for entry in host.resets] == [(12345, LISTEN)]
+    assert {(entry.source_port, entry.destination) for entry in host.resets} == {(12345, LISTEN)}
 
 
-@pytest.mark.parametrize(("gap_s", "verifications"), [(5, 0), (15, 1)])
-@pytest.mark.parametrize("cause", ["cluster", "link", "pause"])
-def test_all_connections_are_verified_once_after_a_gap(tmp_path, cause, gap_s, verifications):
-    host, lost = Gateway(tmp_path), LinkView("dc3", "dc3", LinkState.DOWN)
-    host.links = [LIVE, lost]
-    host.run()
-    if cause == "pause":
-        host.now_s += gap_s
-    else:
-        host.replication.has_all_flows = cause != "cluster"
-        host.links = [LinkView("dc2", "dc2", LinkState.DOWN) if cause == "link" else LIVE, lost]
-        host.run(gap_s)
-    assert not host.replication.verifications
-    host.replication.has_all_flows, host.links = True, [LIVE, lost]
-    host.run(60)
-    assert host.replication.verifications == verifications
+def test_stalled_client_whose_entry_has_arrived_is_reset_only_for_a_dead_backend(tmp_path):
+    host = Gateway(tmp_path)
+    host.links, host.segments = [LIVE], [SEGMENT]
+    host.entries = {0: entry()}
+    host.run(40)
+    assert not host.resets
+    assert set(host.stalled) == {entry()}
 
 
 def test_copy_of_a_lone_syn_does_not_count_as_a_strays_entry(monkeypatch):
     found = {0: entry(tcp_state=TcpState.SYN_SENT), 1: entry()}
     monkeypatch.setattr(upkeep_thread, "NftablesSocket", object)
     monkeypatch.setattr(upkeep_thread, "CtnetlinkClient", lambda: SimpleNamespace(look_up=lambda _entries: found))
-    assert upkeep_thread.SystemQueries(object).look_up([entry()] * 3) == {1}
+    assert upkeep_thread.SystemQueries(object).look_up([entry()] * 3) == {1: entry()}
 
 
 def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path):
     gateway = RoutedGateway(tmp_path)
     for gets_responses in (True, False, True):
         gateway.gets_responses = gets_responses
-        gateway.run(2 if gateway.serving.state.attracts_clients else 10)  # within the hold of a cut
+        gateway.run(2 if gateway.serving.state.attracts_clients else 10)
         assert gateway.replication.is_withdrawn != gets_responses

@@ -1,0 +1,47 @@
+"""The flows that the local kernel has an entry for, and the clock and the scan by which they are judged. Performs no
+I/O."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.flow import ConntrackCounters, LocalFlow
+from rocinante.agents.conntrack.record_conversion import has_nat_helper
+from rocinante.flows.value import times_ms
+
+
+class FlowTable:
+    def __init__(self) -> None:
+        self.flows: dict[bytes, LocalFlow] = {}
+        self.helper_flows: OrderedDict[bytes, LocalFlow] = OrderedDict()
+        """Open connections with a NAT helper, which must be looked up in turns (helper_monitor.py)."""
+        self.helper_zones: set[bytes] = set()
+        """The zones in which there have been such connections, as they appear in a key."""
+        self.now_ms = 0
+        """The cluster time. The caller keeps it up to date."""
+        self.grace_ms = int(1500 * SCAN_INTERVAL_S)
+        """Time by which a record outlives its conntrack entry, so that it lasts until the scan after next."""
+        self.scan_number = self.scan_started_ms = 0
+        self.last_full_scan_ms = 0
+        """The start of the last complete scan. Whatever a later one finds without an event has happened since."""
+        self.counters = ConntrackCounters()
+
+    def discard(self, flow: LocalFlow) -> None:
+        del self.flows[flow.key]
+        if self.helper_flows:
+            self.helper_flows.pop(flow.key, None)
+
+    def track_helper(self, flow: LocalFlow) -> None:
+        if has_nat_helper(flow.key, flow.value):
+            self.helper_flows[flow.key] = flow
+            self.helper_zones.add(flow.key[:2])
+        else:
+            self.helper_flows.pop(flow.key, None)
+
+    def expires_soon(self, value: bytes) -> bool:
+        """Returns whether a record expires before the scan after next, allowing a second to rewrite it."""
+        return times_ms(value)[0] - self.now_ms < 2 * self.grace_ms
+
+    def is_long_lived(self, flow: LocalFlow) -> bool:
+        return times_ms(flow.value)[0] > self.now_ms + 1000 * SHORT_TIMEOUT_S

@@ -1,0 +1,67 @@
+"""Decides when a TCP connection has stalled for good. Performs no I/O, and takes the time as an argument.
+
+A connection *stalls* if its client repeats one segment, because nothing arrives in return. That is the only evidence on
+which a gateway resets a connection by itself. Packet counters cannot show it, because the responses may pass through
+another gateway. The rules therefore sample the segments (ruleset.py) of two kinds of connection:
+
+- those to a dead backend, which may merely be full or stopping, and then still serves them;
+- *strays*, for which this gateway has no entry. The entry may be on its way, or may have died with another gateway.
+
+The decision needs a segment that has just arrived, so a client that has found a working path is never reset."""
+
+from __future__ import annotations
+
+import math
+import socket
+import struct
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.gateway import constants
+
+_PORTS: Final = struct.Struct(">HH")
+_NUMBERS_BYTES: Final = 8
+"""A sample has both addresses, both ports, and the sequence and acknowledgment numbers."""
+
+
+class Stall(NamedTuple):
+    connection: ConntrackEntry
+    """Its original tuple."""
+    was_synchronized: bool
+    """Whether the gateway has had all flows for the whole wait, so that a missing entry is lost."""
+
+
+class _Segment(NamedTuple):
+    numbers: bytes
+    first_seen_s: float
+    last_seen_s: float
+
+
+class StallTracker:
+    def __init__(self) -> None:
+        self._segments: dict[bytes, _Segment] = {}
+        """The last sample of each connection."""
+        self._synchronized_since_s = math.inf
+
+    def select_stalled(self, samples: Iterable[bytes], now_s: float, *, is_synchronized: bool) -> list[Stall]:
+        """Returns the connections whose samples have been identical for `STALL_S`, and that have one now."""
+        self._synchronized_since_s = min(self._synchronized_since_s, now_s) if is_synchronized else math.inf
+        retained_s = now_s - constants.STALL_RETENTION_S
+        self._segments = {key: item for key, item in self._segments.items() if item.last_seen_s > retained_s}
+        due_s = now_s - constants.STALL_S - constants.STALL_SAMPLE_S  # a sample can be that old
+        stalled = []
+        for sample in samples:
+            key, numbers = sample[:-_NUMBERS_BYTES], sample[-_NUMBERS_BYTES:]
+            previous = self._segments.get(key)
+            first_seen_s = previous.first_seen_s if previous and previous.numbers == numbers else now_s
+            self._segments[key] = _Segment(numbers, first_seen_s, now_s)
+            if first_seen_s <= due_s:
+                stalled.append(Stall(_decode_connection(key), self._synchronized_since_s <= due_s))
+        return stalled
+
+
+def _decode_connection(key: bytes) -> ConntrackEntry:
+    size = (len(key) - _PORTS.size) // 2
+    source_port, port = _PORTS.unpack_from(key, 2 * size)
+    return ConntrackEntry(key[:size], key[size : 2 * size], source_port, port, protocol=socket.IPPROTO_TCP)
