@@ -127,6 +127,15 @@ def test_successor_needs_a_usable_backend_that_survives(sites, has_failover):
     assert sites.find("lb1").outcome is SAFE
 
 
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_backend_that_only_the_successor_drains_is_not_usable_for_it(sites, has_failover):
+    sites.report_gateway(
+        2, {A: UP._replace(is_draining=True), B: GUEST._replace(is_draining=True)}, {"has_failover": has_failover}
+    )
+    assert (sites.find("lb1").outcome, sites.find("lb1").result) == (UNSAFE, "lb2 in dc1 has no usable backend")
+    assert sites.find("lb2").outcome is SAFE
+
+
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
