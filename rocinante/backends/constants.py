@@ -44,6 +44,8 @@ CONNECTION_SETTLE_S: Final = 0.5
 CONNECTION_REPORT_INTERVAL_S: Final = 5.0
 """Minimum interval between changes of a reported count, unless it changes from or to zero."""
 
+IDLE_NOTE_MS_MIN: Final = 30_000
+"""Idle time from which a drain mentions it. A shorter one says little, because a report can be about as old."""
 BACKEND_FAILURES_LISTED_MAX: Final = 10
 UNCONFIRMED_LISTED_MAX: Final = 20
 USAGE_LISTED_MAX: Final = 10

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from rocinante.backends import constants
-from rocinante.backends.evidence import BackendUse, ServiceEvidence
+from rocinante.backends.evidence import BackendUse, ServiceEvidence, format_age
 from rocinante.backends.votes import Loss
 from rocinante.formats.backends import (
     BackendHealth,
@@ -66,13 +66,28 @@ def judge_drain(
     is_dead = loss is Loss.CONNECTIONS
     remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
     remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
-    return replace(
+    result = replace(
         backend,
         connections=connections if is_count_known else None,
         remaining=tuple(remaining[: constants.USAGE_LISTED_MAX]),
         waiting_for=() if is_dead else tuple(waiting_for),
         safe_to_stop=is_confirmed and (is_unused or is_dead),
+        idle_ms=1000 * use.idle_s if is_count_known and use.idle_s is not None else None,
     )
+    note = describe_idle_connections(result)
+    return replace(result, waiting_for=(*result.waiting_for, note)) if note else result
+
+
+def describe_idle_connections(backend: BackendStatus) -> str:
+    """Returns the note for a drain that waits only for idle connections, whose clients may have vanished, or ""."""
+    if backend.safe_to_stop or not backend.connections or (backend.idle_ms or 0) < constants.IDLE_NOTE_MS_MIN:
+        return ""
+    subject = "connection has" if backend.connections == 1 else f"{backend.connections:,} connections have"
+    note = f"the remaining {subject} had no packet for at least {format_age(backend.idle_ms or 0)}"
+    if backend.state is BackendState.DISABLED:
+        return note
+    cut = "the deadline" if backend.deadline_ms else "`rocinante backend disable` or a drain's --deadline"
+    return f"{note}: an idle connection counts until it closes or expires, or until {cut} cuts it"
 
 
 def add_deadline_result(backend: BackendStatus, service: ServiceStatus, now_ms: int) -> BackendStatus:

@@ -59,6 +59,8 @@ class BackendUse(NamedTuple):
     """The gateway or director with the most connections. The others have copies of the same ones."""
     loss: Loss = Loss.NONE
     """What most of its failing observers take as lost."""
+    idle_s: int | None = None
+    """The time for which none of the connections has had a packet at any balancer. None if that is unknown."""
 
 
 class ServiceEvidence:
@@ -248,7 +250,19 @@ class ServiceEvidence:
         forwarded = connections.pop(_REPLICATED_TABLE, None)
         is_complete = is_complete and not unknown
         loss = self._find_loss(address)
-        return BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded, loss)
+        use = BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded, loss)
+        return use._replace(idle_s=self._find_idle_s(address))
+
+    def _find_idle_s(self, address: str) -> int | None:
+        """A copy is idle while another gateway carries its connection, so that one counts even if it is excluded."""
+        carriers = (item for item in self._excluded_balancers if _identify_connection_source(item) == _REPLICATED_TABLE)
+        times_s = []
+        for balancer in (*self._balancers, *(item for item in carriers if not item.is_inactive)):
+            if (entry := balancer.report.entries.get(address)) and entry.connections != 0:
+                if entry.idle_s is None:
+                    return None
+                times_s.append(entry.idle_s)
+        return min(times_s, default=None)
 
     def _find_loss(self, address: str) -> Loss:
         """After a minute, any failure has cost the sessions, provided that they have a backend to move to."""

@@ -97,7 +97,7 @@ class Statement(NamedTuple):
 def make_statement(balancer: Balancer, entry: BackendEntry) -> Statement:
     if entry.since_ms or entry.cause or entry.connections is not None or entry.idle_sessions or entry.flows:
         entry = entry._replace(
-            since_ms=0, cause="", connections=None, idle_sessions=0, owners="", flows=0, carried_flows=0
+            since_ms=0, cause="", connections=None, idle_sessions=0, owners="", flows=0, carried_flows=0, idle_s=None
         )
     report = balancer.report
     return Statement(entry, balancer.datacenter, balancer.is_live, report.check_timeout_ms > 0, report.check_group > 0)

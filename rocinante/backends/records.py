@@ -302,8 +302,7 @@ def _decode_entry(data: bytes) -> tuple[str, BackendEntry]:
     item = pb.BalancerReport.Entry.FromString(data)
     fields = {name: getattr(item, name) for name in BackendEntry._fields}
     fields |= {"vote": min(item.vote, _VOTE_MAX), "stick_servers": tuple(item.stick_servers)}
-    if not item.HasField("connections"):
-        fields["connections"] = None
+    fields |= {name: None for name in ("connections", "idle_s") if not item.HasField(name)}
     return item.address, BackendEntry(**fields)
 
 

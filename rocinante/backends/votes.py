@@ -86,6 +86,8 @@ class BackendEntry(NamedTuple):
     """The open flows to it in a gateway's or director's kernel, including the copies. Drains use `connections`."""
     carried_flows: int = 0
     """Those whose packets pass through that host."""
+    idle_s: int | None = None
+    """The time for which none of its `connections` has had a packet at that host. None if that is unknown."""
 
     @property
     def announces_self_drain(self) -> bool:

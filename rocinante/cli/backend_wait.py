@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S: Final = 1.0
 _REPEAT_INTERVAL_S: Final = 60.0
-_VOLATILE: Final = re.compile(r"(?:for|by) \d+ (?:s|min|h)\b|before [-\d :]+$|^(?:at least )?[\d,]+ \w+")
+_VOLATILE: Final = re.compile(
+    r"(?:for|by|least) \d+ (?:s|min|h)\b|before [-\d :]+$|^(?:at least |the remaining )?[\d,]+ \w+"
+)
 """The ages, times and counts in a cause. A line that differs only in them is repeated after `_REPEAT_INTERVAL_S`."""
 _OLD_NODE_WARNING: Final = "nodes of 0.7.0 do not count open connections: upgrade them, or check the backend itself"
 

@@ -98,6 +98,10 @@ class BackendStatus:
         bool, "Whether its deadline has passed, and the live balancers have had time to confirm that"
     ] = False
     deadline_warning: Annotated[str, "The balancers without a usable backend after its deadline, if any"] = ""
+    idle_ms: Annotated[
+        int | None,
+        "Time for which none of its connections has had a packet; null if unknown or in service, or without any",
+    ] = None
 
     @property
     def has_passed_deadline(self) -> bool:

@@ -304,7 +304,9 @@ class BalancerRunner:
     def _update_flow_counts(self) -> None:
         counts = self._synchronizer.counts
         carried = self._host.select_carried(counts)
+        idle_times = self._options.get_idle_times()
         for name, rules in self._rules.items():
+            rules.idle_times = idle_times.get(name, {})
             rules.flow_counts = {
                 backend: (count, min(count, carried.get(name, {}).get(backend, 0)))
                 for backend, count in counts.get(name, {}).items()

@@ -30,6 +30,7 @@ class ServiceRules:
         self.used_return_addresses: tuple[str, ...] = ()
         self.readiness = Readiness(BalancerState.DEGRADED, "the agent is starting")
         self.flow_counts: Mapping[Backend, tuple[int, int]] = {}
+        self.idle_times: Mapping[Backend, float] = {}
         self._on_change = on_change
         self.planner = ServicePlanner(config)
         self.plan = ServicePlan(config, {})

@@ -41,6 +41,8 @@ class KernelRules(Protocol):
     readiness: Readiness
     flow_counts: Mapping[Backend, tuple[int, int]]
     """Each backend's `BackendEntry.flows` and `carried_flows`."""
+    idle_times: Mapping[Backend, float]
+    """Each backend's `BackendEntry.idle_s`, if it is known."""
 
     def follow(self, pool: BackendPool, now_s: float, *, has_loaded_states: bool) -> None:
         """Notes that the pool may have changed."""
@@ -205,6 +207,7 @@ class SharedStatus:
             counts_connections=self._connections.is_required,
             problem=self._connections.problem,
             readiness=(self._rules or self).readiness,
+            idle_times={str(key): value for key, value in self._rules.idle_times.items()} if self._rules else None,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:

@@ -65,6 +65,7 @@ class StatusPublisher:
         self._due_s = math.inf
         self._report: BalancerReport | None = None
         self._sessions: int | None = None
+        self._idle_times: Mapping[str, float] = {}
         self._disruptions = 0
         self._written_votes: tuple[BalancerReport, int] | None = None
         """The votes that the cluster has, and the number of disruptions before they were written."""
@@ -104,10 +105,13 @@ class StatusPublisher:
         service_count: int = 0,
         due_s: float = math.inf,
         readiness: Readiness = NOT_REPORTED,
+        idle_times: Mapping[str, float] | None = None,
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them.
-        The next report must arrive by the monotonic time `due_s`. A new number of sessions waits for that report."""
+        The next report must arrive by the monotonic time `due_s`. A new number of sessions waits for that report, and
+        so do the `idle_times`, which are the seconds for `BackendEntry.idle_s`."""
+        self._idle_times = idle_times or {}
         self._sessions = readiness.sessions
         report = self._header._replace(
             entries=entries,
@@ -194,7 +198,7 @@ class StatusPublisher:
         if (due_ms := 1000 * (self._due_s - now_s)) < report.silent_after_ms:
             report = report._replace(next_report_ms=max(1, math.ceil(due_ms)))
         report = report._replace(readiness=report.readiness._replace(sessions=self._sessions))
-        yield self._encode(StatusKind.REPORT, report, lifetime_s)
+        yield self._encode(StatusKind.REPORT, _add_idle_times(report, self._idle_times), lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
             yield self._encode(StatusKind.VOTES, votes, votes_lifetime_s)
@@ -213,6 +217,16 @@ class StatusPublisher:
             yield from self._write(_describe_stopped(report)._replace(stopped_ms=stopped_ms), lifetime_ms / 1000)
         elif flows := [record.original for records in self._records.values() for record in records]:
             self._flows.delete(flows, timeout_s=constants.CLIENT_CLOSE_TIMEOUT_S)
+
+
+def _add_idle_times(report: BalancerReport, idle_times: Mapping[str, float]) -> BalancerReport:
+    """Omits those of the backends in service, whose entries then stay equal from one repetition to the next."""
+    idle = {
+        address: entry._replace(idle_s=max(0, int(idle_s)))
+        for address, idle_s in idle_times.items()
+        if (entry := report.entries.get(address)) and entry.connections
+    }
+    return report._replace(entries={**report.entries, **idle}) if idle else report
 
 
 def _describe_stopped(report: BalancerReport) -> BalancerReport:

@@ -133,7 +133,7 @@ class ServiceStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -162,6 +162,7 @@ class BackendStatus(_message.Message):
     CUT_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_ENDS_WAIT_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_WARNING_FIELD_NUMBER: _ClassVar[int]
+    IDLE_MS_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -190,7 +191,8 @@ class BackendStatus(_message.Message):
     cut_connections: int
     deadline_ends_wait: bool
     deadline_warning: str
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ...) -> None: ...
+    idle_ms: int
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ..., idle_ms: _Optional[int] = ...) -> None: ...
 
 class BackendUsage(_message.Message):
     __slots__ = ("place", "sessions", "connections", "owners")
@@ -345,7 +347,7 @@ class BackendIntent(_message.Message):
 class BalancerReport(_message.Message):
     __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "former_instance", "service_count", "used_return_addresses", "readiness")
     class Entry(_message.Message):
-        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners", "flows", "carried_flows")
+        __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners", "flows", "carried_flows", "idle_s")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         VOTE_FIELD_NUMBER: _ClassVar[int]
         IS_GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -365,6 +367,7 @@ class BalancerReport(_message.Message):
         OWNERS_FIELD_NUMBER: _ClassVar[int]
         FLOWS_FIELD_NUMBER: _ClassVar[int]
         CARRIED_FLOWS_FIELD_NUMBER: _ClassVar[int]
+        IDLE_S_FIELD_NUMBER: _ClassVar[int]
         address: str
         vote: int
         is_guest: bool
@@ -384,7 +387,8 @@ class BalancerReport(_message.Message):
         owners: str
         flows: int
         carried_flows: int
-        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ..., flows: _Optional[int] = ..., carried_flows: _Optional[int] = ...) -> None: ...
+        idle_s: int
+        def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ..., flows: _Optional[int] = ..., carried_flows: _Optional[int] = ..., idle_s: _Optional[int] = ...) -> None: ...
     class Readiness(_message.Message):
         __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms")
         STATE_FIELD_NUMBER: _ClassVar[int]

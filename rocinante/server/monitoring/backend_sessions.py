@@ -87,6 +87,8 @@ class SessionCounter:
             forwarded = [use.forwarded]
         else:
             forwarded = [BackendUsage(f"flows of {name}", connections=count) for name, count in flows.items()]
+            if flows:  # no report describes some of them
+                use = use._replace(idle_s=None)
         return use._replace(connections=[*use.connections, *forwarded])
 
     def _list_other_flows(self, address: str, sources: SessionSources) -> list[FlowTally]:

@@ -59,6 +59,24 @@ def test_report_is_repeated_soon_once_it_skips_no_more_repetitions(monkeypatch):
         writer.close(TIMEOUT_S)
 
 
+def test_idle_times_wait_for_the_next_report(monkeypatch):
+    flows = mock.Mock()
+    monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)
+    monkeypatch.setattr(publisher, "_LOOPS", mock.Mock())
+    monkeypatch.setattr(publisher, "seconds_until_report", lambda *_: 3600)
+    monkeypatch.setattr(publisher.constants, "BACKEND_REPORT_PAUSE_S", 0)
+    writer = publisher.StatusPublisher(mock.Mock(**{"caller.closed": False}), "web", "agent", BalancerIdentity(1))
+    entries = {"drained": BackendEntry(connections=1), "unknown": BackendEntry(connections=1), "used": BackendEntry()}
+    for digest, idle_s in (0, 0.5), (0, 5.5), (1, 10.5):
+        writer.publish(entries, digest, disruptions=0, idle_times={"drained": idle_s, "used": idle_s})
+        publisher._publish_all([writer])
+    reports = [decode_report(call.args[0][0].application_data) for call in flows.put.call_args_list]
+    assert [[item.idle_s for item in report.entries.values()] for report in reports] == [
+        [0, None, None],
+        [10, None, None],
+    ]
+
+
 def test_agent_that_stops_keeps_its_objections_and_leaves_its_check_group(monkeypatch):
     flows = mock.Mock()
     monkeypatch.setattr(publisher, "FlowTableClient", lambda _: flows)

@@ -134,6 +134,13 @@ def test_reports_and_flows_count_a_connection_once(fleet, kind, reported, expect
     assert fleet.get_backend().connections == 10 + expected
 
 
+@pytest.mark.parametrize(("flows", "expected_ms"), [(3, 750_000), (4, None)])
+def test_flows_that_no_report_describes_are_never_idle(fleet, flows, expected_ms):
+    fleet.confirm(2, IDLE._replace(connections=3, idle_s=750), kind=CONNTRACK_AGENT)
+    fleet.put([gateway_flow(number + 1) for number in range(flows)])
+    assert fleet.get_backend().idle_ms == expected_ms
+
+
 def test_report_blocks_a_drain_without_flows(fleet):
     fleet.confirm(2, IDLE._replace(connections=1), kind=CONNTRACK_AGENT)
     assert fleet.get_backend().remaining == (BackendUsage("conntrack agent on lb2 in dc1, pid 2", connections=1),)

@@ -1,0 +1,72 @@
+"""Tests what a drain says about connections without packets."""
+
+from __future__ import annotations
+
+import pytest
+
+from rocinante.backends.records import CONNTRACK_AGENT
+from rocinante.formats.backends import BackendState
+from tests.unit.server.monitoring.fleet import IDLE, Fleet
+from tests.unit.server.monitoring.status_records import START_MS
+
+
+class Gateways(Fleet):
+    """lb1 has three connections that have been idle for 12.5 minutes."""
+
+    def __init__(self, state=BackendState.DRAINING):
+        super().__init__()
+        self.change(state)
+        self.count(1, 3, 750)
+
+    def count(self, instance, connections, idle_s, kind=CONNTRACK_AGENT, **fields):
+        self.confirm(instance, IDLE._replace(connections=connections, idle_s=idle_s), kind=kind, **fields)
+
+
+def test_drain_names_the_idle_time_and_what_ends_the_connections():
+    backend = Gateways().get_backend()
+    assert (backend.idle_ms, backend.safe_to_stop) == (750_000, False)
+    assert backend.waiting_for == (
+        "the remaining 3 connections have had no packet for at least 12 min: an idle connection counts until it closes "
+        "or expires, or until `rocinante backend disable` or a drain's --deadline cuts it",
+    )
+
+
+def test_disabled_backend_gets_no_advice_to_disable_it():
+    fleet = Gateways(BackendState.DISABLED)
+    fleet.count(1, 1, 45)
+    assert fleet.get_backend().waiting_for == ("the remaining connection has had no packet for at least 45 s",)
+
+
+@pytest.mark.parametrize(
+    ("connections", "idle_s", "expected_ms"),
+    [(3, 900, 750_000), (3, 29, 29_000), (1, 0, 0), (1, None, None), (0, None, 750_000)],
+)
+def test_idle_time_is_the_smallest_of_the_balancers_with_connections(connections, idle_s, expected_ms):
+    fleet = Gateways()
+    fleet.count(2, connections, idle_s)
+    backend = fleet.get_backend()
+    assert backend.idle_ms == expected_ms
+    assert bool(backend.waiting_for) is (expected_ms == 750_000)
+
+
+@pytest.mark.parametrize(
+    "fields", [{"stopped_ms": START_MS}, {"problem": "no scan"}, {"counts_connections": False}, {"intents_digest": 1}]
+)
+def test_idle_time_is_unknown_while_a_count_is(fields):
+    fleet = Gateways()
+    fleet.count(2, 0, None, **fields)
+    assert fleet.get_backend().idle_ms is None
+
+
+def test_connections_of_a_proxy_are_never_idle():
+    fleet = Gateways()
+    fleet.confirm(2, IDLE._replace(connections=1))
+    assert fleet.get_backend().idle_ms is None
+    assert fleet.describe("lb2").backends[0].idle_ms == 750_000
+
+
+@pytest.mark.parametrize(("stopped_ms", "expected_ms"), [(0, 1000), (START_MS, 750_000)])
+def test_excluded_gateway_counts_while_it_reports(stopped_ms, expected_ms):
+    fleet = Gateways()
+    fleet.count(2, 3, 1, stopped_ms=stopped_ms)
+    assert fleet.describe("lb2").backends[0].idle_ms == expected_ms
