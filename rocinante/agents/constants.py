@@ -19,6 +19,8 @@ CONTROL_IDLE_TIMEOUT_S: Final = 10.0
 """Time after which an unanswered connection to the control socket is closed."""
 HEALTH_INTERVAL_S_MIN: Final = 7.0
 """Minimum interval between health reports to the nodes. Agents check every 5 s, so they report every 10 s."""
+ADDRESS_SAMPLE_INTERVAL_S: Final = 1.0
+"""Interval at which a gateway or director notes the virtual addresses that it holds, for its health reports."""
 HEALTH_TIMEOUT_S: Final = 5.0
 FINAL_HEALTH_TIMEOUT_S: Final = 1.0
 """How long a stopping agent waits for its final health report to be sent."""

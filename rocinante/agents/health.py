@@ -5,7 +5,8 @@
     reporter.close()                   # removes the agent from the nodes' lists
 
 A background thread (`agent-health`) sends the reports with its own client, so an unresponsive node never delays the
-agent."""
+agent. The nodes respond to a gateway or director whether another host holds one of its virtual addresses too. It then
+reports that as its own problem."""
 
 from __future__ import annotations
 
@@ -17,7 +18,13 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rocinante.agents.constants import FINAL_HEALTH_TIMEOUT_S, HEALTH_INTERVAL_S_MIN, HEALTH_TIMEOUT_S
+from rocinante.agents.constants import (
+    ADDRESS_SAMPLE_INTERVAL_S,
+    FINAL_HEALTH_TIMEOUT_S,
+    HEALTH_INTERVAL_S_MIN,
+    HEALTH_TIMEOUT_S,
+)
+from rocinante.agents.held_addresses import HeldAddressTracker
 from rocinante.client import AgentView, Client
 from rocinante.errors import ConfigError, RocinanteError
 from rocinante.version import __version__
@@ -56,6 +63,10 @@ class HealthReporter:
         """Whether the next report needs a new client because the cluster's address or credentials have changed."""
         self._closed = False
         self._thread: threading.Thread | None = None
+        self.addresses: HeldAddressTracker | None = None
+        """Set by a gateway or director before its first report."""
+        self.address_conflict = ""
+        """Names the hosts that hold one of its virtual addresses at the same time, or is ""."""
 
     def report(self, health: AgentHealth) -> None:
         """Queues a health report if the previous one is old enough or the agent's readiness has changed."""
@@ -93,7 +104,11 @@ class HealthReporter:
                     client.close()
                     client = None
                 self._needs_new_client = False
+                conflict = self.address_conflict
                 client = self._send_report(client, health)
+                if self.address_conflict != conflict:
+                    log.warning("%s", self.address_conflict or "no other host is known to hold the virtual addresses")
+                    client = self._send_report(client, health)
             if client is not None and self._last_sent is not None:
                 self._send_report(client, self._last_sent, is_final=True)
         finally:
@@ -102,20 +117,28 @@ class HealthReporter:
 
     def _wait_for_report(self) -> AgentHealth | None:
         """Waits for the next report to send. Returns None when the reporter is closed."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._closed or self._pending is not None)
-            pending, self._pending = self._pending, None
-            return None if self._closed else pending
+        while True:
+            with self._changed:
+                timeout_s = ADDRESS_SAMPLE_INTERVAL_S if self.addresses else None
+                if self._changed.wait_for(lambda: self._closed or self._pending is not None, timeout_s):
+                    pending, self._pending = self._pending, None
+                    return None if self._closed else pending
+            if self.addresses:
+                self.addresses.sample(time.monotonic())
 
     def _send_report(self, client: Client | None, health: AgentHealth, *, is_final: bool = False) -> Client | None:
         self._last_sent, self._last_sent_s = health, time.monotonic()
+        if self.address_conflict:
+            health = health._replace(ready=False, problem=self.address_conflict)
         try:
             client = client or self._make_client()
-            client.cluster.report_agent(
-                self._build_agent_view(health),
-                ends=is_final,
-                timeout_s=FINAL_HEALTH_TIMEOUT_S if is_final else HEALTH_TIMEOUT_S,
-            )
+            view = self._build_agent_view(health)
+            if self.addresses and not is_final:
+                held = self.addresses.build_report(time.monotonic())
+                self.address_conflict = client.cluster._report_holder(view, held, HEALTH_TIMEOUT_S)
+            else:
+                timeout_s = FINAL_HEALTH_TIMEOUT_S if is_final else HEALTH_TIMEOUT_S
+                client.cluster.report_agent(view, ends=is_final, timeout_s=timeout_s)
         except (ConfigError, RocinanteError) as error:  # the agent's main client logs cluster errors
             log.debug("cannot send the agent's health report to any node: %s", error)
         return client
@@ -137,5 +160,5 @@ class HealthReporter:
         )
 
 
-_TEXT_CHARS_MAX = 200
+_TEXT_CHARS_MAX = 250
 """Maximum number of characters in a text field of a health report."""

@@ -158,6 +158,12 @@ class ClusterClient:
 
     tell_agent = report_agent  # alias for compatibility with 0.4.0
 
+    def _report_holder(self, view: AgentView, held: cluster_pb2.HeldAddresses, timeout_s: float) -> str:
+        """Reports an agent with its host's virtual addresses. Returns the conflict that any node has found, or ""."""
+        request = build_agent_report(view)
+        request.held.CopyFrom(held)
+        return max(response.address_conflict for response in self._call_all_nodes(REPORT_AGENT, request, timeout_s))
+
     def _call_all_nodes(self, method: ClientMethod[Q, R], request: Q, timeout_s: float | None) -> list[R]:
         """Sends a request to every node and returns the successful responses. If there are none, raises one of the
         errors."""

@@ -17,6 +17,9 @@ BALANCER_KIND: Final = "balancer"
 """The kind of a load balancer that uses a flow affinity."""
 AGENT_SILENT_MS: Final = 35_000
 """An agent that has not reported for this long is considered silent and may have exited. Agents report every 10 s."""
+HELD_ADDRESSES_MAX: Final = 256
+"""Number of a host's virtual addresses that are compared with those of the others."""
+_ADDRESS_CHARACTERS_MAX: Final = 45
 _TEXT_BYTES_MAX: Final = {
     "kind": 32,
     "name": 255,
@@ -118,6 +121,12 @@ def validate_agent_report(view: AgentView) -> None:
         raise InvalidArgument("agent", "must include kind, host and instance")
     if view.coverage is not None and not 0 <= view.coverage <= 1:
         raise InvalidArgument("agent.coverage", f"must be between 0 and 1, got {view.coverage}")
+
+
+def validate_held_addresses(held: cluster_pb2.HeldAddresses) -> None:
+    """Raises InvalidArgument."""
+    if len(held.held_ms) > HELD_ADDRESSES_MAX or any(len(text) > _ADDRESS_CHARACTERS_MAX for text in held.held_ms):
+        raise InvalidArgument("held", f"must have at most {HELD_ADDRESSES_MAX} IP addresses")
 
 
 def agent_to_json(view: AgentView) -> dict[str, Any]:

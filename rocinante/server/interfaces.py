@@ -26,7 +26,7 @@ from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
 from rocinante.formats.health import Incident as Incident
 from rocinante.identity import format_endpoint, normalize_address, server_id
-from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
+from rocinante.pb.v1.cluster_pb2 import HeldAddresses, TellAgentRequest
 from rocinante.state.command import CommandKind, SessionCommand
 from rocinante.state.events import AppliedEvents
 from rocinante.state.flow_lifetimes import UpdateLifetimes
@@ -359,6 +359,9 @@ class AgentRegistryInterface(Protocol):
     """The registry of the agents (such as conntrack agents) that have reported their status to a node."""
 
     def record_report(self, view: AgentView) -> None: ...
+
+    def find_address_conflict(self, view: AgentView, held: HeldAddresses) -> str:
+        """Records the virtual addresses of an agent's host, and describes one that another host holds too, or ""."""
 
     def record_exit(self, instance: int) -> None: ...
 

@@ -109,6 +109,7 @@ class BalancerRunner:
         self._plan_changed = asyncio.Event()
         self._stepped = asyncio.Event()
         self._stopping = asyncio.Event()
+        self.get_address_conflict: Callable[[], str] = str
         self.is_started = False
         """Whether the first plan has been applied, has failed, or must wait for the cluster."""
         self.metrics = BalancingMetrics(services=tuple(self.configs), fault=self._fault, state=self._serving.state)
@@ -289,14 +290,14 @@ class BalancerRunner:
     def _update_reports(self) -> None:
         """Adds the facts of the host to each service's report."""
         addresses = self._options.list_used_return_addresses()
-        facts = self._host.collect_takeover_facts()
+        facts, conflict = self._host.collect_takeover_facts(), self.get_address_conflict()
         rules_problem = "" if self._synchronizer.applied is not None else self._synchronizer.problem or _NO_RULES
         if has_new_counts := time.monotonic() >= self._flow_counts_due_s:
             self._flow_counts_due_s = time.monotonic() + CONNECTION_REPORT_INTERVAL_S
             self._update_flow_counts()
         for name, rules in self._rules.items():
             problem = rules_problem if name in self.configs else "the service has been removed from its file"
-            readiness = decide_readiness(self._serving, facts, self._services[name].config, problem)
+            readiness = decide_readiness(self._serving, facts, self._services[name].config, conflict or problem)
             if has_new_counts or (rules.used_return_addresses, rules.readiness) != (addresses, readiness):
                 rules.used_return_addresses, rules.readiness = addresses, readiness
                 self._services[name].monitor.status.publish()

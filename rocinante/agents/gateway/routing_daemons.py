@@ -1,4 +1,4 @@
-"""Reads whether the host's BGP and VRRP daemons and `announce` can work, from their sockets and interfaces. Needs no
+"""Reads whether the host's BGP daemon and `announce` can work, from their sockets and interfaces. Needs no
 privileges."""
 
 from __future__ import annotations
@@ -7,7 +7,6 @@ import ipaddress
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Final
 
 import psutil
@@ -17,7 +16,6 @@ from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE
 from rocinante.agents.socket_table import has_tcp_socket
 
 _BGP_PORT: Final = 179
-_VRRP_PROTOCOL: Final = 112
 _ANNOUNCER_ADDRESS: Final = "\0rocinante-announce-{table}"
 """An abstract socket address, which belongs to the network namespace as the routing table does."""
 
@@ -29,16 +27,6 @@ def read_bgp_state() -> BgpState:
         return BgpState.CONNECTING if has_tcp_socket(_BGP_PORT, is_listening=True) else BgpState.STOPPED
     except OSError:
         return BgpState.UNKNOWN
-
-
-def has_vrrp_daemon() -> bool:
-    """Looks for a raw socket of that protocol, which the kernel lists in place of a port."""
-    for name in ("raw", "raw6"):
-        with suppress(OSError):
-            rows = Path("/proc/net", name).read_text().splitlines()[1:]
-            if any(row.split()[1].endswith(f":{_VRRP_PROTOCOL:04X}") for row in rows):
-                return True
-    return False
 
 
 @contextmanager

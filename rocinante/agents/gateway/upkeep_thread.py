@@ -13,9 +13,10 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
 from rocinante.agents.gateway.routes import find_transit_interfaces, list_announced_routes
-from rocinante.agents.gateway.routing_daemons import find_down_interface, has_announcer, has_vrrp_daemon, read_bgp_state
+from rocinante.agents.gateway.routing_daemons import find_down_interface, has_announcer, read_bgp_state
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
+from rocinante.agents.held_addresses import has_vrrp_daemon
 from rocinante.client import Client
 from rocinante.flows import TcpState
 from rocinante.formats.backends import ServiceStatus

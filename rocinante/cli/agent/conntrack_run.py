@@ -50,6 +50,8 @@ def run_conntrack_agent(cli_settings: CliSettings, options: ConntrackOptions, gr
         if group:
             check_zone_collision(cli_settings, "conntrack", group)
             runner.report.print_line(f"group {group}: its flows are stored in cluster zone {zone_for_group(group)}")
+        if (scope := options.scope).virtual:
+            runner.report_addresses(lambda: scope.virtual, (group, scope.zone, sorted(scope.return_addresses)))
         agent = _create_agent(runner, options)
         title = f"sharing this host's connections through {', '.join(cli_settings.resolve_endpoints())}"
         notes = check_sysctls()
@@ -68,6 +70,7 @@ def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOpti
         runner.open_cluster_connection(), options, log_line, HostClock(), runner.create_client
     )
     runner.reload_files = agent.balancer.request_reload
+    agent.balancer.get_address_conflict = runner.get_address_conflict
     return BalancingAgent(agent, agent.balancer)
 
 

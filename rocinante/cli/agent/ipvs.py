@@ -111,6 +111,7 @@ def ipvs(
     ) as runner:
         check_zone_collision(cli_settings, "ipvs", group)
         kernel = IpvsKernel()
+        runner.report_addresses(lambda: kernel.read_services().addresses, zone)
         link = BalancerLink() if services else None
         agent: Agent[DirectorGroupCluster]
         agent = IpvsAgent(runner.open_cluster_connection(), kernel, runner.report.print_line, link)
@@ -129,6 +130,7 @@ def ipvs(
                 plane, DirectorHost(plane, zone), options, cli_settings.create_client, runner.report.print_line
             )
             runner.reload_files = balancer.request_reload
+            balancer.get_address_conflict = runner.get_address_conflict
             agent = BalancingAgent(agent, balancer)
         endpoints = ", ".join(cli_settings.resolve_endpoints())
         title = f"sharing the IPVS connections of group {group} (zone {zone}) through {endpoints}"

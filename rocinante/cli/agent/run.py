@@ -10,7 +10,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 from rocinante.agents.errors import AgentError
 from rocinante.agents.health import AgentHealth, HealthReporter
+from rocinante.agents.held_addresses import HeldAddressTracker
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import Agent, AgentDriver
 from rocinante.agents.saved_members import SavedMembers
@@ -88,6 +89,13 @@ class AgentRunner(Generic[Cluster]):
             self._health_reporter.close()
         if isinstance(error, AgentError):
             raise report_agent_error(self._kind, error) from None
+
+    def report_addresses(self, list_virtual: Callable[[], Collection[bytes]], group: object) -> None:
+        """Adds the host's virtual addresses to its health reports. The arguments are those of `HeldAddressTracker`."""
+        self._health_reporter.addresses = HeldAddressTracker(list_virtual, group)
+
+    def get_address_conflict(self) -> str:
+        return self._health_reporter.address_conflict
 
     def endpoints(self) -> tuple[str, ...]:
         return self._client.endpoints if self._client is not None else ()

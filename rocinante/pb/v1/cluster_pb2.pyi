@@ -280,16 +280,35 @@ class Agent(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., place: _Optional[str] = ..., version: _Optional[str] = ..., ready: _Optional[bool] = ..., problem: _Optional[str] = ..., about: _Optional[str] = ..., coverage: _Optional[float] = ..., waiting: _Optional[int] = ..., lag_ms: _Optional[int] = ..., up_ms: _Optional[int] = ..., heard_ms: _Optional[int] = ..., name: _Optional[str] = ..., claims: _Optional[int] = ..., fallbacks: _Optional[int] = ..., conflicts: _Optional[int] = ..., recent_conflicts: _Optional[int] = ..., pid: _Optional[int] = ..., status_instance: _Optional[str] = ...) -> None: ...
 
 class TellAgentRequest(_message.Message):
-    __slots__ = ("agent", "ends", "balancer", "ends_with_connection")
+    __slots__ = ("agent", "ends", "balancer", "ends_with_connection", "held")
     AGENT_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     BALANCER_FIELD_NUMBER: _ClassVar[int]
     ENDS_WITH_CONNECTION_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
     agent: Agent
     ends: bool
     balancer: Agent
     ends_with_connection: bool
-    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ..., balancer: _Optional[_Union[Agent, _Mapping]] = ..., ends_with_connection: _Optional[bool] = ...) -> None: ...
+    held: HeldAddresses
+    def __init__(self, agent: _Optional[_Union[Agent, _Mapping]] = ..., ends: _Optional[bool] = ..., balancer: _Optional[_Union[Agent, _Mapping]] = ..., ends_with_connection: _Optional[bool] = ..., held: _Optional[_Union[HeldAddresses, _Mapping]] = ...) -> None: ...
+
+class HeldAddresses(_message.Message):
+    __slots__ = ("held_ms", "group", "has_vrrp_daemon")
+    class HeldMsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    HAS_VRRP_DAEMON_FIELD_NUMBER: _ClassVar[int]
+    held_ms: _containers.ScalarMap[str, int]
+    group: int
+    has_vrrp_daemon: bool
+    def __init__(self, held_ms: _Optional[_Mapping[str, int]] = ..., group: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ...) -> None: ...
 
 class BalancerRelay(_message.Message):
     __slots__ = ("sequence", "reports", "ages_ms")
@@ -302,8 +321,10 @@ class BalancerRelay(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., reports: _Optional[_Iterable[_Union[TellAgentRequest, _Mapping]]] = ..., ages_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TellAgentResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("address_conflict",)
+    ADDRESS_CONFLICT_FIELD_NUMBER: _ClassVar[int]
+    address_conflict: str
+    def __init__(self, address_conflict: _Optional[str] = ...) -> None: ...
 
 class ListAgentsRequest(_message.Message):
     __slots__ = ()

@@ -108,6 +108,8 @@ WATCHERS_MAX: Final = 2048
 # --- agents
 AGENTS_MAX: Final = 10_000
 """Maximum number of agents that a node tracks. Above it, the agent with the oldest report is evicted."""
+ADDRESS_OVERLAP_S_MAX: Final = 5.0
+"""Time for which two hosts may appear to hold one virtual address. It covers a takeover, and a report's delay."""
 AGENT_REPORT_TTL_S: Final = 86_400.0
 """An agent is evicted if it has not reported for this long."""
 

@@ -14,11 +14,13 @@ from rocinante.config import ClusterConfig
 from rocinante.formats.agents import AgentView, latest_agent_reports
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls import TlsManager
+from rocinante.pb.v1.cluster_pb2 import HeldAddresses
 from rocinante.raft.status import RaftStatus
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import ClusterMember, ObservedPeerStatus
 from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import constants
+from rocinante.server.node.address_conflicts import AddressConflictDetector
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.server.node.persistence.snapshotter import Snapshotter
@@ -212,6 +214,7 @@ class AgentRegistry:
         self._lock = threading.Lock()
         self._reports: dict[int, tuple[AgentView, float]] = {}
         """Each agent's latest report and its arrival time, keyed by instance. The most recent report is last."""
+        self._conflicts = AddressConflictDetector()
 
     def record_report(self, view: AgentView) -> None:
         """Stores an agent's report and evicts expired or excess reports."""
@@ -225,6 +228,10 @@ class AgentRegistry:
             ):
                 del self._reports[next(iter(self._reports))]
 
+    def find_address_conflict(self, view: AgentView, held: HeldAddresses) -> str:
+        with self._lock:
+            return self._conflicts.update(view, held, self._clock())
+
     def _oldest_report_time_s(self) -> float:
         """Returns the arrival time of the oldest report."""
         return next(iter(self._reports.values()))[1]
@@ -233,6 +240,7 @@ class AgentRegistry:
         """Removes an agent that was instructed to stop, so that it is not reported as missing."""
         with self._lock:
             self._reports.pop(instance, None)
+            self._conflicts.remove(instance)
 
     def list_reports(self) -> tuple[AgentView, ...]:
         """Returns the latest report of each agent process, with the report's age."""

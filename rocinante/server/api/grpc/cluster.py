@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from rocinante import error_fragments, limits
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.formats.agents import BALANCER_KIND, agent_from_message, validate_agent_report
+from rocinante.formats.agents import BALANCER_KIND, agent_from_message, validate_agent_report, validate_held_addresses
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
@@ -120,11 +120,12 @@ class ClusterService(GrpcService):
             return pb.TellAgentResponse()
         view = agent_from_message(request.agent)
         validate_agent_report(view)
+        validate_held_addresses(request.held)
         if request.ends:
             self._node.agents.record_exit(view.instance)
-        else:
-            self._node.agents.record_report(view)
-        return pb.TellAgentResponse()
+            return pb.TellAgentResponse()
+        self._node.agents.record_report(view)
+        return pb.TellAgentResponse(address_conflict=self._node.agents.find_address_conflict(view, request.held))
 
     async def list_agents(self, ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
         def build_response() -> pb.ListAgentsResponse:

@@ -49,6 +49,7 @@ class Gateway:
         self.endpoints = endpoints
         self.plane = FakePlane()
         self.runner = None
+        self.idle_times = {}
         self.return_addresses = self.used_return_addresses = ()
 
     def write(self, backends, name="web", **settings):
@@ -67,6 +68,7 @@ class Gateway:
             startup_wait_s,
             return_addresses=self.return_addresses,
             list_used_return_addresses=lambda: self.used_return_addresses,
+            get_idle_times=lambda: self.idle_times,
         )
         self.runner = BalancerRunner(self.plane, FakeHost(), options, lambda: Client(self.endpoints), print)
         return self.runner
@@ -159,6 +161,37 @@ def test_gateway_cannot_take_over_a_service_that_has_left_its_file(site):
     gateway.wait(lambda: list_balancers() == [("degraded", None)])
     gateway.stop()
     wait_until(lambda: list_balancers() == [("stopped", None)])
+
+
+def test_drain_reports_the_idle_time_until_its_deadline_cuts_the_connections(site):
+    old, new = site.start_backend(), site.start_backend()
+    gateway = site.add_gateway("one", [old, new])
+    gateway.plane.flows[old] = 3
+    gateway.idle_times = {"web": {old: 750.0}}
+    gateway.start()
+    site.wait_listed(old)
+    site.client.backends.set_state(old, "draining")
+    gateway.wait(lambda: site.describe(old).idle_ms == 750_000)
+    assert "3 connections have had no packet for at least 12 min" in site.describe(old).waiting_for[0]
+
+    site.client.backends.change_states([str(old)], "draining", deadline_s=1)
+    gateway.wait(lambda: site.describe(old).has_passed_deadline)
+    assert (site.describe(old).cut_sessions, site.describe(old).cut_connections) == (0, 3)
+
+
+def test_gateway_is_degraded_during_an_address_conflict(site):
+    def list_balancers():
+        return [
+            (item.state, item.reason)
+            for web in site.client.backends.check_failover().services
+            for item in web.balancers
+        ]
+
+    gateway = site.add_gateway("one", [site.start_backend()])
+    gateway.start()
+    for conflict, state in ("two masters", "degraded"), ("", "active"):
+        gateway.runner.get_address_conflict = lambda conflict=conflict: conflict
+        gateway.wait(lambda: list_balancers() == [(state, conflict)])  # noqa: B023
 
 
 def test_drain_waits_for_flows_and_for_a_stopped_agent(site):
