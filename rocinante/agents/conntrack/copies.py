@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.entry import ConntrackEntry, default_timeout_index
+from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus, default_timeout_index
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import (
@@ -138,7 +138,9 @@ class Copies:
         table = self._table
         timeout_s = (times_ms(flow.value)[0] - table.now_ms) // 1000
         if flow.written_ms == -1 and flow.counters is not None and (margin_s := self.get_margin_s(entry)):
-            is_due = 1000 * entry.timeout_s < table.grace_ms and flow.key not in self._queue.dirty
+            packets = sum(get_counters(flow.value)[::2])
+            is_stream = entry.status & ConntrackStatus.ASSURED or packets > 2  # and no single exchange, as in a flood
+            is_due = bool(is_stream) and 1000 * entry.timeout_s < table.grace_ms
             timeout_s = min(timeout_s + margin_s, margin_s)
         else:
             is_due = timeout_s > 2 * constants.UNACKNOWLEDGED_TIMEOUT_S and self._awaits_unseen_ack(flow, entry)

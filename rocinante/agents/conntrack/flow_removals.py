@@ -161,8 +161,8 @@ class FlowRemovals:
         elif not self._traffic.has_packets_since_release(flow):
             self._keep_record(flow)
         else:
-            horizon_ms = is_closed * _IMMINENT_EXPIRY_MS + (flow.value[STATE_OFFSET] == _TIME_WAIT) * table.grace_ms
-            if is_unwritten or times_ms(flow.value)[0] > table.now_ms + horizon_ms:
+            horizon_ms = _IMMINENT_EXPIRY_MS + (flow.value[STATE_OFFSET] == _TIME_WAIT) * table.grace_ms
+            if not is_closed or times_ms(flow.value)[0] > table.now_ms + horizon_ms:  # copies outlast an open record
                 self._end_flow(flow, value)
             else:
                 self.remove(flow)

@@ -30,6 +30,7 @@ from rocinante.agents.conntrack.record_conversion import (
     is_tuple_reused,
     record_to_entry,
     state_differs,
+    with_deadline,
 )
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -279,11 +280,13 @@ class FlowInstaller:
         needed. A `value` of None means that the flow has ended."""
         now_ms = self._local_flows.table.now_ms
         if value is None:
+            if local_value[STATE_OFFSET] not in CLOSED_STATES:  # such a copy outlasts its record
+                local_value = max(local_value, with_deadline(local_value, now_ms + self._local_flows.table.grace_ms))
             if (final_entry := record_to_entry(key, local_value, now_ms)) is None:
                 return None
             final_timeout_s = min(final_entry.timeout_s, ENDED_FLOW_TIMEOUT_S)
             deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.table.grace_ms
-            return key, deadline_ms.to_bytes(8) + local_value[8:], final_entry._replace(timeout_s=final_timeout_s)
+            return key, with_deadline(local_value, deadline_ms), final_entry._replace(timeout_s=final_timeout_s)
         if _is_rival(key, value, local_value):  # it has lost in `_is_outdated`
             return None
         expires_later = times_ms(value)[0] > times_ms(local_value)[0]

@@ -256,7 +256,8 @@ class LocalFlows:
                 is_due = is_due and (is_alive or flow.written_ms != ENDED_REMOTELY)
             if not (is_due or self._needs_renewal(flow, value, entry.timeout_s)):
                 return
-            value = max(value[:8], previous[:8]) + value[8:]
+            # Only a later deadline renews a copy.
+            value = with_deadline(value, max(times_ms(value)[0], times_ms(previous)[0] + 1))
         if entry.status & _OFFLOAD and flow.written_ms == ENDED_REMOTELY:  # offloading hides the short timeout
             self.copies.timeouts_to_extend.append((entry, entry.timeout_s))
         flow.value = value
@@ -267,7 +268,7 @@ class LocalFlows:
             self._queue_window_check_disable(flow)
 
     def _needs_renewal(self, flow: LocalFlow, value: bytes, timeout_s: int) -> bool:
-        """Returns whether packets have moved a flow's deadline past its record's, and that record is old enough.
+        """Returns whether a flow has had packets that its record does not cover, and that record is old enough.
 
         The record of a closed connection is not extended, because a new connection may already be reusing its tuple."""
         table, record = self.table, flow.value
@@ -277,8 +278,10 @@ class LocalFlows:
             record = min(record, self._remote_flows.get(flow.key) or record)
         deadline_ms, updated_ms = times_ms(record)
         interval_s = min(timeout_s // constants.RENEWALS_PER_TIMEOUT, constants.RENEWAL_INTERVAL_S_MAX)
-        is_old = table.now_ms - updated_ms > 1000 * interval_s or table.expires_soon(record)
-        return is_old and times_ms(value)[0] > deadline_ms + table.grace_ms // 2
+        is_old = table.now_ms - updated_ms > 1000 * interval_s
+        if is_old and flow.packet_ms > updated_ms + constants.DEADLINE_TOLERANCE_MS:
+            return True
+        return (is_old or table.expires_soon(record)) and times_ms(value)[0] > deadline_ms + table.grace_ms // 2
 
     def _queue_window_check_disable(self, flow: LocalFlow) -> None:
         """Queues an established connection for disabling TCP window checks, because each active-active gateway may see

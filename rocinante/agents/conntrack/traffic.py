@@ -95,11 +95,14 @@ class TrafficObserver:
         return Carrier.OTHER if is_counted and flow.client_packet_ms == NEVER else Carrier.UNKNOWN
 
     def holds_address(self, flow: LocalFlow) -> bool:
-        """Returns whether this gateway holds the virtual address to which the flow's packets are sent."""
-        if self.role.is_sole_forwarder or not self._scope.held_virtual:
-            return self.role.is_sole_forwarder
+        """Returns whether this gateway holds the virtual address to which the flow's packets are sent. A pair in
+        another datacenter can hold it too, so with return addresses that applies only to the pair's own flows."""
+        scope, is_sole_forwarder = self._scope, self.role.is_sole_forwarder
+        sources = scope.return_addresses if is_sole_forwarder else scope.held_virtual
+        if not sources:
+            return is_sole_forwarder
         entry = record_to_entry(flow.key, flow.value, 0)
-        return entry is not None and entry.reply_destination in self._scope.held_virtual
+        return entry is not None and entry.reply_destination in sources
 
     def has_packets_since_release(self, flow: LocalFlow) -> bool:
         """Returns whether any packet, also a response, has passed since this gateway last became a standby."""

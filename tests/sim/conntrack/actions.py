@@ -13,7 +13,7 @@ from tests.sim.scheduler import Scheduler
 from .client import SETTLED_S
 from .fake_cluster import FakeFlowCluster
 from .gateway import INSIDE_VIP, GatewayHost
-from .invariants import EVENT_DELAY_MAX_S, InvariantChecker
+from .invariants import InvariantChecker
 from .kernel import messages
 from .kernel.messages import NetlinkHeader
 from .kernel.packet import TCP
@@ -231,17 +231,14 @@ class FaultInjector:
                 self.cut_flow(session)
             return
         ct_tuple = session.endpoints.ct_tuple
-        entry_match = host.netlink.kernel.find(ct_tuple)
-        if entry_match is None:
+        if host.netlink.kernel.find(ct_tuple) is None:
             return
         self._record_trace(f"conntrack -D of {session} on {host.name}")
-        session.cut_at, session.cut_host, session.is_cut_unreported = (
-            self._scheduler.now,
-            host,
-            not entry_match[0].has_events,
+        session.cut_at, session.cut_host = self._scheduler.now, host
+        session.is_deleted = True
+        session.is_cut_missed = any(
+            not each.agent.is_running or each.agent.client.is_disconnected for each in self.hosts
         )
-        offline_hosts = [each for each in self.hosts if not each.agent.is_running or each.agent.client.is_disconnected]
-        session.is_cut_missed = session.is_cut_unreported and bool(offline_hosts)
         self._send_request(
             host, messages.DELETE, bytes((2, 0, 0, 0)) + messages.encode_tuple(messages.ORIGINAL, ct_tuple)
         )
@@ -292,9 +289,6 @@ class FaultInjector:
         if listeners:
             self._record_trace(f"conntrack events are lost on {host.name}")
             listeners[0].overflow()
-            for session in self._traffic.sessions:  # the lost events may include a deletion
-                if session.cut_host is host and self._scheduler.now - (session.cut_at or 0.0) < EVENT_DELAY_MAX_S:
-                    session.is_cut_unreported = True
 
     def _interrupt_dump(self) -> None:
         for socket in list(self._pick_host().netlink.sockets.values()):

@@ -24,7 +24,7 @@ class BusyPair:
         self.scheduler = Scheduler(1)
         self.site = FakeFlowCluster(self.scheduler, "dc1", 0)
         options = replace(FAST_OPTIONS, install=InstallMode.ALWAYS, sync_delay_s=sync_delay_s)
-        kernel_settings = KernelSettings(**{"liberal": True, "events": 1, "acct": False} | settings)
+        kernel_settings = KernelSettings(**{"liberal": True, "events": 1} | settings)
         self.active, self.standby = hosts = [
             GatewayHost(self.scheduler, name, self.site, SNAT_ADDRESS, kernel_settings, options) for name in "ab"
         ]

@@ -219,9 +219,8 @@ class InvariantChecker:
     def _get_cut_known_s(self, session: UserSession) -> float:
         """Returns for how long all gateways could have known that the session was cut."""
         host, cut_at = session.cut_host, session.cut_at
-        # Without an event, the cluster records a normal close, after which other gateways keep their entries for a
-        # while.
-        detection_s = SCAN_MAX_S + ENDED_FLOW_TIMEOUT_S if session.is_cut_unreported else EVENT_DELAY_MAX_S
+        # After the end of a record, other gateways keep their entries for a while.
+        detection_s = SCAN_MAX_S + ENDED_FLOW_TIMEOUT_S if session.is_deleted else EVENT_DELAY_MAX_S
         if host is None or cut_at is None or any(abs(at - cut_at) < detection_s for at in host.address_move_times):
             return 0.0  # its agent may have learned of the deletion while on standby
         value = host.site.get(session.key)

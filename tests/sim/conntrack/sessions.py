@@ -54,10 +54,10 @@ class UserSession:
         """Time at which an operator cut the connection."""
         self.cut_host: GatewayHost | None = None
         """The gateway in whose kernel the connection was cut."""
-        self.is_cut_unreported = False
-        """Whether the cut caused no conntrack event, because the entry is older than the agent."""
+        self.is_deleted = False
+        """Whether that was `conntrack -D`, which ends the record like a close."""
         self.is_cut_missed = False
-        """Whether the cluster recorded a normal close instead of the cut, while another gateway was disconnected."""
+        """Whether another gateway was disconnected then."""
         self.seq_adjusted_at: float | None = None
         """Time since which the connection's sequence numbers have been adjusted."""
         self.seq_adjust_position = b""

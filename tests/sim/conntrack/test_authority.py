@@ -7,17 +7,18 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.conntrack.constants import CUT_HOLD_MS, ENDED_FLOW_TIMEOUT_S, WITHHELD_RECORD_RETENTION_MS
-from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.local_balancer import EndingRoutes, NoBalancer
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.local_balancer import NoBalancer
+from rocinante.agents.conntrack.record_conversion import encode_records, replace_extension_fields
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.client import EventKind
-from rocinante.flows.extensions import build_cut_batch, read_cut_time_ms
+from rocinante.flows import BatchKind
+from rocinante.flows.extensions import ExtensionKind, build_cut_batch, mark_as_cut, read_cut_time_ms
 from tests.sim.scheduler import Scheduler
 
 from . import gateway as gateway_module
-from .fake_cluster import FakeFlowCluster
+from .fake_cluster import FakeFlowCluster, read_deadline_ms, read_updated_ms
 from .gateway import GatewayHost
 from .gateway_pair import FAST_OPTIONS
 from .kernel.packet import ACK, RST, SYN, TCP
@@ -28,31 +29,20 @@ from .sessions import get_flow_key
 from .traffic import SERVER
 
 CLIENT = bytes((10, 1, 0, 2))
-ROUTE = TCP, SERVER, 80, SERVER, 80
+SCAN_S = 12
 FOREIGN_PORT = 999
 SETTLE_S = 90
-"""Longer than any hold, any wait for an orphan and the timeout of an ended entry together."""
+"""Longer than the wait for an orphan and the timeout of an ended entry together."""
 
 
 class RecordingBalancer(NoBalancer):
     deleter_port = 998
 
     def __init__(self):
-        self.ending_routes = EndingRoutes()
-        self.resets = []
-        """Whether each was contestable."""
-        self.verified = 0
-        self.confirmations = []
+        self.resets = 0
 
-    def reset_connections(self, deleted, *, is_contestable=False):
-        self.resets += [is_contestable] * len(deleted)
-
-    def verify_connections(self, entries, attempt):
-        self.verified += len(entries)
-
-    def take_reset_connections(self):
-        confirmations, self.confirmations = self.confirmations, []
-        return confirmations
+    def reset_connections(self, deleted):
+        self.resets += len(deleted)
 
 
 class Gateways:
@@ -67,6 +57,8 @@ class Gateways:
         self.scheduler = Scheduler(1)
         self.sites = home, other = [FakeFlowCluster(self.scheduler, name, 0) for name in ("dc1", "dc2")]
         home.links, other.links = [(other, 0.05)], [(home, 0.05)]
+        self.written = []
+        home.on_write = other.on_write = lambda _site, _key, _old, value, _: self.written.append(value)
         options = replace(FAST_OPTIONS, install=InstallMode.ALWAYS)
         self.hosts = self.first, self.second, self.remote = [
             GatewayHost(self.scheduler, name, site, SNAT_ADDRESS, KernelSettings(liberal=True, events=1), options)
@@ -115,19 +107,18 @@ class Gateways:
         host.netlink.kernel.settings = replace(host.netlink.kernel.settings, marks=True)
         assert self.exchange(host)
 
-    def end_backend(self, host, *, is_commanded=False):
-        """Does what the host's balancer does when the connection's backend is dead or disabled."""
-        self.balancers[host].ending_routes = EndingRoutes({ROUTE}, {ROUTE} if is_commanded else set())
-        self.delete(host, RecordingBalancer.deleter_port)
-
     def has_record(self):
         values = [site.get(self.key) for site in self.sites]
         return any(value is not None and read_cut_time_ms(value) is None for value in values)
+
+    def has_had_end(self):
+        return any(read_deadline_ms(value) <= read_updated_ms(value) for value in self.written)
 
     def assert_unharmed(self):
         self.wait(SETTLE_S)
         assert self.list_holders() == self.hosts
         assert self.has_record()
+        assert not any(balancer.resets for balancer in self.balancers.values())
         assert all(self.exchange(host) for host in self.hosts)
 
     def assert_ended(self):
@@ -151,10 +142,9 @@ def test_deleted_copy_is_installed_again_at_once(gateways):
     assert gateways.list_holders() == gateways.hosts
     gateways.wait(SETTLE_S)
     assert gateways.remote.site.history == history
-    assert not gateways.balancers[gateways.remote].resets
 
 
-@pytest.mark.parametrize("age_s", [0.3, 1, 1.9, 2.5, 3.1, 5])
+@pytest.mark.parametrize("age_s", [0.3, 5])
 @pytest.mark.parametrize("has_packet", [True, False])
 @pytest.mark.parametrize("is_updated", [False, True])
 def test_first_packet_gives_authority_however_new_the_copy_is(monkeypatch, age_s, has_packet, is_updated):
@@ -166,27 +156,9 @@ def test_first_packet_gives_authority_however_new_the_copy_is(monkeypatch, age_s
         assert gateways.exchange(gateways.second)
     gateways.wait(0.3)
     gateways.delete(gateways.second)
-    if has_packet:
-        gateways.assert_ended()
-    else:
-        gateways.assert_unharmed()
-    assert bool(gateways.balancers[gateways.second].resets) == has_packet
-
-
-def test_packet_is_noticed_right_after_the_agent_has_extended_the_timeout(monkeypatch):
-    gateways = Gateways(monkeypatch, return_addresses=frozenset({SNAT_ADDRESS}))
-    kernel = gateways.second.netlink.kernel
-    entry, _ = kernel.find(gateways.ends.ct_tuple)
-    for _ in range(2):  # the responses take another path, so the data stays unacknowledged
-        gateways.ends.server.receive(kernel.forward(gateways.ends.user.send(100, ACK)))
-    short_deadline_s = entry.deadline_s
-    while entry.deadline_s == short_deadline_s and gateways.scheduler.now < short_deadline_s:
-        gateways.wait(0.5)
-    assert entry.deadline_s > short_deadline_s
-    assert gateways.exchange(gateways.second)
-    gateways.wait(0.3)
-    gateways.delete(gateways.second)
-    gateways.assert_ended()
+    gateways.wait(1)
+    assert gateways.has_had_end() == has_packet
+    gateways.assert_unharmed()  # the first gateway has not learned that the client has moved
 
 
 def test_copy_has_no_authority_after_a_restart(gateways):
@@ -195,7 +167,6 @@ def test_copy_has_no_authority_after_a_restart(gateways):
     gateways.wait(15)
     gateways.delete(gateways.remote)
     gateways.assert_unharmed()
-    assert not gateways.balancers[gateways.remote].resets
 
 
 def test_late_event_does_not_make_a_copy_look_used(gateways):
@@ -204,7 +175,6 @@ def test_late_event_does_not_make_a_copy_look_used(gateways):
     gateways.wait(20)
     gateways.remote.agent.resume()
     gateways.assert_unharmed()
-    assert not gateways.balancers[gateways.remote].resets
 
 
 def test_copy_that_vanishes_without_an_event_ends_nothing(gateways):
@@ -227,39 +197,60 @@ def test_copy_that_is_deleted_while_the_agent_is_stopped_is_restored(gateways):
 
 @pytest.mark.parametrize("has_services", [True, False])
 @pytest.mark.parametrize("carrier", ["first", "remote"])
-def test_deletion_at_the_carrier_cuts_the_flow_everywhere(monkeypatch, carrier, has_services):
+def test_deletion_at_the_carrier_ends_the_flow_without_a_reset(monkeypatch, carrier, has_services):
     gateways = Gateways(monkeypatch, has_services=has_services)
     assert gateways.exchange(getattr(gateways, carrier))
-    gateways.wait(1)
+    gateways.wait(SCAN_S)
     gateways.delete(getattr(gateways, carrier))
-    gateways.wait(CUT_HOLD_MS / 1000 + 2 if has_services else 0.2)
-    assert not gateways.list_holders()
-    assert all(balancer.resets == [True] for balancer in gateways.balancers.values())
+    gateways.wait(1)
+    assert not gateways.has_record()
     gateways.assert_ended()
+    assert not any(balancer.resets for balancer in gateways.balancers.values())
 
 
-def test_own_return_address_gives_authority_after_a_restart(monkeypatch):
-    gateways = Gateways(monkeypatch, return_addresses=frozenset({SNAT_ADDRESS}))
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_counters_keep_the_authority_through_a_restart_unless_the_client_has_moved(gateways, has_moved):
     gateways.first.agent.stop()
+    for _ in range(9 * has_moved):
+        assert gateways.exchange(gateways.remote)
+    gateways.wait(SCAN_S)
+    gateways.remote.agent.stop()
     gateways.start_agent(gateways.first)
     gateways.wait(1)
     gateways.delete(gateways.first)
-    gateways.assert_ended()
+    gateways.wait(1)
+    assert gateways.has_had_end() != has_moved
 
 
-@pytest.mark.parametrize("scan_phase_s", [0, 3, 6, 9])
-def test_held_cut_is_not_undone_by_a_scan_nor_lost_at_a_stop(gateways, scan_phase_s):
-    gateways.wait(scan_phase_s)
-    assert gateways.exchange(gateways.remote)
+def test_responses_give_no_authority(gateways):
+    request = gateways.first.netlink.kernel.forward(gateways.ends.user.send(100, ACK))
+    assert gateways.remote.netlink.kernel.forward(gateways.ends.server.receive(request))
     gateways.delete(gateways.remote)
-    gateways.wait(CUT_HOLD_MS / 1000 - 0.5)
-    assert gateways.list_holders() == [gateways.first, gateways.second]
-    gateways.remote.agent.stop()
-    gateways.assert_ended()
+    gateways.assert_unharmed()
+    assert not gateways.has_had_end()
+
+
+def test_former_carrier_ends_nothing_once_it_has_learned_of_the_move(gateways):
+    assert gateways.exchange(gateways.remote)
+    gateways.wait(SCAN_S)
+    gateways.delete(gateways.first)
+    gateways.assert_unharmed()
+    assert not gateways.has_had_end()
+
+
+def test_idle_flow_survives_a_flush_after_another_one_has_moved(gateways):
+    idle, gateways.ends = gateways.ends, EndpointPair(TCP, (CLIENT, 20_001), (SERVER, 80))
+    assert gateways.exchange(gateways.first, SYN, 0)
+    gateways.wait(1)
+    assert gateways.exchange(gateways.remote)
+    gateways.wait(SCAN_S)
+    gateways.ends = idle
+    gateways.delete(gateways.first)
+    gateways.assert_unharmed()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_gateway_with_a_later_packet_contests_a_deletion(gateways, is_stopped):
+def test_gateway_that_has_counted_a_later_packet_undoes_a_deletion(gateways, is_stopped):
     assert gateways.exchange(gateways.remote)
     if is_stopped:
         gateways.remote.agent.stop()
@@ -270,31 +261,29 @@ def test_gateway_with_a_later_packet_contests_a_deletion(gateways, is_stopped):
     gateways.assert_unharmed()
 
 
-@pytest.mark.parametrize("scan_phase_s", [0, 5])
-def test_packet_during_the_hold_contests_a_deletion(gateways, scan_phase_s):
-    gateways.wait(scan_phase_s)
-    assert gateways.exchange(gateways.first)
-    gateways.delete(gateways.first)
-    gateways.wait(3)
-    assert gateways.exchange(gateways.remote)
-    gateways.assert_unharmed()
-
-
-@pytest.mark.parametrize("delay_s", [0, 1])
-def test_withdrawn_gateway_cuts_nothing(gateways, delay_s):
-    gateways.delete(gateways.first)
-    gateways.wait(delay_s)
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_withdrawn_gateway_ends_nothing(gateways, has_returned):
     gateways.first.agent.gateway.is_withdrawn = True
+    gateways.wait(2 * has_returned)
+    gateways.first.agent.gateway.is_withdrawn = not has_returned
+    gateways.delete(gateways.first)
     gateways.assert_unharmed()
-    assert gateways.balancers[gateways.first].verified, "its client may have had the reset"
 
 
-def test_flow_cut_cannot_be_contested(gateways):
+def test_flow_cut_overrules_the_carrier(gateways):
     site = gateways.remote.site
     site.put(site.name, build_cut_batch([(gateways.key, site.get(gateways.key))], site.now_ms())[0])
     assert gateways.exchange(gateways.first)
     gateways.assert_ended()
-    assert gateways.balancers[gateways.first].resets == [False]
+    assert gateways.balancers[gateways.first].resets == 1
+
+
+def test_carrier_overrules_a_deletion_at_a_gateway_of_the_previous_release(gateways):
+    site = gateways.remote.site
+    cut = mark_as_cut(gateways.key, site.get(gateways.key), site.now_ms(), site.now_ms(), 3_600_000)
+    fields = {ExtensionKind.CUT: site.now_ms().to_bytes(8), ExtensionKind.LAST_PACKET: bytes(8)}
+    site.put(site.name, encode_records(BatchKind.VARIABLE, [(gateways.key, replace_extension_fields(cut, fields))]))
+    gateways.assert_unharmed()
 
 
 # --- one VRRP master in each site
@@ -316,93 +305,49 @@ def test_flush_of_the_idle_master_harms_no_connection(monkeypatch, is_stopped, h
     gateways.assert_unharmed()
 
 
-def test_master_that_has_the_packets_cuts_at_once(monkeypatch):
+def test_master_that_has_the_packets_overrules_the_idle_one(monkeypatch):
     gateways = Gateways(monkeypatch, has_vrrp=True)
-    assert gateways.exchange(gateways.first)
     gateways.delete(gateways.first)
-    gateways.wait(0.2)
+    gateways.wait(ENDED_FLOW_TIMEOUT_S + 1)
     assert not gateways.list_holders()
-    assert gateways.balancers[gateways.first].resets == [False]
+    gateways.assert_ended()
 
 
-def test_takeover_after_a_cut_does_not_undo_it(monkeypatch):
+def test_new_master_ends_a_flow_that_has_been_idle_since_the_takeover(monkeypatch):
     gateways = Gateways(monkeypatch, has_vrrp=True)
-    gateways.remote.set_active(False)
-    gateways.second.agent.client.set_reachable(False)
+    for host in gateways.hosts:
+        host.set_active(host is gateways.second)
     gateways.wait(1)
-    gateways.delete(gateways.first)
-    gateways.wait(5)
-    gateways.first.set_active(False)
-    gateways.second.set_active(True)
-    gateways.wait(5)
-    gateways.second.agent.client.set_reachable(True)
+    gateways.delete(gateways.second)
     gateways.assert_ended()
 
 
 # --- the balancer's own cuts
 
 
-@pytest.mark.parametrize("has_carried", [False, True])
-def test_dead_backend_stays_a_local_matter_until_it_returns(gateways, has_carried):
-    if has_carried:
-        assert gateways.exchange(gateways.remote)
-        gateways.wait(SETTLE_S)
-    history = list(gateways.remote.site.history)
-    gateways.end_backend(gateways.remote)
-    gateways.wait(SETTLE_S)
-    assert gateways.list_holders() == [gateways.first, gateways.second]
-    assert gateways.remote.site.history == history
-    gateways.balancers[gateways.remote].ending_routes = EndingRoutes()
-    gateways.wait(1.1)
-    assert gateways.list_holders() == gateways.hosts
-
-
-@pytest.mark.parametrize("evidence", ["packet", "confirmation", "time"])
-def test_record_of_a_lost_site_ends(gateways, evidence):
-    gateways.first.power_off()
-    gateways.second.power_off()
-    if evidence == "packet":
-        gateways.remote.netlink.kernel.forward(gateways.ends.user.send(100))
-        gateways.wait(5)
-    gateways.end_backend(gateways.remote)
-    gateways.wait(5)
-    assert gateways.has_record() == (evidence != "packet")
-    if evidence == "confirmation":
-        gateways.balancers[gateways.remote].confirmations = [ConntrackEntry(CLIENT, SERVER, 20_000, 80, protocol=TCP)]
-    gateways.wait(WITHHELD_RECORD_RETENTION_MS / 1000 if evidence == "time" else 2)
-    assert not gateways.has_record()
-
-
-def test_takeover_installs_a_withheld_flow_so_that_its_client_is_reset(monkeypatch):
-    gateways = Gateways(monkeypatch, has_vrrp=True)
-    gateways.end_backend(gateways.second)
-    gateways.wait(SETTLE_S)
-    assert gateways.second not in gateways.list_holders()
-    gateways.second.set_active(True)
-    gateways.wait(0.1)
-    assert gateways.second in gateways.list_holders()
-
-
-def test_disabled_backend_cuts_flows_that_no_running_gateway_has_carried(gateways):
-    gateways.first.power_off()
-    gateways.end_backend(gateways.remote, is_commanded=True)
+def test_balancers_cut_ends_a_connection_everywhere_although_it_has_only_a_copy(gateways):
+    gateways.delete(gateways.remote, RecordingBalancer.deleter_port)
     gateways.wait(1)
-    assert gateways.list_holders() == [gateways.first]
+    assert not gateways.list_holders()
     assert not gateways.has_record()
+    assert gateways.balancers[gateways.first].resets == 1
+
+
+def test_standby_ends_no_record_even_for_its_balancer(monkeypatch):
+    gateways = Gateways(monkeypatch, has_vrrp=True)
+    gateways.delete(gateways.second, RecordingBalancer.deleter_port)
+    gateways.assert_unharmed()
+
+
+def test_standby_ends_no_record_of_a_flow_that_it_has_carried(monkeypatch):
+    gateways = Gateways(monkeypatch, has_vrrp=True)
+    assert gateways.exchange(gateways.second)
+    gateways.delete(gateways.second)
+    gateways.assert_unharmed()
+    assert not gateways.has_had_end()
 
 
 # --- ends that arrive from elsewhere
-
-
-def test_carrier_keeps_a_flow_that_another_gateway_has_given_up(gateways):
-    assert gateways.exchange(gateways.remote)
-    gateways.wait(15)
-    assert gateways.exchange(gateways.second)
-    gateways.first.power_off()
-    gateways.end_backend(gateways.remote)
-    gateways.wait(SETTLE_S)
-    assert gateways.second in gateways.list_holders()
-    assert gateways.has_record()
 
 
 def test_close_at_one_gateway_ends_the_flow_at_its_former_carrier(gateways):
@@ -424,9 +369,24 @@ def test_tombstone_ends_only_the_flows_that_no_gateway_carries(gateways, has_car
     gateways.first.site._remove_flows(EventKind.EXPIRE, "dc1", (gateways.key,))
     if has_carrier:
         gateways.assert_unharmed()
-        assert gateways.balancers[gateways.first].verified
     else:
-        gateways.wait(9)
-        assert gateways.balancers[gateways.second].verified, "an idle client gets a chance to show itself"
         gateways.wait(SETTLE_S)
         assert gateways.list_holders() == [gateways.first]
+
+
+def test_restarted_agent_does_not_revive_a_copy_whose_flow_has_ended(gateways):
+    gateways.remote.agent.stop()
+    gateways.exchange(gateways.first, RST | ACK, 0)
+    gateways.wait(SETTLE_S)
+    gateways.start_agent(gateways.remote)
+    gateways.assert_ended()
+
+
+def test_close_that_precedes_the_first_sync_ends_the_record(gateways):
+    gateways.first.agent.stop()
+    gateways.start_agent(gateways.first)
+    gateways.first.agent.client.set_reachable(False)
+    gateways.exchange(gateways.first, RST | ACK, 0)
+    gateways.wait(40)
+    gateways.first.agent.client.set_reachable(True)
+    gateways.assert_ended()

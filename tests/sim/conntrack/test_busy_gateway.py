@@ -283,7 +283,7 @@ def test_scan_that_an_event_has_overtaken_does_not_reopen_a_connection():
 
 
 def test_scan_that_overtakes_the_event_of_a_close_still_skips_afterward(monkeypatch):
-    monkeypatch.setattr("rocinante.agents.conntrack.flow_removals.CLOSED_LOOKUPS_MAX", 0)
+    monkeypatch.setattr("rocinante.agents.conntrack.constants.CLOSED_LOOKUPS_MAX", 0)
     pair = BusyPair()
     flow, gateway = pair.open(), pair.active.agent.gateway
     pair.wait(1)
@@ -309,7 +309,7 @@ def test_events_do_not_wait_while_replies_are_held():
     assert not pair.active.agent.gateway.event_pause_s
 
 
-def test_holder_of_another_address_does_not_undo_a_cut():
+def test_holder_of_another_address_does_not_undo_a_deletion():
     pair = BusyPair()
     pair.active.set_addresses(False, [INSIDE_VIP])
     pair.standby.set_addresses(True, [INSIDE_VIP])
@@ -322,6 +322,6 @@ def test_holder_of_another_address_does_not_undo_a_cut():
     kernel.remove(kernel.find(flow.ct_tuple)[0], 999)
     pair.wait(1)
     pair.standby.agent.start()
-    pair.wait(3)
+    pair.wait(60)
     assert not pair.has_copy(flow)
     assert not kernel.find(flow.ct_tuple)

@@ -134,10 +134,10 @@ def test_short_connection_replaces_the_record_of_its_predecessor(pair, has_faile
     if has_failed_write:  # the end of the first is in flight when the second begins
         pair.active.netlink.kernel.remove(pair.active.netlink.kernel.find(first.ct_tuple)[0], 999)
         pair.active.agent.gateway._read_conntrack_events()
-        list(flows.take_batches(9))
+        list(flows.queue.take_batches(9))
     assert pair.exchange(second, SYN, 0)
     pair.wait(0.2)
-    flows.requeue(unwritten * has_failed_write)
+    flows.queue.requeue(unwritten * has_failed_write)
     pair.wait(0.2)
     pair.close(second)
     pair.wait(200)

@@ -246,8 +246,8 @@ def test_slow_lookup_does_not_set_clock_back() -> None:
     gateway = host.agent.gateway
     assert gateway is not None
     host.agent.client.lookup_delay_s = 0.4
-    first_scan = gateway._local_flows._scan_number
-    while gateway._local_flows._scan_number < first_scan + 3:
+    first_scan = gateway._local_flows.table.scan_number
+    while gateway._local_flows.table.scan_number < first_scan + 3:
         host.scheduler.run_until(host.scheduler.now + 0.05)
         assert abs(gateway._clock.cluster_ms() - host.site.now_ms()) < 10
 

@@ -121,7 +121,8 @@ class FaultInjector:
         self._world.move_route(self._random.choice(self._world.network.preference[1:]))
 
     def _fail_backend(self) -> None:
-        self._hold(self._random.choice((Fault.POWER, Fault.RECEIVING, Fault.NOT_LISTENING)), self._pick_server())
+        fault = self._random.choice((Fault.POWER, Fault.RECEIVING, Fault.NOT_LISTENING, Fault.FULL))
+        self._hold(fault, self._pick_server())
 
     def _fail_all_backends(self) -> None:
         self._hold(self._random.choice((Fault.POWER, Fault.RECEIVING)), *self._pick_datacenter().servers)

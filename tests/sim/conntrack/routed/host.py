@@ -262,7 +262,7 @@ class RoutedGateway(GatewayHost):
 
     async def check_backend(self, backend: Backend, check: HealthCheckConfig) -> CheckResult:
         server = self.world.network.servers[backend.address]
-        if not self.world.network.has_round_trip(self, server):
+        if server.is_full or not self.world.network.has_round_trip(self, server):
             await asyncio.sleep(check.timeout_s)
             return CheckResult(CheckOutcome.UNREACHABLE, "no response")
         return PASSED if server.is_listening else CheckResult(CheckOutcome.REFUSED, "connection refused")
@@ -273,7 +273,7 @@ class RoutedGateway(GatewayHost):
             backend: network.route_response(server, self.return_address, self.scheduler.random.getrandbits(16)) is self
             for backend, datagram in requests.items()
             if network.has_round_trip(self, server := network.servers[backend.address])
-            if server.is_listening or not datagram
+            if (server.is_listening or not datagram) and not server.is_full
         }
         if sum(results.values()) < len(requests):
             sleep(UPKEEP_TIMEOUT_S)

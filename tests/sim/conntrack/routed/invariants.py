@@ -12,6 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from rocinante.agents.conntrack.record_conversion import record_to_entry
+from rocinante.agents.gateway.constants import STALL_SAMPLE_S
 from rocinante.backends.records import digest_intents
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.record import CLOSED_STATES
@@ -41,14 +42,16 @@ ABSENCE_S: Final = 25.0
 """Time after which a gateway without an agent attracts no flows that another one would forward."""
 RECOVERY_S: Final = 25.0
 """Time after the last fault in which every gateway has every flow."""
-HANG_S: Final = 50.0
-"""Time in which a client that sends then gets a response or a reset. The gateway waits 30 s for a missing entry."""
+STALL_S: Final = 30.0
+"""Time for which a client must repeat a segment before a gateway may reset it."""
+HANG_S: Final = 80.0
+"""Time in which a client that sends then gets a response or a reset: that wait, and some retransmissions."""
 STALE_S: Final = 320.0
 """Time after which a flow that has ended has neither an entry nor a record, and no longer delays a drain."""
+REPORT_S: Final = 22.0
+"""Time in which a gateway reports a close. If its kernel cannot validate a reset, the entry must expire first."""
 CUT_S: Final = 8.0
 """Time in which an operator's cut reaches all gateways."""
-TCP_OUTAGE_S: Final = 28.0
-"""A TCP connection survives a shorter silence of its backend."""
 VERDICT_S: Final = 6.0
 """Time in which a running agent notices that a backend has returned."""
 UDP_ENTRY_S: Final = 28.0
@@ -74,8 +77,6 @@ class Period:
 class Outage:
     """The last time in which a gateway's checks of a backend may have failed."""
 
-    began_at: float = -inf
-    ended_at: float = -inf
     is_active: bool = False
     noticed_at: float = -inf
     """The time by which the agent knows of the end."""
@@ -112,6 +113,7 @@ class FlowFacts:
     witnesses: dict[RoutedGateway, float] = field(default_factory=dict)
     """The gateways that have seen the connection end, and can still report that."""
     is_end_known: bool = False
+    is_end_missed: bool = False
 
 
 class Invariants:
@@ -129,6 +131,8 @@ class Invariants:
             facts, agent = self._gateways[gateway], gateway.agent
             is_running = agent.is_running and not agent.is_stopping
             is_timely = is_running and gateway.options == world.plan.agent_options
+            if not agent.exists and facts.absent.since == inf:  # the events end with the process
+                self.note_lost_closes(gateway)
             facts.running.update(is_running, now)
             facts.absent.update(not agent.exists, now)
             facts.replicating.update(is_timely and gateway.reaches_cluster, now)
@@ -137,7 +141,7 @@ class Invariants:
             for server in world.network.servers.values():
                 is_silent = not world.network.has_round_trip(gateway, server)
                 for protocol in world.plan.protocols:
-                    is_failing = is_silent or (protocol != TCP and not server.is_listening)
+                    is_failing = is_silent or not server.is_listening or server.is_full
                     self._update_outage(facts.outages[server, protocol], is_failing, agent.paused)
         for flow in world.traffic.list_open():
             assert flow.mapping is not None
@@ -147,10 +151,6 @@ class Invariants:
 
     def _update_outage(self, outage: Outage, is_failing: bool, is_paused: bool) -> None:
         now = self._scheduler.now
-        if is_failing and not outage.is_active and now > outage.noticed_at:
-            outage.began_at = now
-        if is_failing or outage.is_active:
-            outage.ended_at = now
         if is_failing or outage.is_active or (is_paused and now <= outage.noticed_at):
             outage.noticed_at = now + VERDICT_S
         outage.is_active = is_failing
@@ -160,8 +160,9 @@ class Invariants:
         assert flow.mapping is not None
         facts = self._gateways[gateway]
         outage = facts.outages[flow.mapping.server, flow.protocol]
-        is_long = flow.protocol != TCP or outage.ended_at - outage.began_at >= TCP_OUTAGE_S - VERDICT_S
-        return max(outage.noticed_at if is_long else -inf, facts.disabled_at.get(flow.mapping.server, -inf))
+        return max(
+            outage.noticed_at if flow.protocol != TCP else -inf, facts.disabled_at.get(flow.mapping.server, -inf)
+        )
 
     def note_disabled_backends(self, gateway: RoutedGateway) -> None:
         """A gateway follows the last states that it has received."""
@@ -178,11 +179,9 @@ class Invariants:
             facts.witnesses.pop(gateway, None)
 
     def note_deletion(self, gateway: RoutedGateway, flow: Flow) -> None:
-        """Notes `conntrack -D`, which cuts a flow only at a gateway that carries it."""
+        """Notes `conntrack -D`, which ends a flow only at a gateway that carries it."""
         facts = self._flows[flow]
         latest_at = max(facts.last_packet_at.values(), default=inf)
-        if gateway is facts.origin and gateway is flow.find_request_gateway() and len(facts.last_packet_at) == 1:
-            self.note_cut(flow)
         facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
         self._release(flow, gateway)
         facts.witnesses.pop(gateway, None)
@@ -231,6 +230,9 @@ class Invariants:
                 action = f"moves it to {mapping}" if is_forwarded else "resets it" if result else "drops its packet"
                 invariant = "no harm" if gateway in facts.last_packet_at else "survival"
                 raise SimulationFailure(f"{invariant}: {flow} is healthy, but {gateway} {action}")
+        if flow.client.unacked and packet.destination == SERVICE_ADDRESS and flow.unacked_since <= now - STALL_S:
+            outage = mapping and self._gateways[gateway].outages[mapping.server, flow.protocol]
+            facts.is_cut |= not is_forwarded or bool(outage and outage.noticed_at >= now - STALL_SAMPLE_S)
         if result is not None and not is_forwarded and packet.destination == SERVICE_ADDRESS:
             facts.witnesses.setdefault(gateway, now)
         if not is_forwarded or mapping is None:
@@ -250,8 +252,15 @@ class Invariants:
         facts.last_packet_at[gateway] = now
         if self._may_cut_until(gateway, flow) < now:
             facts.owed_until[gateway] = inf if flow.protocol == TCP else now + UDP_ENTRY_S
-        if packet.flags & (FIN | RST):
+        if packet.flags & (FIN | RST) and (gateway.agent.exists or gateway.kernel.rules):
             facts.witnesses.setdefault(gateway, now)
+
+    def check_probe(self, flow: Flow, gateway: RoutedGateway) -> None:
+        """A gateway sends no packet into a connection that may be alive."""
+        self._scheduler.count("probes checked")
+        is_ended = self._flows[flow].is_cut or flow.mapping is None
+        if flow.is_open and not (is_ended or self._may_cut_until(gateway, flow) >= self._scheduler.now):
+            raise SimulationFailure(f"no harm: {flow} is healthy, but {gateway} sends a probe into it")
 
     def check_periodically(self) -> None:
         world, now = self._world, self._scheduler.now
@@ -266,16 +275,28 @@ class Invariants:
                 self._note_copies(flow, facts)
                 if now - world.changed_at >= ROUTE_S:
                     self._check_routes(flow)
-            elif not facts.is_end_known:
-                self._note_reporter(facts)
+            elif not (facts.is_end_known or facts.is_end_missed):
+                self._note_reporter(flow, facts)
         if now - world.changed_at >= SERVICE_S and (problem := self._find_service_problem()):
             raise SimulationFailure(f"service: {problem}")
 
-    def _note_reporter(self, facts: FlowFacts) -> None:
-        """A gateway that has seen a connection end must report that once it can replicate."""
+    def _note_reporter(self, flow: Flow, facts: FlowFacts) -> None:
+        """A gateway that has seen a connection end must report that once it can replicate. A gateway that may have
+        carried it cannot tell an end that it has missed from a lost record, and keeps its entry."""
+        now = self._scheduler.now
+        holders = [item for item in self._world.gateways if item.pair_addresses and flow.mapping]
+        carriers = {*facts.last_packet_at, *(item for item in holders if item.return_address == flow.mapping.address)}
         for gateway, seen_at in facts.witnesses.items():
-            if max(seen_at, self._gateways[gateway].replicating.since) <= self._scheduler.now - COPY_S:
-                facts.is_end_known = True
+            if (reported_at := max(seen_at, self._gateways[gateway].replicating.since)) <= now - REPORT_S:
+                others = carriers.intersection(self._world.gateways) - facts.witnesses.keys()
+                is_received = all(self._replicates(gateway, other, now - reported_at) for other in others)
+                facts.is_end_known |= is_received
+                facts.is_end_missed |= not is_received
+
+    def note_lost_closes(self, gateway: RoutedGateway) -> None:
+        """Notes that a gateway has lost the evidence of the closes that it has not reported yet."""
+        for facts in self._flows.values():
+            facts.witnesses.pop(gateway, None)
 
     def _check_cut(self, flow: Flow) -> None:
         self._scheduler.count("cuts checked")
@@ -284,10 +305,10 @@ class Invariants:
             if flow.is_open and gateway.kernel.find(flow.ct_tuple):
                 raise SimulationFailure(f"recovery: an operator has cut {flow}, but {gateway} still has it")
 
-    def _replicates(self, source: RoutedGateway, target: RoutedGateway) -> bool:
+    def _replicates(self, source: RoutedGateway, target: RoutedGateway, duration_s: float = COPY_S) -> bool:
         link = source.datacenter.flows.outgoing.get(target.datacenter.name)
         since = max(self._gateways[source].replicating.since, self._gateways[target].replicating.since)
-        return max(since, link.live_since if link else 0.0) <= self._scheduler.now - COPY_S
+        return max(since, link.live_since if link else 0.0) <= self._scheduler.now - duration_s
 
     def _note_copies(self, flow: Flow, facts: FlowFacts) -> None:
         """A ready gateway owes a flow that its first gateway could replicate, or that is in its own cluster."""
@@ -346,7 +367,8 @@ class Invariants:
         return [
             server
             for server in gateway.datacenter.servers
-            if server.is_enabled and server.is_listening and self._world.network.has_round_trip(gateway, server)
+            if server.is_enabled and server.is_listening and not server.is_full
+            if self._world.network.has_round_trip(gateway, server)
             if server.state_changed_at is None or facts.replicating.since < inf
         ]
 
@@ -377,7 +399,7 @@ class Invariants:
             return ""
         backend = gateway.kernel.choose_backend(protocol, client)
         server = backend and network.servers[backend.address]
-        if server is None or not (server.is_listening and network.can_reach(gateway, server)):
+        if server is None or server.is_full or not (server.is_listening and network.can_reach(gateway, server)):
             return f"goes from {gateway} to the backend {server}, which does not work"
         for response_hash in range(2):
             other = network.route_response(server, gateway.return_address, response_hash)

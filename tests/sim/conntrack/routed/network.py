@@ -47,6 +47,8 @@ class Server:
     is_up: bool = True
     is_reachable: bool = True
     is_listening: bool = True
+    is_full: bool = False
+    """Whether it ignores handshakes and checks, while it serves the flows that it has."""
     is_enabled: bool = True
     is_disabled: bool = False
     state_changed_at: float | None = None

@@ -61,5 +61,5 @@ def draw_plan(random: Random, sync_delay_s: float = 0.0) -> Plan:
             random.random() < 0.5,
             sync_delay_s=sync_delay_s,
         ),
-        kernel_settings=KernelSettings(liberal=True, events=1, acct=random.random() < 1),
+        kernel_settings=KernelSettings(liberal=True, events=1),
     )

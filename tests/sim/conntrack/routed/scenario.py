@@ -53,7 +53,7 @@ class RoutedSimulation(runner.Simulation):
         random = self.scheduler.random
         protocol = random.choice(world.plan.protocols)
         interval_s = random.choice(TCP_INTERVALS_S if protocol == TCP else UDP_INTERVALS_S)
-        world.traffic.open_flow(protocol, interval_s, drops_probes=random.random() < 0.3)
+        world.traffic.open_flow(protocol, interval_s, has_nat=random.random() < 0.3)
 
     def _vary_traffic(self, world: World, injector: FaultInjector) -> None:
         random = self.scheduler.random

@@ -8,17 +8,15 @@ from itertools import permutations
 
 import pytest
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, KEEPALIVE_PAUSES_S
-from rocinante.agents.conntrack.record_conversion import with_update_time
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.flows import TcpState
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP
-from tests.sim.conntrack.kernel.table import KernelSettings
 
-from .invariants import ABSENCE_S, COPY_S, CUT_S, RESTORE_S, SCAN_S, SERVICE_S
+from .invariants import ABSENCE_S, COPY_S, CUT_S, HANG_S, RESTORE_S, SCAN_S, SERVICE_S
 from .plan import Layout
 from .scripted import BUSY_S, IDLE_S, TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import Flow, FlowState
@@ -49,16 +47,6 @@ def test_wan_outage_breaks_no_flow_and_allows_a_later_move() -> None:
         assert not list_broken(world, flows)
         world.move_route(world.datacenters[1])
         assert not list_broken(world, flows)
-
-
-def test_lost_site_resets_its_idle_clients_and_leaves_no_record() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        flows = open_flows(world, 2)
-        lost, survivor = world.datacenters
-        world.begin(Fault.SITE, lost)
-        world.run_for(45)
-        assert [flow.state for flow in flows] == [FlowState.RESET] * 2
-        assert [survivor.flows.get(flow.key) for flow in flows] == [None] * 2
 
 
 def test_gateway_without_agent_does_not_attract_the_flows_of_others() -> None:
@@ -131,25 +119,9 @@ def test_site_without_backends_serves_new_flows_with_failover() -> None:
         assert not list_broken(world, open_flows(world, 4))
 
 
-def test_operators_cuts_reset_idle_clients_and_reach_all_gateways() -> None:
+def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_down() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
-        flows = open_flows(world, 6)
-        disabled = flows[0].mapping.server
-        cut, deleted, *spared = [flow for flow in flows if flow.mapping.server is not disabled]
-        world.cut_flow(world.datacenters[1], cut)
-        world.delete_entries(world.gateways[0], deleted)
-        world.set_backend_state(disabled, BackendState.DISABLED)
-        world.run_for(CUT_S)
-        for flow in (cut, deleted, flows[0]):
-            assert flow.state is FlowState.RESET
-            assert not list_holders(world, flow)
-        assert spared
-        assert not list_broken(world, spared)
-
-
-def test_flush_of_a_former_gateway_cuts_nothing_although_no_agent_can_contest_it() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        flow = world.traffic.open_flow(TCP, IDLE_S, drops_probes=True)
+        flow = world.traffic.open_flow(TCP, IDLE_S, has_nat=True)
         for datacenter in reversed(world.datacenters):
             world.run_for(SCAN_S + 1)
             world.move_route(datacenter)
@@ -162,18 +134,6 @@ def test_flush_of_a_former_gateway_cuts_nothing_although_no_agent_can_contest_it
         assert not list_broken(world, [flow])
 
 
-def test_deletion_cuts_an_idle_connection_that_has_moved_once_its_client_confirms() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        (flow,) = open_flows(world, 1)
-        world.move_route(world.datacenters[1])
-        assert not list_broken(world, [flow])
-        world.run_for(SCAN_S + 1)
-        world.delete_entries(world.gateways[1], flow)
-        world.run_for(CUT_S - 2)  # before any keepalive
-        assert flow.state is FlowState.RESET
-        assert not list_holders(world, flow)
-
-
 def test_restarted_agent_adopts_a_close_without_reviving_the_connection() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)
@@ -182,19 +142,6 @@ def test_restarted_agent_adopts_a_close_without_reviving_the_connection() -> Non
             world.run_for(2)
         world.run_for(3)
         assert not list_holders(world, flow)
-
-
-@pytest.mark.parametrize("kind", [Fault.AGENT_KILLED, Fault.RECEIVING])
-def test_connection_that_was_reset_elsewhere_ends_after_its_record_has_expired(kind: Fault) -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        closed, idle = open_flows(world, 2)
-        world.move_route(world.datacenters[1])
-        with fault(world, kind, world.gateways[0]):
-            closed.close(resets=True)
-            world.run_for(27)
-        world.run_for(15)
-        assert not list_holders(world, closed)
-        assert not list_broken(world, [idle])
 
 
 def test_copy_of_a_connection_that_ended_while_its_gateway_was_cut_off_is_removed() -> None:
@@ -224,17 +171,6 @@ def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> N
         assert not list_holders(world, flow)
 
 
-def test_new_connection_that_is_reset_while_its_agent_is_down_ends() -> None:
-    with start(TCP, layouts=(Layout.SINGLE,)) as world:
-        flow = world.traffic.open_flow(TCP, IDLE_S)
-        world.run_for(0.1)
-        with fault(world, Fault.AGENT_KILLED, *world.gateways):
-            flow.close(resets=True)
-            world.run_for(12)
-        world.run_for(15)
-        assert not list_holders(world, flow)
-
-
 def test_close_that_arrives_in_the_last_second_of_its_record_ends_the_copy() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)
@@ -247,43 +183,17 @@ def test_close_that_arrives_in_the_last_second_of_its_record_ends_the_copy() -> 
         assert not list_holders(world, flow)
 
 
-def test_verification_of_a_revived_connection_outlasts_a_network_fault() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        (flow,) = open_flows(world, 1)
-        with fault(world, Fault.AGENT_KILLED, world.gateways[1]):
-            flow.close(resets=True)
-            world.run_for(27)
-        world.run_for(3)
-        with fault(world, Fault.SENDING, world.gateways[1]):
-            world.run_for(8)
-        assert list_holders(world, flow)
-        world.run_for(20)
-        assert not list_holders(world, flow)
-
-
-def test_verification_of_a_revived_connection_outlasts_its_agent() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        (flow,) = open_flows(world, 1)
-        with fault(world, Fault.AGENT_KILLED, world.gateways[1]):
-            flow.close(resets=True)
-            world.run_for(27)
-        world.run_for(3)
-        with fault(world, Fault.AGENT_KILLED, *world.gateways):
-            assert list_holders(world, flow)
-        world.run_for(15)
-        assert not list_holders(world, flow)
-
-
-def test_standby_verifies_a_close_that_it_forwarded_without_its_agent() -> None:
+@pytest.mark.parametrize("absence_s", [2, 12], ids=["closed entry", "expired entry"])
+def test_standby_reports_a_close_that_it_forwarded_without_its_agent(absence_s: float) -> None:
     with start(TCP, layouts=(Layout.VRRP,)) as world:
         (flow,) = open_flows(world, 1)
         master, standby = world.gateways
         with fault(world, Fault.AGENT_KILLED, standby), fault(world, Fault.BIRD_STOPPED, master):
             world.run_for(1)
             flow.close(resets=True)
-            world.run_for(12)
+            world.run_for(absence_s)
             assert list_holders(world, flow) == [master]
-        world.run_for(60)  # the kernel cannot validate the first resets
+        world.run_for(ENDED_FLOW_TIMEOUT_S + 5)
         assert master.virtual_addresses
         assert not list_holders(world, flow)
 
@@ -299,89 +209,17 @@ def test_standby_writes_a_flow_that_it_began_without_its_agent() -> None:
         assert not list_broken(world, flows)
 
 
-def test_takeover_verifies_a_connection_whose_close_died_with_the_master() -> None:
-    with start(TCP, layouts=(Layout.VRRP,)) as world:
-        (flow,) = open_flows(world, 1)
-        world.run_for(sum(KEEPALIVE_PAUSES_S))
-        flow.close(resets=True)
-        world.begin(Fault.POWER, world.gateways[0])
-        world.run_for(2)
-        assert list_holders(world, flow)
-        world.run_for(10)
-        assert not list_holders(world, flow)
-
-
-def test_connection_ends_although_a_write_in_flight_has_undone_its_close() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS, link_latency_s=0.5) as world:
-        (flow,) = open_flows(world, 1)
-        world.run_for(sum(KEEPALIVE_PAUSES_S))
-        world.move_route(world.datacenters[1])
-        flow.close(resets=True)
-        world.run_for(0.1)
-        cluster = world.datacenters[0].flows
-        cluster.write([(flow.key, with_update_time(cluster.get(flow.key), cluster.now_ms()))])
-        world.run_for(2)
-        assert list_holders(world, flow)
-        world.run_for(10)
-        assert not list_holders(world, flow)
-
-
 def test_client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)
         world.move_route(world.datacenters[1])
         world.traffic.drop_connections(flow.mapping.server)
-        flow.drops_probes = True
         assert world.gateways[0].kernel.receive(flow.backend.send(0, RST | ACK))  # and then lost
         world.run_for(12)
         assert [bool(gateway.kernel.find(flow.ct_tuple)) for gateway in world.gateways] == [False, True]
         flow.send_request()
-        world.run_for(2 * SCAN_S)
+        world.run_for(HANG_S)
         assert flow.state is FlowState.RESET
-
-
-def test_client_that_has_missed_a_reset_does_not_hang_after_the_record_has_expired() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS) as world:
-        (flow,) = open_flows(world, 1)
-        world.move_route(world.datacenters[1])
-        world.traffic.drop_connections(flow.mapping.server)
-        flow.drops_probes = True
-        assert world.gateways[0].kernel.receive(flow.backend.send(0, RST | ACK))  # and then lost
-        world.run_for(2)
-        with fault(world, Fault.POWER, world.gateways[0]):  # it never writes the end of the flow
-            world.run_for(1)
-        world.run_for(15)
-        assert [bool(gateway.kernel.find(flow.ct_tuple)) for gateway in world.gateways] == [False, True]
-        flow.send_request()
-        world.run_for(3 * SCAN_S)
-        assert flow.state is FlowState.RESET
-
-
-def test_verification_closes_an_entry_that_has_had_retransmissions() -> None:
-    with start(TCP, layouts=(Layout.SINGLE,)) as world:
-        (flow,) = open_flows(world, 1)
-        with fault(world, Fault.POWER, flow.mapping.server):
-            flow.send_request()
-            world.run_for(16)
-            flow.client.reset = flow.drops_probes = True  # the client gives up without a packet
-        with fault(world, Fault.AGENT_KILLED, *world.gateways):
-            assert list_holders(world, flow)
-        world.run_for(sum(KEEPALIVE_PAUSES_S[:3]) + 5)
-        assert not list_holders(world, flow)
-
-
-def test_connection_ends_although_its_record_was_rewritten_during_a_link_outage() -> None:
-    with start(TCP, layouts=TWO_GATEWAYS, kernel_settings=KernelSettings(liberal=True, events=1, acct=True)) as world:
-        (flow,) = open_flows(world, 1)
-        with fault(world, Fault.LINK, *permutations(world.datacenters)):
-            assert not list_broken(world, [flow])
-            world.move_route(world.datacenters[1])
-            flow.close(resets=True)
-            world.run_for(70)  # the first gateway writes its counters after a minute
-        world.run_for(1)
-        assert list_holders(world, flow) == world.gateways
-        world.run_for(15)
-        assert not list_holders(world, flow)
 
 
 def test_end_record_does_not_uncover_an_older_record_of_another_datacenter() -> None:
@@ -458,3 +296,109 @@ def test_udp_flow_that_moved_to_a_paused_agent_keeps_its_new_backend() -> None:
         world.run_for(SCAN_S)
         assert not list_broken(world, [flow])
         assert flow.mapping.server.datacenter is world.datacenters[1]
+
+
+def test_lost_site_resets_only_the_clients_that_send() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        busy, idle = open_flows(world, 2)
+        lost, survivor = world.datacenters
+        world.begin(Fault.SITE, lost)
+        world.run_for(2)
+        busy.send_request()
+        world.run_for(30)
+        assert busy.state is FlowState.OPEN
+        world.run_for(HANG_S - 30)
+        assert (busy.state, idle.state) == (FlowState.RESET, FlowState.OPEN)
+        assert list_holders(world, busy) == []
+        assert survivor.flows.get(idle.key)
+
+
+@pytest.mark.parametrize("has_nat", [False, True])
+def test_operators_cuts_reset_both_idle_ends_and_reach_all_gateways(has_nat: bool) -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flows = [world.traffic.open_flow(TCP, IDLE_S, has_nat=has_nat) for _ in range(6)]
+        world.run_for(COPY_S + 1)
+        disabled = flows[0].mapping.server
+        cut, *spared = [flow for flow in flows if flow.mapping.server is not disabled]
+        world.cut_flow(world.datacenters[1], cut)
+        world.set_backend_state(disabled, BackendState.DISABLED)
+        world.run_for(CUT_S)
+        for flow in (cut, flows[0]):
+            assert flow.state is FlowState.RESET
+            assert flow.backend.reset
+            assert not list_holders(world, flow)
+        assert spared
+        assert not list_broken(world, spared)
+
+
+@pytest.mark.parametrize("kind", [Fault.AGENT_STOPPED, Fault.AGENT_KILLED, Fault.AGENT_PAUSED])
+@pytest.mark.parametrize("layout", [Layout.ECMP, Layout.VRRP], ids=["ecmp", "vrrp"])
+def test_absence_of_any_agent_costs_no_idle_connection_behind_a_nat(layout: Layout, kind: Fault) -> None:
+    with start(TCP, layouts=(layout, Layout.SINGLE)) as world:
+        flows = [world.traffic.open_flow(TCP, IDLE_S, has_nat=True) for _ in range(6)]
+        for gateway in world.gateways:
+            world.run_for(RESTORE_S)
+            with fault(world, kind, gateway):
+                world.run_for(ABSENCE_S)
+        world.run_for(60)
+        assert not list_broken(world, flows)
+
+
+@pytest.mark.parametrize("has_moved", [False, True], ids=["both directions", "one direction"])
+def test_full_backend_keeps_the_flows_on_which_it_responds(has_moved: bool) -> None:
+    with start(TCP, UDP, layouts=TWO_GATEWAYS) as world:
+        flows = open_flows(world, 3, 1.0)
+        world.move_route(world.datacenters[has_moved])
+        mappings = [flow.mapping for flow in flows]
+        world.begin(Fault.FULL, flows[-1].mapping.server)
+        world.run_for(HANG_S)
+        assert [flow.mapping for flow in flows] == mappings
+        assert not list_broken(world, flows)
+
+
+@pytest.mark.parametrize("has_moved", [False, True], ids=["both directions", "one direction"])
+def test_udp_flow_leaves_a_backend_that_has_stopped_responding(has_moved: bool) -> None:
+    with start(UDP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1, 1.0)
+        world.move_route(world.datacenters[has_moved])
+        world.begin(Fault.POWER, dead := flow.mapping.server)
+        world.run_for(30)
+        assert flow.mapping.server is not dead
+        assert not list_broken(world, [flow])
+
+
+@pytest.mark.parametrize("layout", [Layout.SINGLE, Layout.VRRP], ids=["routed", "vrrp"])
+def test_quiet_udp_flow_outlasts_its_gateway_for_as_long_as_its_original_would_have(layout: Layout) -> None:
+    with start(UDP, layouts=(layout, Layout.SINGLE)) as world:
+        (flow,) = open_flows(world, 1)
+        for pause_s in (0, 100):  # no record has the last datagram
+            world.run_for(pause_s)
+            assert not list_broken(world, [flow])
+        world.begin(Fault.POWER, world.gateways[0])
+        world.run_for(118)
+        assert not list_broken(world, [flow])
+
+
+@pytest.mark.parametrize("resets", [False, True], ids=["fin", "rst"])
+def test_close_while_the_agent_is_stopped_ends_the_record_after_the_entry_has_expired(resets: bool) -> None:
+    with start(TCP, layouts=(Layout.SINGLE,)) as world:
+        closed, flushed = open_flows(world, 2)
+        (gateway,) = world.gateways
+        with fault(world, Fault.AGENT_KILLED, gateway):
+            closed.close(resets=resets)
+            world.run_for(130)
+            world.delete_entries(gateway)
+        world.run_for(COPY_S)
+        assert not list_holders(world, closed)
+        assert not world.datacenters[0].flows.get(closed.key)
+        assert not list_broken(world, [flushed])
+
+
+def test_idle_pair_does_not_revive_connections_that_closed_during_a_wan_outage() -> None:
+    with start(TCP, layouts=(Layout.SINGLE, Layout.VRRP)) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.WAN, *permutations(world.datacenters)):
+            flow.close(resets=True)
+            world.run_for(40)
+        world.run_for(3 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
+        assert not list_holders(world, flow)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
@@ -13,7 +14,7 @@ from rocinante.flows.value import STATE_OFFSET
 from tests.sim.conntrack.fake_cluster import FakeFlowCluster, read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, FIN, RST, SYN, TCP, ConntrackTuple, Packet, format_flags
 from tests.sim.conntrack.kernel.tcp_endpoints import Endpoint, EndpointPair
-from tests.sim.conntrack.sessions import RETRANSMIT_S, RETRANSMIT_S_MAX, get_flow_key
+from tests.sim.conntrack.sessions import RETRANSMIT_S, get_flow_key
 
 from .firewall import SERVICE_ADDRESS, SERVICE_PORT, build_reset
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 CLIENTS: Final = tuple(bytes((203, 0, 113, number)) for number in range(100, 108))
 CONNECT_TIMEOUT_S: Final = 10.0
+RETRANSMIT_S_MAX: Final = 12.0
+"""Real clients wait up to 120 s. It matters that a pause outlasts an entry in the CLOSE state."""
 _FIRST_PORT: Final = 20_000
 _LATENCY_S: Final = 0.005
 _TIME_WAIT_S: Final = 60.0
@@ -53,14 +56,16 @@ class FlowState(Enum):
 class Flow:
     """A TCP connection, or a UDP flow with a fixed source port. The backend responds to each request."""
 
-    def __init__(self, world: World, number: int, protocol: int, interval_s: float, *, drops_probes: bool) -> None:
+    def __init__(self, world: World, number: int, protocol: int, interval_s: float, *, has_nat: bool) -> None:
         self._world = world
         self._scheduler = scheduler = world.scheduler
         self.name = f"{'tcp' if protocol == TCP else 'udp'} flow {number}"
         self.protocol = protocol
         self.interval_s = interval_s
-        self.drops_probes = drops_probes
-        """Whether the client is behind a firewall that drops segments outside the window."""
+        self.has_nat = has_nat
+        """Whether both ends are behind a Linux NAT that does not drop invalid packets."""
+        self.unacked_since = inf
+        """The time at which the client first sent its last segment."""
         source = CLIENTS[number % len(CLIENTS)], _FIRST_PORT + number
         pair = EndpointPair(protocol, source, (SERVICE_ADDRESS, SERVICE_PORT), scheduler.random.getrandbits(32))
         self.client = pair.user
@@ -114,8 +119,10 @@ class Flow:
             self._send_reliably(self.client, self.client.send(0, FIN | ACK))
 
     def receive_probe(self, endpoint: Endpoint, probe: Packet) -> None:
-        """Responds to a segment outside the window (RFC 9293, section 3.10.7.4)."""
-        self._send(endpoint, build_reset(probe) if endpoint.reset else endpoint.send(0, ACK))
+        """Responds to a segment outside the window (RFC 9293, section 3.10.7.4). A NAT resets one that is ahead."""
+        offsets = probe.sequence - endpoint.expected_sequence, probe.acknowledged - endpoint.sequence
+        is_invalid = self.has_nat and any(offset % (1 << 32) < 1 << 31 for offset in offsets)
+        self._send(endpoint, build_reset(probe) if endpoint.reset or is_invalid else endpoint.send(0, ACK))
 
     def _set_state(self, state: FlowState) -> None:
         self.state = state
@@ -135,6 +142,8 @@ class Flow:
 
     def _send_reliably(self, endpoint: Endpoint, packet: Packet, timeout_s: float = RETRANSMIT_S) -> None:
         if endpoint.unacked is packet and not endpoint.reset and self.state is not FlowState.ABANDONED:
+            if endpoint is self.client and timeout_s == RETRANSMIT_S:
+                self.unacked_since = self._scheduler.now
             self._send(
                 endpoint, packet._replace(acknowledged=endpoint.expected_sequence) if packet.flags & ACK else packet
             )
@@ -187,6 +196,8 @@ class Flow:
     def _receive_at_backend(self, server: Server, packet: Packet) -> None:
         backend, peer = self.backend, (packet.source, packet.source_port)
         if backend is None or (backend.address, backend.peer) != (server.address, peer):
+            if server.is_full and packet.flags == SYN:
+                return
             backend = Endpoint(self.protocol, server.address, SERVICE_PORT, self._scheduler.random.getrandbits(32))
             backend.peer = peer
             is_new = self.protocol != TCP or (packet.flags == SYN and self.state is FlowState.CONNECTING)
@@ -226,9 +237,9 @@ class Traffic:
         self.by_port: dict[int, Flow] = {}
         self.by_key: dict[bytes, Flow] = {}
 
-    def open_flow(self, protocol: int, interval_s: float, *, drops_probes: bool = False) -> Flow:
+    def open_flow(self, protocol: int, interval_s: float, *, has_nat: bool = False) -> Flow:
         """Starts a flow whose client sends a request about every `interval_s`."""
-        flow = Flow(self._world, len(self.flows) + 1, protocol, interval_s, drops_probes=drops_probes)
+        flow = Flow(self._world, len(self.flows) + 1, protocol, interval_s, has_nat=has_nat)
         self.flows.append(flow)
         self.by_port[flow.client.port] = self.by_key[flow.key] = flow
         flow.start()
@@ -246,7 +257,7 @@ class Traffic:
     def deliver_probe(self, gateway: RoutedGateway, probe: Packet) -> None:
         if (server := self._world.network.servers.get(probe.destination)) is None:
             flow = self.by_port[probe.destination_port]
-            targets = [(flow, flow.client)] if gateway.can_send and not flow.drops_probes else []
+            targets = [(flow, flow.client)] if gateway.can_send else []
         else:
             targets = [
                 (flow, flow.backend)
@@ -255,6 +266,7 @@ class Traffic:
                 and (flow.backend.address, *flow.backend.peer) == (server.address, probe.source, probe.source_port)
             ]
         for flow, endpoint in targets:
+            self._world.invariants.check_probe(flow, gateway)
             self._world.scheduler.schedule(_LATENCY_S, None, "probe", partial(flow.receive_probe, endpoint, probe))
 
     def get_connection_name(self, ct_tuple: ConntrackTuple) -> str:

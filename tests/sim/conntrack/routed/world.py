@@ -60,6 +60,7 @@ class Fault(Enum):
     AGENT_LAGGING = "the agent of {} lags"
     BIRD_STOPPED = "BIRD is stopped on {}"
     NOT_LISTENING = "the backends on {} refuse new flows"
+    FULL = "the backends on {} are at their connection limit"
 
 
 class World:
@@ -194,6 +195,7 @@ class World:
         server.is_up = self._has_power(server)
         server.is_reachable = server.is_up and not self.has(Fault.RECEIVING, server)
         server.is_listening = not self.has(Fault.NOT_LISTENING, server)
+        server.is_full = self.has(Fault.FULL, server)
 
     def _apply_host_faults(self, gateway: RoutedGateway) -> None:
         if gateway.up and not self._has_power(gateway):
@@ -246,6 +248,8 @@ class World:
     def reload_firewall(self, gateway: RoutedGateway) -> None:
         self._record_change(f"nft flush ruleset on {gateway}")
         gateway.kernel.replace_table(None)
+        if not gateway.agent.exists:
+            self.invariants.note_lost_closes(gateway)
 
     def delete_entries(self, gateway: RoutedGateway, flow: Flow | None = None) -> None:
         """Runs `conntrack -D` for one flow, or `conntrack -F`."""
