@@ -127,20 +127,19 @@ class Copies:
 
     # --- timeouts
 
-    def get_margin_s(self, entry: ConntrackEntry) -> int:
-        """Returns the time by which a copy outlasts its record."""
+    def get_margin_s(self, entry: ConntrackEntry, value: bytes) -> int:
+        """Returns the time by which a copy outlasts its record. A single exchange, as in a flood, needs none."""
         default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
         is_open = entry.protocol != _TCP or entry.tcp_state == _ESTABLISHED
-        return default_s if is_open and default_s <= constants.SHORT_TIMEOUT_S else 0
+        is_stream = entry.status & ConntrackStatus.ASSURED or sum(get_counters(value)[::2]) > 2
+        return default_s if is_open and is_stream and default_s <= constants.SHORT_TIMEOUT_S else 0
 
     def extend_timeout_if_due(self, flow: LocalFlow, entry: ConntrackEntry) -> None:
         """Keeps a scanned entry from expiring while its flow may be alive at another gateway."""
         table = self._table
         timeout_s = (times_ms(flow.value)[0] - table.now_ms) // 1000
-        if flow.written_ms == -1 and flow.counters is not None and (margin_s := self.get_margin_s(entry)):
-            packets = sum(get_counters(flow.value)[::2])
-            is_stream = entry.status & ConntrackStatus.ASSURED or packets > 2  # and no single exchange, as in a flood
-            is_due = bool(is_stream) and 1000 * entry.timeout_s < table.grace_ms
+        if flow.written_ms == -1 and flow.counters is not None and (margin_s := self.get_margin_s(entry, flow.value)):
+            is_due = 1000 * entry.timeout_s < table.grace_ms
             timeout_s = min(timeout_s + margin_s, margin_s)
         else:
             is_due = timeout_s > 2 * constants.UNACKNOWLEDGED_TIMEOUT_S and self._awaits_unseen_ack(flow, entry)

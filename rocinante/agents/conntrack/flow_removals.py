@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from rocinante.agents.conntrack.constants import ENDED_FLOWS_MAX, STATE_SAVE_INTERVAL_S, UNACKNOWLEDGED_TIMEOUT_S
+from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
@@ -208,10 +208,10 @@ class FlowRemovals:
         else:  # it may simply have expired
             self._remote_flows.remove(key)
 
-    def handle_unattended_close(self, key: bytes, value: bytes, alive_ms: int) -> None:
-        """Handles a missing flow whose FIN or RST has passed since the previous agent last ran, at `alive_ms`. A later
-        record may belong to a new connection with the same tuple."""
-        if times_ms(value)[1] <= alive_ms + 2000 * STATE_SAVE_INTERVAL_S:
+    def handle_unattended_close(self, key: bytes, value: bytes, age_s: float) -> None:
+        """Handles a missing flow whose FIN or RST has passed while no agent was running. A later record may belong to
+        a new connection with the same tuple."""
+        if times_ms(value)[1] <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
             self._queue.add_end_record(LocalFlow(key, value, self._table.scan_number), with_state(value, _CLOSE))
 
     def finish_scan(self, missing: Iterable[LocalFlow]) -> int:

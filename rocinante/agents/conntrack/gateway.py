@@ -72,7 +72,6 @@ class Gateway:
     _was_active_at_start = False
     _free_entries = inf
     _save_at = 0.0
-    _previous_alive_ms = 0
     _synced_until_ms = 0
     """Cluster time up to which all writes of other gateways have been received."""
 
@@ -173,7 +172,7 @@ class Gateway:
         """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
         first loop iteration."""
         if (saved_state := self._roles.saved_state) is not None:
-            self._local_flows.new_flows.last_written_ms = self._previous_alive_ms = saved_state.alive_ms
+            self._local_flows.new_flows.last_written_ms = saved_state.alive_ms
             self._local_flows.removals.had_cut_record = saved_state.had_cut_record
             self._remote_flows.local_datacenter = saved_state.home
         self._roles.start(self._update_clock())
@@ -562,8 +561,9 @@ class Gateway:
             return
         for key, value in list(self._flow_installer.iter_missing_flows()):
             entry = record_to_entry(key, value, 0)
-            if entry is not None and entry.protocol == IPPROTO_TCP and not closes.isdisjoint((entry[:4], entry[4:8])):
-                removals.handle_unattended_close(key, value, self._previous_alive_ms)
+            if entry is not None and entry.protocol == IPPROTO_TCP:
+                age_s = self._monotonic() - max(closes.get(entry[:4], -inf), closes.get(entry[4:8], -inf))
+                removals.handle_unattended_close(key, value, age_s)
 
     def _handle_missing_flows(self) -> None:
         """Handles the flows that the kernel had when the previous agent exited, and no longer has."""

@@ -273,7 +273,7 @@ class FlowInstaller:
             entry := record_to_entry(key, value, self._local_flows.table.now_ms)
         ) is None or not self._scope.is_replicated(entry):
             return None
-        return key, value, self._complete_copy(entry)
+        return key, value, self._complete_copy(entry, value)
 
     def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
@@ -297,15 +297,12 @@ class FlowInstaller:
             value = local_value[:8] + value[8:]
         if (entry := record_to_entry(key, value, now_ms)) is None:  # the record is about to expire
             return self._plan_entry_update(key, local_value, None) if value[STATE_OFFSET] in CLOSED_STATES else None
-        return (
-            key,
-            value,
-            self._complete_copy(entry._replace(status=entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)),
-        )
+        status = entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS
+        return key, value, self._complete_copy(entry._replace(status=status), value)
 
-    def _complete_copy(self, entry: ConntrackEntry) -> ConntrackEntry:
+    def _complete_copy(self, entry: ConntrackEntry, value: bytes) -> ConntrackEntry:
         """Returns the entry with the longer timeout of a copy (copies.py), and a state that passes its packets."""
-        if entry.timeout_s < SHORT_TIMEOUT_S and (margin_s := self._local_flows.copies.get_margin_s(entry)):
+        if entry.timeout_s < SHORT_TIMEOUT_S and (margin_s := self._local_flows.copies.get_margin_s(entry, value)):
             return entry._replace(timeout_s=max(entry.timeout_s, margin_s))
         return self._promote_half_open(entry)
 

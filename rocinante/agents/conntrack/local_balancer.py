@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -39,8 +39,8 @@ class LocalBalancer(Protocol):
     def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
         """Resets the open TCP connections of its services among these, which have been cut."""
 
-    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
-        """Returns the addresses and ports of the FINs and RSTs that have passed while no agent was running."""
+    def take_unattended_closes(self) -> Mapping[tuple[object, ...], float]:
+        """Returns the monotonic time of the FINs and RSTs that have passed while no agent ran, by their tuple."""
 
     def is_balanced(self, entry: ConntrackEntry, /) -> bool:
         """Returns whether an entry belongs to one of its services, so that it counts the entry itself."""
@@ -61,8 +61,8 @@ class NoBalancer:
     def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
         """Does nothing, because only the clients of services are reset."""
 
-    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
-        return frozenset()
+    def take_unattended_closes(self) -> Mapping[tuple[object, ...], float]:
+        return {}
 
     def is_balanced(self, _entry: ConntrackEntry, /) -> bool:
         return False

@@ -31,15 +31,15 @@ from rocinante.agents.gateway.unanswered_flows import ResponseReports, Unanswere
 from rocinante.backends import settings
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend, ServiceConfig
-from rocinante.flows import Backend
+from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
 
 T = TypeVar("T")
 _PROTOCOL_NUMBERS: Final = {settings.Protocol.TCP: 6, settings.Protocol.UDP: 17}
 _TCP: Final = 6
 _SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
-_NO_CLIENT_STATES: Final = CLOSED_STATES | HALF_OPEN_STATES
-"""The client has closed the connection, or will repeat its SYN and so reach another backend."""
+_NO_CLIENT_STATES: Final = {TcpState.TIME_WAIT, *HALF_OPEN_STATES}
+"""The client has closed, or will repeat its SYN. CLOSE can also be a NAT's response to another gateway's probe."""
 
 
 def explain_unsupported(config: ServiceConfig) -> str:
@@ -254,9 +254,9 @@ class NftablesDataPlane:
         if entries := self._select_open(filter(self.is_balanced, deleted)):
             self._resets.submit(entries)
 
-    def take_unattended_closes(self) -> Set[tuple[object, ...]]:
-        keys, self._unattended_closes = self._unattended_closes, set()
-        return set(map(_decode_connection, keys))
+    def take_unattended_closes(self) -> Mapping[tuple[object, ...], float]:
+        closes, self._unattended_closes = self._unattended_closes, {}
+        return {_decode_connection(key): closed_s for key, closed_s in closes.items()}
 
     def close(self) -> None:
         for resource in (self._resets, self._entries, self._table):

@@ -7,6 +7,7 @@ import logging
 import os
 import shutil
 import subprocess
+import time
 from typing import Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
@@ -14,7 +15,7 @@ from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.conntrack.ctnetlink import NetlinkSocket, open_netfilter_socket
 from rocinante.agents.errors import AgentError
-from rocinante.agents.gateway.constants import NFT_TIMEOUT_S, NFTABLES_EVENTS_BUFFER_BYTES
+from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.nftables_socket import EVENT_GROUP, NftablesSocket, affects_table
 from rocinante.agents.gateway.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
 
@@ -41,9 +42,11 @@ class NftablesTable:
     def exists(self) -> bool:
         return self._socket.has_table(TABLE_NAME)
 
-    def list_closes(self) -> set[bytes]:
-        """Returns the keys that the rules have recorded while no agent was running. The first update discards them."""
-        return {key for version in (4, 6) for key in self._socket.list_keys(TABLE_NAME, f"closed{version}")}
+    def list_closes(self) -> dict[bytes, float]:
+        """Returns the monotonic time of each close that the rules have recorded. The first update discards them."""
+        elements = self._socket.list_elements(TABLE_NAME, "closed4") | self._socket.list_elements(TABLE_NAME, "closed6")
+        oldest_s = time.monotonic() - constants.UNATTENDED_CLOSE_RETENTION_S
+        return {key: oldest_s + left_s for key, left_s in elements.items()}
 
     def update(self, ruleset: Ruleset) -> bool:
         """Gives the table this content. Returns whether it was replaced, because its previous content was unknown.
@@ -64,7 +67,7 @@ class NftablesTable:
         for name, buckets in unfilled.items():
             self._socket.fill_map(TABLE_NAME, name, buckets.encode_values())
         try:
-            self._events = open_netfilter_socket(EVENT_GROUP, buffer_bytes=NFTABLES_EVENTS_BUFFER_BYTES)
+            self._events = open_netfilter_socket(EVENT_GROUP, buffer_bytes=constants.NFTABLES_EVENTS_BUFFER_BYTES)
         except AgentError as error:
             raise DataPlaneError(str(error)) from None
         if self._socket.read_generation() == generation + 1 + len(unfilled):  # no other program has changed a table
@@ -119,7 +122,7 @@ class NftablesTable:
         command = [self._program, "-f", "-"]
         try:
             result = subprocess.run(
-                command, input=script, capture_output=True, text=True, timeout=NFT_TIMEOUT_S, check=False
+                command, input=script, capture_output=True, text=True, timeout=constants.NFT_TIMEOUT_S, check=False
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise DataPlaneError(f"cannot run nft: {error}") from None

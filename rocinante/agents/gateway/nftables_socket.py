@@ -33,7 +33,7 @@ _BATCH_HEADER: Final = bytes((0, 0, 0, 10))
 _INET_HEADER: Final = bytes((1, 0, 0, 0))
 _ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
 _OWNER_FLAG: Final = 2
-_ELEMENT_KEYS: Final[netlink.AttributeTree] = {3: {1: {1: {1: 0}}}}
+_KEYS_AND_EXPIRATIONS: Final[netlink.AttributeTree] = {3: {1: {1: {1: 0}, 5: 1}}}
 _ELEMENTS_PER_MESSAGE: Final = 1_024
 """An attribute has at most 64 KiB."""
 _INDEX: Final = struct.Struct("=I")
@@ -57,15 +57,16 @@ class NftablesSocket:
             raise DataPlaneError(f"cannot read the nftables rules: {os.strerror(error)}")
         return int.from_bytes(netlink.parse_attributes(response, _ATTRIBUTES_OFFSET, {1: 0})[0])
 
-    def list_keys(self, table: str, name: str) -> list[bytes]:
-        """Returns the elements of a set, or none if it does not exist."""
+    def list_elements(self, table: str, name: str) -> dict[bytes, float]:
+        """Returns the seconds for which each element of a set with timeouts remains. A missing set is empty."""
         body = _INET_HEADER + _encode_text(1, table) + _encode_text(2, name)
-        return [
-            key
+        fields = [
+            field
             for message in netlink.split_messages(self._query(encode_request(_GET_ELEMENTS, netlink.DUMP, body)))
             if message.kind == _NEW_ELEMENTS
-            for _, key in netlink.iter_attributes(message.data, _ATTRIBUTES_OFFSET, _ELEMENT_KEYS)
+            for _, field in netlink.iter_attributes(message.data, _ATTRIBUTES_OFFSET, _KEYS_AND_EXPIRATIONS)
         ]
+        return {key: int.from_bytes(left_ms) / 1000 for key, left_ms in zip(fields[::2], fields[1::2], strict=True)}
 
     def fill_map(self, table: str, name: str, values: Sequence[bytes]) -> None:
         """Adds the values to a map in one transaction, each with its index as the key."""

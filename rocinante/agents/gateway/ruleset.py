@@ -230,7 +230,7 @@ def _build_sample_rules() -> Iterable[str]:
 def _build_close_rules() -> Iterable[str]:
     yield f"meta priority {ATTENDED_PRIORITY >> 16:x}:{ATTENDED_PRIORITY & 0xFFFF:x} meta priority set none return"
     for family in _FAMILIES.values():
-        yield f"ct status dnat add @closed{family.version} {{ {family.connection} }}"
+        yield f"ct status dnat update @closed{family.version} {{ {family.connection} }}"
 
 
 def _build_probe_rules() -> Iterable[str]:

@@ -56,7 +56,7 @@ class SystemQueries:
         return find_transit_interfaces(return_addresses)
 
     def list_segments(self) -> list[bytes]:
-        return [key for version in (4, 6) for key in self._nftables.list_keys(TABLE_NAME, f"segments{version}")]
+        return [key for version in (4, 6) for key in self._nftables.list_elements(TABLE_NAME, f"segments{version}")]
 
     def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
         found = self._kernel.look_up(entries)  # the copy of a lone SYN passes no packet of the open connection

@@ -27,7 +27,7 @@ from rocinante.agents.conntrack import consistency_check, constants, ctnetlink, 
 from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.orphans import Orphans
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
 from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -205,7 +205,7 @@ def test_takeover_installs_remote_flows(
         assert (status, response["installed"]) == (200, 2)
         installed = sorted(dump_table())
         assert [item._replace(status=item.status & 0x16, timeout_s=300) for item in installed] == [
-            item._replace(status=0x16, timeout_s=300) for item in make_entries(3)
+            item._replace(status=0x16, timeout_s=300, has_counters=True) for item in make_entries(3)
         ]
         assert all(290 <= item.timeout_s <= 316 for item in installed[1:])
         assert installed[0].timeout_s > 400_000, (
@@ -240,7 +240,7 @@ def test_always_install_mode_applies_remote_flow_changes_to_kernel(
 def test_externally_deleted_entry_is_reinstalled_only_if_it_is_a_copy(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
-    """A new connection with the tuple of the cut one is not affected."""
+    """The record of the other one ends. A new connection with its tuple is not affected."""
     local, remote = make_entries(2)
     with run_agent(flow_server, tmp_path, InstallMode.ALWAYS) as agent:
         external_client.create([local])
@@ -248,9 +248,9 @@ def test_externally_deleted_entry_is_reinstalled_only_if_it_is_a_copy(
         wait_until(lambda: len(dump_table()) == 2, "both entries exist")
         flow_server.wait_for(lambda texts: len(texts) == 2)
         external_client.delete([local, remote])
-        flow_server.wait_for(lambda texts: sum("CLOSE" in text for text in texts) == 1)
-        scan_number = agent.gateway._local_flows._scan_number
-        wait_until(lambda: agent.gateway._local_flows._scan_number > scan_number + 3, "several more table scans")
+        flow_server.wait_for(lambda texts: len(texts) == 1)
+        scan_number = agent.gateway._local_flows.table.scan_number
+        wait_until(lambda: agent.gateway._local_flows.table.scan_number > scan_number + 3, "several more table scans")
         assert [item[:4] for item in dump_table()] == [remote[:4]]
         external_client.create([local])
         flow_server.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 2)
@@ -278,8 +278,8 @@ def test_restarted_agent_keeps_live_flows_and_removes_closed_ones(
     events = ConntrackEventReader(0)
     with run_agent(flow_server, tmp_path, InstallMode.ALWAYS, scope=scope) as agent:
         flow_server.wait_for(lambda texts: len(texts) == 2)
-        scan_number = agent.gateway._local_flows._scan_number
-        wait_until(lambda: agent.gateway._local_flows._scan_number > scan_number + 3, "several more table scans")
+        scan_number = agent.gateway._local_flows.table.scan_number
+        wait_until(lambda: agent.gateway._local_flows.table.scan_number > scan_number + 3, "several more table scans")
         events.read(created.append, lambda entry, _by: destroyed.append(entry))
     events.close()
     assert not destroyed
@@ -318,7 +318,7 @@ def test_audit_lowers_replication_coverage_when_cluster_lacks_flows(
 
         monkeypatch.setattr(consistency_check.FlowAuditor, "finish_audit", recording_finish)
         # Otherwise the flows are rewritten immediately.
-        monkeypatch.setattr(LocalFlows, "handle_deleted_records", lambda _self, _keys: set())
+        monkeypatch.setattr(Orphans, "handle_deleted_records", lambda _self, _keys: None)
         flow_server.client.flows.delete([remote_record(item) for item in make_entries(10)])
         wait_until(lambda: 0.75 in coverages, "coverage drops")
         flow_server.wait_for(lambda texts: len(texts) == 40)
@@ -338,7 +338,7 @@ def test_rescan_recovers_events_lost_to_overflow(
         assert "the conntrack event buffer overflowed" in agent.output.getvalue()
 
 
-def test_agent_works_without_events_and_accounting(
+def test_agent_works_without_events_and_enables_accounting(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
     settings = {Path("/proc/sys/net/netfilter", f"nf_conntrack_{name}"): name for name in ("events", "acct")}
@@ -347,8 +347,8 @@ def test_agent_works_without_events_and_accounting(
         path.write_text("0")
     try:
         with run_agent(flow_server, tmp_path):
-            for name in settings.values():
-                assert [line for line in check_sysctls() if f"set net.netfilter.nf_conntrack_{name}=1" in line]
+            assert {name: path.read_text() for path, name in settings.items()} == {"events": "0\n", "acct": "1\n"}
+            assert [line for line in check_sysctls() if "set net.netfilter.nf_conntrack_events=1" in line]
             external_client.create(make_entries(3))
             flow_server.wait_for(lambda texts: len(texts) == 3)
     finally:

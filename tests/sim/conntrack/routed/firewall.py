@@ -63,7 +63,7 @@ class BalancingKernel(KernelModel):
     random: Random
     cut: set[ConntrackTuple]
     probed: set[ConntrackTuple]
-    closed: set[ConntrackTuple]
+    closed: dict[ConntrackTuple, float]
     segments: dict[ConntrackTuple, tuple[float, Packet]]
     """The last sample of each connection, with its time."""
     is_attended: Callable[[], bool]
@@ -71,7 +71,7 @@ class BalancingKernel(KernelModel):
 
     def replace_table(self, rules: Rules | None) -> None:
         self.rules = rules
-        self.cut, self.probed, self.closed = set(), set(), set()
+        self.cut, self.probed, self.closed = set(), set(), {}
         self.segments = {}
 
     def choose_backend(self, protocol: int, client: bytes) -> Backend | None:
@@ -85,7 +85,7 @@ class BalancingKernel(KernelModel):
             return forwarded
         if forwarded is not None and packet.flags != SYN:
             if packet.flags & (FIN | RST) and not self.is_attended():
-                self.closed.add(connection)
+                self.closed[connection] = self.now()
             dead = {backend.address for backend in self.rules.plan[SERVICE_NAMES[TCP]].dead}
             if forwarded.destination in dead and packet.end != packet.sequence:
                 self._sample(packet)
@@ -143,17 +143,18 @@ class FakeNftables:
     def read_generation(self) -> int:
         return 0
 
-    def list_keys(self, _table: str, name: str) -> list[bytes]:
-        return [
-            _SEGMENT_KEY.pack(*packet.ct_tuple[1:], packet.sequence, packet.acknowledged)
-            for seen_at, packet in (self._kernel.segments.values() if name == "segments4" else ())
-            if self._kernel.now() < seen_at + STALL_SAMPLE_S
-        ]
-
-    def list_closes(self) -> set[bytes]:
+    def list_elements(self, _table: str, name: str) -> dict[bytes, float]:
         return {
-            _CONNECTION_KEY.pack(source, source_port, destination, destination_port)
-            for _, source, destination, source_port, destination_port in self._kernel.closed
+            _SEGMENT_KEY.pack(*packet.ct_tuple[1:], packet.sequence, packet.acknowledged): left_s
+            for seen_at, packet in (self._kernel.segments.values() if name == "segments4" else ())
+            if (left_s := seen_at + STALL_SAMPLE_S - self._kernel.now()) > 0
+        }
+
+    def list_closes(self) -> dict[bytes, float]:
+        offset_s = self._host.scheduler.monotonic() - self._kernel.now()
+        return {
+            _CONNECTION_KEY.pack(source, source_port, destination, destination_port): closed_s + offset_s
+            for (_, source, destination, source_port, destination_port), closed_s in self._kernel.closed.items()
         }
 
     def close(self) -> None:

@@ -9,6 +9,7 @@ from itertools import permutations
 import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.gateway.constants import UDP_REMOTE_RESPONSE_WAIT_S
 from rocinante.flows import TcpState
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET
@@ -119,16 +120,22 @@ def test_site_without_backends_serves_new_flows_with_failover() -> None:
         assert not list_broken(world, open_flows(world, 4))
 
 
-def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_down() -> None:
+@pytest.mark.parametrize("is_move_known", [True, False])
+def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_down(*, is_move_known: bool) -> None:
+    """Until the carrier has reported the move, the former gateway ends the record, and only the carrier has it."""
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         flow = world.traffic.open_flow(TCP, IDLE_S, has_nat=True)
         for datacenter in reversed(world.datacenters):
             world.run_for(SCAN_S + 1)
             world.move_route(datacenter)
             assert not list_broken(world, [flow])
-        world.begin(Fault.AGENT_KILLED, world.gateways[0])
-        world.delete_entries(world.gateways[1])
-        world.run_for(CUT_S)
+        world.run_for(SCAN_S + 1 if is_move_known else 0)
+        with fault(world, Fault.AGENT_KILLED, world.gateways[0]):
+            world.delete_entries(world.gateways[1])
+            world.run_for(CUT_S)
+            assert list_holders(world, flow) == world.gateways[: 1 + is_move_known]
+            assert not list_broken(world, [flow])
+        world.run_for(2 * SCAN_S)
         assert list_holders(world, flow) == world.gateways
         world.move_route(world.datacenters[1])
         assert not list_broken(world, [flow])
@@ -167,7 +174,7 @@ def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> N
         assert not list_broken(world, [flow])
         world.move_route(world.datacenters[1])
         flow.close(resets=True)
-        world.run_for(45)
+        world.run_for(10 + SCAN_S + ENDED_FLOW_TIMEOUT_S)  # the entry expires after 10 s, and a scan notices that
         assert not list_holders(world, flow)
 
 
@@ -239,7 +246,7 @@ def test_udp_flow_that_began_again_during_a_wan_outage_keeps_its_new_backend() -
             world.run_for(10)
             world.move_route(world.datacenters[1])
             flow.send_request()
-            world.run_for(0.5)
+            world.run_for(UDP_REMOTE_RESPONSE_WAIT_S + 4 * BUSY_S)
         assert flow.mapping.server.datacenter is world.datacenters[1]
         mapping = flow.mapping
         world.run_for(RESTORE_S)

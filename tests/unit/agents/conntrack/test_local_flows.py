@@ -86,7 +86,7 @@ def test_idle_flow_is_not_rewritten() -> None:
     gateway.flush()
     for remaining_s in range(290, 0, -10):
         gateway.local_flows.table.now_ms += 10_000
-        gateway.local_flows.on_entry(entry(timeout_s=remaining_s))
+        gateway.local_flows.on_scanned_entry(entry(timeout_s=remaining_s))
         assert not gateway.flush()
 
 

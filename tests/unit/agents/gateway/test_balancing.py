@@ -60,8 +60,8 @@ class FakeKernel:
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         self.entries = [item for item in self.entries if item not in entries]
 
-    def list_closes(self) -> set[bytes]:
-        return set()
+    def list_closes(self) -> dict[bytes, float]:
+        return {}
 
     def is_intact(self) -> bool:
         return not self.was_lost
