@@ -244,7 +244,7 @@ def test_flows_to_the_backend_of_a_lost_host_stay_until_it_is_disabled(site):
     gateway.wait(lambda: not gateway.plane.flows)
 
 
-def test_flows_end_when_their_backend_dies_or_leaves_the_file(site, monkeypatch):
+def test_connections_end_when_their_backend_leaves_the_file_but_not_when_it_dies(site, monkeypatch):
     monkeypatch.setattr(constants, "LISTING_INTERVAL_S", 0.1)
     stays, dies, leaves, added = (site.start_backend() for _ in range(4))
     gateway = site.add_gateway("one", [stays, dies, leaves])
@@ -252,7 +252,8 @@ def test_flows_end_when_their_backend_dies_or_leaves_the_file(site, monkeypatch)
     gateway.start()
     site.listeners[dies].shutdown(socket.SHUT_RD)
     gateway.write([stays, dies, added])
-    gateway.wait(lambda: gateway.plane.flows.keys() == {stays} and gateway.plane.targets == {stays, added})
+    gateway.wait(lambda: gateway.plane.plan["web"].dead == {dies})
+    gateway.wait(lambda: gateway.plane.flows.keys() == {stays, dies} and gateway.plane.targets == {stays, added})
 
     gateway.write([stays], proxyProtocol=True)
     gateway.wait(lambda: "proxyProtocol requires a proxy" in gateway.runner.metrics.why)
