@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import select
 import struct
@@ -11,7 +12,7 @@ import time
 from collections import deque
 from typing import Final
 
-from rocinante.tools.netns.network import NamespaceHost
+from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
 from tests.support.namespaces import enter_namespace
 
 _TUNSETIFF: Final = 0x400454CA
@@ -19,10 +20,13 @@ _TAP_WITHOUT_HEADER: Final = 0x1002
 
 
 class DelayedLink:
-    """Gives both hosts an interface with this name. Each direction has the delay."""
+    """Gives both hosts an interface with this name, or the second one with `peer_name`. Each direction has the
+    delay."""
 
-    def __init__(self, first: NamespaceHost, second: NamespaceHost, name: str, delay_s: float) -> None:
-        one, other = _open_tap(first, name), _open_tap(second, name)
+    def __init__(
+        self, first: NamespaceHost, second: NamespaceHost, name: str, delay_s: float, peer_name: str = ""
+    ) -> None:
+        one, other = _open_tap(first, name), _open_tap(second, peer_name or name)
         self._peers = {one: other, other: one}
         self._delay_s = delay_s
         self._is_closed = False
@@ -46,6 +50,20 @@ class DelayedLink:
                     os.write(*frames.popleft()[1:])
                 except OSError:
                     continue  # the interface is down
+
+
+def delay_host(network: NamespaceNetwork, host: NamespaceHost, delay_s: float) -> DelayedLink:
+    """Inserts a delay between a host with one interface and its network."""
+    (port,), switch = host.ports, network.switch
+    (state,) = json.loads(switch.run("ip", "-json", "link", "show", port))
+    link = DelayedLink(switch, switch, f"{port}-near", delay_s, f"{port}-far")
+    network.add_bridges(f"{port}-line")
+    switch.run_ip_batch(
+        f"link set {port} master {port}-line",
+        f"link set {port}-near master {port}-line up",
+        f"link set {port}-far master {state['master']} up",
+    )
+    return link
 
 
 def _open_tap(host: NamespaceHost, name: str) -> int:

@@ -53,6 +53,7 @@ table inet gateway {
 """
 _SYSCTLS: Final = (
     "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.netfilter.nf_conntrack_tcp_loose=0",
+    "net.netfilter.nf_conntrack_acct=1",
 )  # fmt: skip
 _KEEPALIVED_CONFIG: Final = """
 global_defs {{

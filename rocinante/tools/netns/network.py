@@ -107,7 +107,7 @@ class NamespaceNetwork:
         check_requirements()
         remove_leftover_namespaces()
         try:
-            self._switch = self.add_host("switch")
+            self.switch = self.add_host("switch")
         except BaseException:
             self.close()
             raise
@@ -118,7 +118,7 @@ class NamespaceNetwork:
 
     def add_bridges(self, *names: str) -> None:
         for name in names:
-            self._switch.run_ip_batch(f"link add {name} type bridge mcast_snooping 0", f"link set {name} up")
+            self.switch.run_ip_batch(f"link add {name} type bridge mcast_snooping 0", f"link set {name} up")
 
     def add_host(self, name: str, **interfaces: Sequence[str]) -> NamespaceHost:
         """Adds a host. Each keyword argument defines an interface by its network and addresses, as in `lan0=("lan",
@@ -131,7 +131,7 @@ class NamespaceNetwork:
             self._port_count += 1
             port = f"port{self._port_count}"
             host.ports.append(port)
-            self._switch.run_ip_batch(
+            self.switch.run_ip_batch(
                 f"link add {port} type veth peer name {interface} netns {host.namespace}",
                 f"link set {port} master {network} up",
             )
@@ -147,7 +147,7 @@ class NamespaceNetwork:
         The links go down first. During namespace teardown, the kernel drops its connections before its interfaces and
         would respond to their packets with resets."""
         if host.ports:
-            self._switch.run_ip_batch(*(f"link set {port} down" for port in host.ports))
+            self.switch.run_ip_batch(*(f"link set {port} down" for port in host.ports))
         host.kill()
         if (NETNS_DIR / host.namespace).exists():
             run_command("ip", "netns", "delete", host.namespace)

@@ -9,18 +9,18 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
-from rocinante.tools.netns.network import NamespaceHost
-from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S
-from tests.support.namespaces import enter_namespace
+from tests.e2e.layer4.sites import PORT, SERVICE, SERVICE_V6, TIMEOUT_S, SiteLab
+from tests.e2e.layer4.surroundings import End, add_addresses, open_socket
 
-PORT: Final = 7000
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 IDENTIFY: Final = b"who"
 """The server responds with its own address and the address and port that it sees for the client."""
 _RETRANSMIT_S: Final = 0.3
+_BACKLOG: Final = 1024
 _message_numbers = itertools.count()
 
 
@@ -34,24 +34,33 @@ def _add_port(host: str) -> str:
     return f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"
 
 
-def open_socket(host: NamespaceHost, kind: int, address: str, port: int = 0) -> socket.socket:
-    with enter_namespace(host):
-        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, bool(port))
-    sock.bind((address, port))
-    return sock
-
-
 class EchoServer:
-    def __init__(self, host: NamespaceHost, address: str) -> None:
-        self._address = address
-        self._sockets = [open_socket(host, kind, address, PORT) for kind in (TCP, UDP)]
-        self._sockets[0].listen(1024)
+    def __init__(self, end: End, address: str) -> None:
+        self._end, self._address = end, address
+        self._waiting_clients = ExitStack()
+        self._sockets = [open_socket(end, kind, address, PORT) for kind in (TCP, UDP)]
+        self._has_capacity = threading.Event()
+        self.set_full(is_full=False)
         self.connections: set[socket.socket] = set()
         """The open connections of clients, without the health checks."""
         self.datagrams: set[bytes] = set()
         _start_thread(self._accept, self._sockets[0])
         _start_thread(self._echo_datagrams, self._sockets[1])
+
+    def set_full(self, *, is_full: bool) -> None:
+        """A full server accepts no connections, but serves those that it has. Its queue is full too, so its kernel
+        ignores SYNs."""
+        listener = self._sockets[0]
+        listener.listen(0 if is_full else _BACKLOG)
+        if not is_full:
+            self._has_capacity.set()
+            self._waiting_clients.close()
+            return
+        self._has_capacity.clear()
+        for _ in range(2):  # the `accept` that is in progress takes one
+            client = self._waiting_clients.enter_context(open_socket(self._end, TCP, self._address))
+            client.setblocking(False)
+            client.connect_ex(listener.getsockname())
 
     def stop_listening(self) -> None:
         """Keeps serving the open connections, as in a graceful stop."""
@@ -59,12 +68,14 @@ class EchoServer:
 
     def close(self) -> None:
         _shut_down([*self._sockets, *self.connections])
+        self._has_capacity.set()
+        self._waiting_clients.close()
 
     def _respond(self, data: bytes, peer: tuple[str, int]) -> bytes:
         return f"{self._address} {peer[0]} {peer[1]}".encode() if data == IDENTIFY else data
 
     def _accept(self, listener: socket.socket) -> None:
-        while True:
+        while self._has_capacity.wait():
             _start_thread(self._echo_stream, listener.accept()[0])
 
     def _echo_stream(self, connection: socket.socket) -> None:
@@ -99,14 +110,19 @@ def _shut_down(sockets: Iterable[socket.socket]) -> None:
 class Flow:
     """One TCP connection or UDP flow."""
 
-    def __init__(self, host: NamespaceHost, kind: int, source: str, port: int = 0) -> None:
+    def __init__(self, end: End, kind: int, source: str, port: int = 0) -> None:
+        self.end = end
         self.kind = kind
         self.source = source
         self.retransmissions = 0
-        self.socket = open_socket(host, kind, source, port)
+        self.socket = open_socket(end, kind, source, port)
         self.socket.settimeout(TIMEOUT_S if kind == TCP else _RETRANSMIT_S)
         self.socket.connect((SERVICE_V6 if ":" in source else SERVICE, PORT))
-        self.backend, self.seen_as, self._seen_port = self.identify()
+        self.port: int = self.socket.getsockname()[1]
+        self.backend, self.seen_as, self.seen_port = self.identify()
+
+    def __repr__(self) -> str:
+        return f"{'TCP' if self.kind == TCP else 'UDP'} {self.source}:{self.port} to {self.backend}"
 
     def identify(self) -> list[str]:
         return self._request(IDENTIFY, lambda response: b" " in response).decode().split()
@@ -115,7 +131,7 @@ class Flow:
         """Asserts that data passes both ways, and that the backend and its view of the client have not changed."""
         message = str(next(_message_numbers)).encode().ljust(size, b".")
         self._request(message, message.__eq__)
-        assert self.identify() == [self.backend, self.seen_as, self._seen_port]
+        assert self.identify() == [self.backend, self.seen_as, self.seen_port]
 
     def _request(self, message: bytes, is_complete: Callable[[bytes], bool]) -> bytes:
         response = b""
@@ -151,7 +167,7 @@ class Flow:
 
 
 class Caller:
-    """Keeps UDP flows from expiring, by sending a datagram on each twice a second until it is closed."""
+    """Keeps flows busy, by sending a byte on each about twice a second until it is closed."""
 
     def __init__(self, flows: Sequence[Flow]) -> None:
         self._closed = threading.Event()
@@ -171,12 +187,22 @@ class Caller:
 
 
 def open_flows(
-    stack: ExitStack, host: NamespaceHost, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP), port: int = 0
+    stack: ExitStack, end: End, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP), port: int = 0
 ) -> list[Flow]:
-    host.run_ip_batch(*(f"address replace {source} dev eth0{' nodad' * (':' in source)}" for source in sources))
-    return [stack.enter_context(closing(Flow(host, kind, source, port))) for source in sources for kind in kinds]
+    add_addresses(end, sources)
+    return [stack.enter_context(closing(Flow(end, kind, source, port))) for source in sources for kind in kinds]
+
+
+def open_flows_at_all_ends(
+    lab: SiteLab, sources: Sequence[str], kinds: Sequence[int] = (TCP, UDP), port: int = 0
+) -> list[Flow]:
+    """Spreads the clients over the lab's ends. An address always belongs to the same one."""
+    return [flow for source in sources for flow in open_flows(lab, lab.find_client_end(source), [source], kinds, port)]
 
 
 def assert_all_work(flows: Iterable[Flow], size: int = 10) -> None:
-    for flow in flows:
-        flow.assert_works(size)
+    """Uses all flows at the same time, so that a failure names every broken one."""
+    with ThreadPoolExecutor(max_workers=100) as pool:
+        results = {flow: pool.submit(flow.assert_works, size) for flow in flows}
+    errors = {flow: error for flow, result in results.items() if (error := result.exception())}
+    assert not errors, f"{len(errors)} of {len(results)} flows are broken: {errors}"

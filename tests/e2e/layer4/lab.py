@@ -14,7 +14,7 @@ import yaml
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4 import clients
-from tests.e2e.layer4.sites import TIMEOUT_S, print_logs
+from tests.e2e.layer4.sites import RESET_TIMEOUT_S, TIMEOUT_S, print_logs
 from tests.support.balancer_lab import BalancerLab
 from tests.support.doc_examples import read_commands, read_example
 from tests.support.polling import wait_until
@@ -87,7 +87,9 @@ class Clients:
 
     def wait_for_new_sessions(self, before: dict[str, ClientState], names: Collection[str]) -> None:
         self._wait_for_all(
-            "a new session", lambda name, state: name not in names or len(state.backends) > len(before[name].backends)
+            "a new session",
+            lambda name, state: name not in names or len(state.backends) > len(before[name].backends),
+            RESET_TIMEOUT_S,
         )
         self.wait_for_traffic()
 
@@ -96,12 +98,14 @@ class Clients:
         before = self.read()
         self._wait_for_all("traffic", lambda name, state: state.exchanges >= before[name].exchanges + 2)
 
-    def _wait_for_all(self, description: str, condition: Callable[[str, ClientState], bool]) -> None:
+    def _wait_for_all(
+        self, description: str, condition: Callable[[str, ClientState], bool], timeout_s: float = TIMEOUT_S
+    ) -> None:
         def find_missing() -> dict[str, ClientState]:
             return {name: state for name, state in self.read().items() if not condition(name, state)}
 
         wait_until(
-            lambda: not find_missing(), lambda: f"{description}: {find_missing()}", timeout_s=TIMEOUT_S, poll_s=0.1
+            lambda: not find_missing(), lambda: f"{description}: {find_missing()}", timeout_s=timeout_s, poll_s=0.1
         )
 
 

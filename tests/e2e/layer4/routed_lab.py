@@ -12,8 +12,8 @@ import json
 import re
 import shlex
 import subprocess
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,9 +21,21 @@ import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4.echo import EchoServer, describe_services
-from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, Gateway, Node, SiteLab, enable_forwarding
+from tests.e2e.layer4.sites import (
+    SERVICE,
+    SERVICE_V6,
+    TIMEOUT_S,
+    Gateway,
+    Node,
+    SiteLab,
+    build_command,
+    drop_packets,
+    enable_forwarding,
+    pass_packets,
+)
+from tests.e2e.layer4.surroundings import PLAIN, Surroundings
 from tests.support.delayed_link import DelayedLink
-from tests.support.doc_examples import read_commands, read_example
+from tests.support.doc_examples import ROOT, read_commands, read_example
 
 CLIENT_PREFIX: Final = "10.100.0."
 SOURCES: Final = [f"{CLIENT_PREFIX}{number}" for number in range(20, 44)]
@@ -76,15 +88,25 @@ def describe_echo(site: int) -> dict[str, Any]:
 
 def start_echo_servers(lab: RoutedLab) -> dict[str, EchoServer]:
     lab.add_backends()
-    hosts = {address: host for name, host in lab.backends.items() for address in (name, to_ipv6(name))}
-    return {address: lab.enter_context(closing(EchoServer(host, address))) for address, host in hosts.items()}
+    ends = {address: end for name, end in lab.backend_ends.items() for address in (name, to_ipv6(name))}
+    return {address: lab.enter_context(closing(EchoServer(end, address))) for address, end in ends.items()}
 
 
 class RoutedLab(SiteLab):
-    """Starts the routers and the clusters. `wan_delay_s` applies to each direction."""
+    """Starts the routers and the clusters. `wan_delay_s` applies to each direction. `software` has the directory of
+    another release for each site that runs one."""
 
-    def __init__(self, directory: Path, *, wan_delay_s: float = 0.0, wan_mtu: int = 1500) -> None:
-        super().__init__(directory)
+    def __init__(
+        self,
+        directory: Path,
+        surroundings: Surroundings = PLAIN,
+        *,
+        wan_delay_s: float = 0.0,
+        wan_mtu: int = 1500,
+        software: Mapping[int, Path] | None = None,
+    ) -> None:
+        super().__init__(directory, surroundings)
+        self._software = {1: ROOT, 2: ROOT, **(software or {})}
         self._wan_delay_s = wan_delay_s
         self._wan_mtu = wan_mtu
         self.backends: dict[str, NamespaceHost] = {}
@@ -95,6 +117,10 @@ class RoutedLab(SiteLab):
         bridges = (f"{name}{site}" for site in (1, 2) for name in ("up", "back", "gate", "node"))
         self.network.add_bridges("users", "wan", *bridges)
         self.clients = self._add_host("clients", "users", f"{CLIENT_PREFIX}2")
+        others = (
+            self._add_host(name, "users", f"{CLIENT_PREFIX}{n}") for n, name in enumerate(("home", "office"), 251)
+        )
+        self.surround_clients(self.clients, *others)
         uplinks = {f"up{site}": _attach(f"up{site}", f"10.{site}.8.1") for site in (1, 2)}
         self.internet = self.network.add_host("internet", lan0=_attach("users", f"{CLIENT_PREFIX}1"), **uplinks)
         self.routers = {site: self._add_router(site) for site in (1, 2)}
@@ -109,7 +135,7 @@ class RoutedLab(SiteLab):
             self._configure_router(site)
         addresses = {f"dc{site}": f"10.{site}.2.10" for site in (1, 2)}
         self.nodes = {
-            site: Node(self._add_host(name, f"node{site}", address), self.directory, addresses)
+            site: Node(self._add_host(name, f"node{site}", address), self.directory, addresses, self._software[site])
             for site, (name, address) in enumerate(addresses.items(), 1)
         }
 
@@ -159,9 +185,12 @@ class RoutedLab(SiteLab):
 
     def add_backends(self) -> None:
         for site in (1, 2):
-            for number in (21, 22):
-                address = f"10.{site}.0.{number}"
-                self.backends[address] = self._add_host(f"backend{site}{number}", f"back{site}", address)
+            hosts = {
+                f"10.{site}.0.{n}": self._add_host(f"backend{site}{n}", f"back{site}", f"10.{site}.0.{n}")
+                for n in (21, 22)
+            }
+            self.surround_backends(hosts)
+            self.backends |= hosts
 
     def add_gateway(self, site: int, number: int) -> Gateway:
         """Boots a gateway with BIRD, but without Rocinante's processes."""
@@ -169,7 +198,9 @@ class RoutedLab(SiteLab):
         *_, option, own = shlex.split(read_commands("/etc/default/rocinante-conntrack on a routed gateway"))
         own = own.replace(".1.1", f".{site}.{number}")
         host = self._add_host(f"gateway{site}{number}", f"gate{site}", address)
-        gateway = Gateway(host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)])
+        gateway = Gateway(
+            host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)], self._software[site]
+        )
         config = read_example("bird.conf").replace("65001", str(65000 + site))
         config = config.replace("10.1.1.11;", f"{address};").replace("10.1.1.1;", f"10.{site}.1.1;")
         self.start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
@@ -178,8 +209,17 @@ class RoutedLab(SiteLab):
 
     def start_rocinante(self, gateway: Gateway) -> None:
         gateway.start_agent()
-        command = ["-m", "rocinante", "agent", "conntrack", "announce", f"--control={gateway.control}"]
-        self.announcers[gateway.host.name] = gateway.host.start_python(*command, log=gateway.directory / "announce.log")
+        self._start_announcer(gateway)
+
+    def _start_announcer(self, gateway: Gateway) -> None:
+        command = build_command(gateway.software, "agent", "conntrack", "announce", f"--control={gateway.control}")
+        self.announcers[gateway.host.name] = gateway.host.start(*command, log=gateway.directory / "announce.log")
+
+    def upgrade(self, gateway: Gateway) -> None:
+        gateway.upgrade_agent()
+        self.announcers[gateway.host.name].terminate()
+        self.announcers[gateway.host.name].wait(TIMEOUT_S)
+        self._start_announcer(gateway)
 
     def start_gateways(self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0) -> None:
         """Starts all gateways with the services of their site, and waits until the traffic goes to dc1."""
@@ -225,6 +265,16 @@ class RoutedLab(SiteLab):
     def set_announcing(self, gateway: Gateway, *, is_announcing: bool) -> None:
         """Ends a gateway's BGP sessions, as before maintenance, or starts them again."""
         self.run_birdc(gateway.host, f'{"enable" if is_announcing else "disable"} "router*"')
+
+    @contextmanager
+    def interrupt_wan(self) -> Iterator[None]:
+        """Drops all packets on the WAN. The block begins once both sites have noticed that."""
+        drop_packets(self.routers[1], "outage", arriving="iifname wan0", leaving="oifname wan0")
+        self.wait_for("the links are down", lambda: not any(node.has_live_links for node in self.nodes.values()))
+        yield
+        pass_packets(self.routers[1], "outage")
+        self.wait_for("the links are live", lambda: all(node.has_live_links for node in self.nodes.values()))
+        self.wait_until_healthy()
 
     def lose_dc1(self) -> None:
         """Stops all its hosts without a packet to anybody."""

@@ -10,18 +10,24 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, Self
 
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
+from tests.e2e.layer4.surroundings import PLAIN, End, Nat, Surroundings
 from tests.support.doc_examples import ROOT, read_example
 from tests.support.polling import wait_until
 
 SERVICE: Final = "192.0.2.1"
 SERVICE_V6: Final = "2001:db8:80::1"
+PORT: Final = 7000
+"""The port of the echo service."""
 TIMEOUT_S: Final = 120.0
+RESET_TIMEOUT_S: Final = 240.0
+"""A client of a dead backend is reset at one of its retransmissions, up to two minutes after it began to send."""
 _LOG_TAIL_LINES: Final = 25
 
 
@@ -34,6 +40,11 @@ def print_logs(directory: Path) -> None:
     for log in sorted(directory.rglob("[!0-9]*.log")):  # LevelDB's files have numbers
         tail = log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
         print(f"--- {log}", *tail, sep="\n", file=sys.stderr)
+
+
+def build_command(software: Path, *arguments: str) -> list[str]:
+    """Returns a command line that runs the `rocinante` package in this directory."""
+    return ["env", f"--chdir={software}", sys.executable, "-m", "rocinante", *arguments]
 
 
 def enable_forwarding(host: NamespaceHost) -> None:
@@ -58,8 +69,11 @@ def pass_packets(host: NamespaceHost, name: str) -> None:
 class Node:
     """The one node of a datacenter. `addresses` has those of all datacenters, by name."""
 
-    def __init__(self, host: NamespaceHost, directory: Path, addresses: Mapping[str, str]) -> None:
+    def __init__(
+        self, host: NamespaceHost, directory: Path, addresses: Mapping[str, str], software: Path = ROOT
+    ) -> None:
         self.host = host
+        self.software = software
         self.address = addresses[host.name]
         self.endpoint = f"{self.address}:35001"
         self._directory = directory
@@ -78,7 +92,7 @@ class Node:
 
     def start(self) -> None:
         base = self._directory / self.host.name
-        self.host.start_python("-m", "rocinante", "node", f"--config={base}.yaml", log=base.with_suffix(".log"))
+        self.host.start(*build_command(self.software, "node", f"--config={base}.yaml"), log=base.with_suffix(".log"))
 
     def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:
         log = self._directory / "commands.log"
@@ -94,6 +108,13 @@ class Node:
         services = [item for item in self.get("backends/status").get("services", ()) if not item["unconfirmed"]]
         return [item for service in services for item in service["backends"] if item["address"].startswith(f"{host}:")]
 
+    def read_health(self, host: str) -> list[str]:
+        return [item["health"] for item in self.read_backend(host)]
+
+    def count_connections(self) -> int | None:
+        """Returns the number of records of the echo service's TCP connections."""
+        return self.get(f"flows/count?protocol=tcp&port={PORT}").get("flows")
+
     @property
     def has_live_links(self) -> bool:
         return {link["state"] for link in self.get("links").get("links", ())} == {"live"}
@@ -102,8 +123,11 @@ class Node:
 class Gateway:
     """A freshly booted host with the manual's firewall and kernel settings. Only its state directory outlives it."""
 
-    def __init__(self, host: NamespaceHost, directory: Path, node: Node, options: Iterable[str]) -> None:
+    def __init__(
+        self, host: NamespaceHost, directory: Path, node: Node, options: Iterable[str], software: Path = ROOT
+    ) -> None:
         self.host = host
+        self.software = software
         self.directory = directory / host.name
         self.directory.mkdir(exist_ok=True)
         for path in (*self.directory.glob("control*"), *self.directory.glob("*.pid")):
@@ -114,6 +138,8 @@ class Gateway:
         self.reload_firewall()
         enable_forwarding(host)
         self.set_sysctls(read_example("gateway/sysctl.conf"))
+        if software != ROOT:  # the manual of 0.10.0 does not enable the packet counters
+            self.set_sysctls("net.netfilter.nf_conntrack_acct = 0")
 
     def reload_firewall(self) -> None:
         self.host.run("nft", "-f", "-", text="flush ruleset\n" + read_firewall())
@@ -141,14 +167,21 @@ class Gateway:
         options = ["--quiet", f"--state-dir={self.directory}/state", *files, *self.options]
         self.agent = self.host.start(
             *("unshare", "--uts", "sh", "-c", f'echo {self.host.name} >/proc/sys/kernel/hostname && exec "$@"', "-"),
-            *("setpriv", "--bounding-set=-all,+net_admin,+net_raw", sys.executable, "-m", "rocinante"),
-            *("-c", self.node.endpoint, "agent", "conntrack", *options),
+            *("setpriv", "--bounding-set=-all,+net_admin,+net_raw"),
+            *build_command(self.software, "-c", self.node.endpoint, "agent", "conntrack", *options),
             log=self.directory / "agent.log",
         )
 
     def stop_agent(self) -> None:
         self.agent.send_signal(signal.SIGTERM)
         assert self.agent.wait(TIMEOUT_S) == 0
+
+    def upgrade_agent(self) -> None:
+        """Replaces the agent with the current one. The existing entries get no packet counters."""
+        self.stop_agent()
+        self.software = ROOT
+        self.set_sysctls(read_example("gateway/sysctl.conf"))
+        self.start_agent()
 
     def start_keepalived(self, priority: int) -> None:
         text = read_example("gateway/keepalived.conf").replace("/run/rocinante-conntrack/control", str(self.control))
@@ -190,9 +223,13 @@ class Gateway:
 class SiteLab(ExitStack):
     """A subclass creates its hosts in `build`. After an error, the logs are printed."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, surroundings: Surroundings = PLAIN) -> None:
         super().__init__()
         self.directory = directory
+        self.surroundings = surroundings
+        self.client_ends: list[End] = []
+        self.backend_ends: dict[str, End] = {}
+        """By the address that the gateways use."""
         self.gateways: list[Gateway] = []
         """Those that are running."""
 
@@ -209,15 +246,33 @@ class SiteLab(ExitStack):
     def build(self) -> None:
         raise NotImplementedError
 
+    def surround_clients(self, plain: NamespaceHost, nat: NamespaceHost, firewall: NamespaceHost) -> None:
+        surroundings = self.surroundings
+        surroundings.add_delay(self, self.network, plain, nat, firewall)
+        self.client_ends = [plain, surroundings.add_nat(self.network, nat), surroundings.add_firewall(firewall)]
+
+    def surround_backends(self, hosts: Mapping[str, NamespaceHost]) -> None:
+        """Puts the first of two backends behind a published port, and the second one behind a firewall."""
+        surroundings = self.surroundings
+        surroundings.add_delay(self, self.network, *hosts.values())
+        published, guarded = hosts
+        self.backend_ends[published] = end = surroundings.add_nat(self.network, hosts[published], [PORT])
+        if isinstance(end, Nat):
+            end.translate([published])
+        self.backend_ends[guarded] = surroundings.add_firewall(hosts[guarded])
+
+    def find_client_end(self, source: str) -> End:
+        return self.client_ends[ip_address(source).packed[-1] % len(self.client_ends)]
+
     def power_off(self, gateway: Gateway) -> None:
         self.gateways.remove(gateway)
         self.network.remove_host(gateway.host)
 
-    def wait_for(self, description: str, condition: Callable[[], object]) -> None:
+    def wait_for(self, description: str, condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> None:
         def describe() -> str:
             return f"{description}; the gateways report {[gateway.status for gateway in self.gateways]}"
 
-        wait_until(condition, describe, timeout_s=TIMEOUT_S, poll_s=0.2)
+        wait_until(condition, describe, timeout_s=timeout_s, poll_s=0.2)
 
     def wait_until_healthy(self) -> None:
         self.wait_for("the gateways are healthy", lambda: all(gateway.is_healthy for gateway in self.gateways))

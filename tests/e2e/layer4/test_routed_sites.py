@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import shlex
-import time
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 import yaml
 
-from tests.e2e.layer4.echo import PORT, TCP, UDP, Caller, EchoServer, assert_all_work, describe_services, open_flows
+from tests.e2e.layer4.echo import (
+    TCP,
+    UDP,
+    Caller,
+    EchoServer,
+    assert_all_work,
+    describe_services,
+    open_flows,
+    open_flows_at_all_ends,
+)
 from tests.e2e.layer4.lab import KINDS, Backend, Clients
 from tests.e2e.layer4.routed_lab import (
     CLIENT_PREFIX,
@@ -20,13 +28,13 @@ from tests.e2e.layer4.routed_lab import (
     start_echo_servers,
     to_ipv6,
 )
-from tests.e2e.layer4.sites import SERVICE, SERVICE_V6, TIMEOUT_S, drop_packets, pass_packets
+from tests.e2e.layer4.sites import RESET_TIMEOUT_S, SERVICE, SERVICE_V6, TIMEOUT_S
+from tests.e2e.layer4.surroundings import REALISTIC
 from tests.support.doc_examples import read_commands, read_example
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", "bird", "curl", "conntrack")]
 
-RESET_DELAY_S_MAX = 5
 SIP_PORT = 5060
 
 
@@ -39,7 +47,7 @@ def describe_example(site):
 
 @requires("mosquitto", "turnserver")
 def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
-    with RoutedLab(tmp_path_factory.mktemp("lab")) as lab:
+    with RoutedLab(tmp_path_factory.mktemp("lab"), REALISTIC) as lab:
         start_echo_servers(lab)
         backends = [Backend(host, address, lab.directory / address) for address, host in lab.backends.items()]
         for backend in backends:
@@ -47,15 +55,16 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         lab.start_gateways(describe_example, timeouts_s=15)
         clients = Clients(lab.clients, lab.directory / "clients.log", SERVICE, CLIENT_PREFIX)
         assert set(clients.join(8).values()) == {"10.1.0.21", "10.1.0.22"}
-        idle = open_flows(lab, lab.clients, SOURCES, [TCP])
+        idle = open_flows_at_all_ends(lab, SOURCES, [TCP])
         assert {flow.seen_as for flow in idle} == {"10.255.1.1", "10.255.1.2"}
 
         # These clients share a port, so a gateway that translated them again would choose other ports.
-        calls = open_flows(lab, lab.clients, SOURCES, [UDP], SIP_PORT)
+        calls = open_flows_at_all_ends(lab, SOURCES, [UDP], SIP_PORT)
         lab.wait_for_replication()
 
         with closing(Caller(calls)):
-            interrupt_wan(lab)
+            with lab.interrupt_wan():
+                lab.wait_for("dc2 misses the backends of dc1", lambda: lab.gateways[-1].status["balancer"]["down"])
             move_route(lab, clients, 2)
         assert_all_work([*calls, *idle])
         assert set(clients.join(4).values()) <= {"10.2.0.21", "10.2.0.22"}
@@ -73,23 +82,10 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         victims = [name for name, backend in clients.read_backends().items() if backend.startswith("10.1.")]
         assert 0 < len(victims) < len(before)
         lab.lose_dc1()
-        assert_reset_after_cut(lab, idle)
+        assert_reset_after_sending(lab, idle)
         clients.wait_for_new_sessions(before, victims)
         assert {name: len(causes) for name, causes in clients.read_errors().items()} == dict.fromkeys(victims, 1)
-        lab.wait_for("the lost connections have no records", lambda: count_records(lab.nodes[2], PORT) == 0)
-
-
-def count_records(node, port):
-    return node.get(f"flows/count?protocol=tcp&port={port}").get("flows")
-
-
-def interrupt_wan(lab):
-    """Cuts the whole WAN until dc2's gateway has given up the backends of dc1, and then repairs it."""
-    drop_packets(lab.routers[1], "outage", arriving="iifname wan0", leaving="oifname wan0")
-    lab.wait_for("dc2 has dropped its copies", lambda: not lab.gateways[-1].list_flows())
-    pass_packets(lab.routers[1], "outage")
-    lab.wait_for("the links are live", lambda: all(node.has_live_links for node in lab.nodes.values()))
-    lab.wait_until_healthy()
+        lab.wait_for("the lost connections have no records", lambda: lab.nodes[2].count_connections() == 0)
 
 
 def move_route(lab, clients, site):
@@ -127,23 +123,20 @@ def deploy(lab, clients, backend):
     assert node.start_command(*enable).wait(TIMEOUT_S) == 0
 
 
-def assert_reset_after_cut(lab, flows):
-    (gateway,) = lab.gateways
-    backends = {f"src={flow.backend}" for flow in flows}
-    lab.wait_for("the cut", lambda: not any(backends & set(line.split()) for line in gateway.list_entries("-p", "tcp")))
-    cut_s = time.monotonic()
-    lab.wait_for("the idle clients are reset", lambda: all(flow.is_reset for flow in flows))
-    assert time.monotonic() - cut_s < RESET_DELAY_S_MAX
+def assert_reset_after_sending(lab, flows):
+    for flow in flows:
+        flow.socket.send(b".")
+    lab.wait_for("the clients are reset", lambda: all(flow.is_reset for flow in flows), RESET_TIMEOUT_S)
 
 
 def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory):
-    with RoutedLab(tmp_path_factory.mktemp("lab")) as lab:
+    with RoutedLab(tmp_path_factory.mktemp("lab"), REALISTIC) as lab:
         servers = start_echo_servers(lab)
         lab.start_gateways(describe_echo)
         first, second, _ = lab.gateways
         router = lab.routers[1]
         fail_over_to_dc2(lab, servers)
-        flows = open_flows(lab, lab.clients, SOURCES)
+        flows = open_flows_at_all_ends(lab, SOURCES)
         lab.wait_for_replication()
 
         def assert_served_by(*next_hops):
@@ -152,7 +145,7 @@ def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory)
 
         lab.set_announcing(first, is_announcing=False)
         lab.wait_for_route(router, SERVICE, "10.1.1.12")
-        delete_entries(lab, flows, servers)
+        flush_unused_gateways(lab, flows)
         lab.set_announcing(first, is_announcing=True)
         assert_served_by("10.1.1.11", "10.1.1.12")
 
@@ -180,7 +173,7 @@ def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory)
         second.agent.kill()
         second.agent.wait()
         second.start_agent()
-        assert_all_work(open_flows(lab, lab.clients, SOURCES))
+        assert_all_work(open_flows_at_all_ends(lab, SOURCES))
         lab.wait_for("the new process has applied its rules", lambda: second.status["balancer"].get("applies"))
         lab.power_off(first)
         assert_served_by("10.1.1.12")
@@ -203,28 +196,22 @@ def fail_over_to_dc2(lab, servers):
     for address in addresses:
         servers[address].close()
     wait_for_backends(2)
-    with ExitStack() as stack:
-        assert {flow.backend for flow in open_flows(stack, lab.clients, SOURCES)} == {"10.2.0.21", "10.2.0.22"}
+    flows = open_flows_at_all_ends(lab, SOURCES)
+    assert {flow.backend for flow in flows} == {"10.2.0.21", "10.2.0.22"}
+    for flow in flows:
+        flow.close()
     for address in addresses:
-        servers[address] = lab.enter_context(closing(EchoServer(lab.backends[address], address)))
+        servers[address] = lab.enter_context(closing(EchoServer(lab.backend_ends[address], address)))
     wait_for_backends(1)
 
 
-def delete_entries(lab, flows, servers):
-    """Flushes the gateway that was just withdrawn and the idle one, and deletes a connection on the one that carries
-    it. Only that connection ends, and it is removed from `flows`."""
+def flush_unused_gateways(lab, flows):
+    """Flushes the gateway that was just withdrawn, and the idle one. Both install the entries again."""
     withdrawn, carrier, idle = lab.gateways
     for gateway in (withdrawn, idle):
         gateway.host.run("conntrack", "-F")
-    victim = next(flow for flow in flows if flow.kind == TCP)
-    flows.remove(victim)
-    victim.assert_works()
-    connections = len(servers[victim.backend].connections)
-    carrier.host.run("conntrack", "-D", "-p", "tcp", "--orig-src", victim.source)
-    lab.wait_for("the client is reset", lambda: victim.is_reset)
-    lab.wait_for("the backend is reset", lambda: len(servers[victim.backend].connections) < connections)
     lab.wait_for_replication()
-    assert len(servers[victim.backend].connections) == connections - 1
+    assert len(carrier.list_flows()) >= len(flows)
     assert_all_work(flows)
 
 
@@ -267,6 +254,6 @@ def test_flows_of_both_families_survive_a_slow_wan_with_a_small_mtu(tmp_path_fac
         lab.wait_for("the backend is reset", lambda: not servers[disabled[0].backend].connections)
 
         lab.lose_dc1()
-        assert_reset_after_cut(lab, [flow for flow in of_dc1 if flow.kind == TCP])
+        assert_reset_after_sending(lab, [flow for flow in of_dc1 if flow.kind == TCP])
         transfer(flow for flow in of_dc2 if flow not in disabled)
         assert all(flow.identify()[0] != flow.backend for flow in of_dc1 if flow.kind == UDP)

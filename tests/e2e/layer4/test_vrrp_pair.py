@@ -4,59 +4,21 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import closing
 
 import pytest
 
-from tests.e2e.layer4.echo import TCP, UDP, EchoServer, assert_all_work, describe_services, open_flows
-from tests.e2e.layer4.sites import SERVICE, TIMEOUT_S, Gateway, Node, SiteLab
+from tests.e2e.layer4 import pair_lab
+from tests.e2e.layer4.echo import TCP, UDP, assert_all_work, describe_services, open_flows_at_all_ends
+from tests.e2e.layer4.own_packets import list_disturbed, record_own_packets
+from tests.e2e.layer4.pair_lab import BACKENDS, PairLab, read_log
+from tests.e2e.layer4.sites import RESET_TIMEOUT_S, SERVICE, TIMEOUT_S
+from tests.e2e.layer4.surroundings import REALISTIC
 from tests.support.keepalived import count_takeovers, has_script_failed, read_priority
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl", "conntrack")]
 
-SOURCES = [f"192.0.2.{number}" for number in range(100, 110)]
-BACKENDS = ["198.51.100.21", "198.51.100.22"]
-
-
-class PairLab(SiteLab):
-    def build(self):
-        self.network.add_bridges("lan", "wan", "admin")
-        self.clients = self.network.add_host("clients", eth0=("lan", "192.0.2.2/24"))
-        self.node = Node(
-            self.network.add_host("dc1", eth0=("admin", "10.9.0.1/24")), self.directory, {"dc1": "10.9.0.1"}
-        )
-        self.backends = [self.network.add_host(name, eth0=("wan", f"{name}/24")) for name in BACKENDS]
-        for host in self.backends:
-            host.run_ip_batch("route add default via 198.51.100.1")
-        self.servers = [self.enter_context(closing(EchoServer(host, host.name))) for host in self.backends]
-
-    def boot(self, number, *options, **settings):
-        networks = {"lan": "192.0.2", "wan": "198.51.100", "admin": "10.9.0"}
-        interfaces = {f"{name}0": (name, f"{prefix}.1{number}/24") for name, prefix in networks.items()}
-        options = [f"--virtual-address={SERVICE}", "--virtual-address=198.51.100.1", *options]
-        gateway = Gateway(self.network.add_host(f"gateway{number}", **interfaces), self.directory, self.node, options)
-        self.gateways.append(gateway)
-        gateway.write_services(describe_services(BACKENDS, **settings))
-        gateway.start_agent()
-        gateway.start_keepalived(120 - 10 * number)
-        return gateway
-
-    def boot_both(self, *options):
-        first, second = self.boot(1, *options), self.boot(2, *options)
-        self.wait_until_settled()
-        return first, second
-
-    def wait_until_settled(self):
-        self.wait_until_healthy()
-        self.wait_for("both are ready", lambda: [read_priority(read_log(item)) for item in self.gateways] == [210, 200])
-        self.wait_for_active(self.gateways[0])
-
-    def wait_for_active(self, gateway):
-        self.wait_for(
-            f"only {gateway.host.name} has the address",
-            lambda: [other for other in self.gateways if other.holds_address] == [gateway],
-        )
+SOURCES = pair_lab.SOURCES[:12]
 
 
 def isolate(host, interfaces):
@@ -65,24 +27,20 @@ def isolate(host, interfaces):
     host.run("nft", "-f", "-", text=f"table inet cut {{ chain arrivals {{ {rules} }}; }}")
 
 
-def read_log(gateway):
-    return (gateway.directory / "keepalived.log").read_text()
-
-
 @pytest.fixture
 def directory(tmp_path_factory):
     return tmp_path_factory.mktemp("lab")
 
 
 def test_gateway_that_cannot_serve_gives_up_the_address(directory):
-    with PairLab(directory) as lab:
+    with PairLab(directory, REALISTIC) as lab:
         first = lab.boot(1, "--return-address=10.255.0.1", typo=True)
         assert first.agent.wait(TIMEOUT_S) == 2
         lab.wait_for_active(first)
         second = lab.boot(2, "--return-address=10.255.0.1")
         lab.wait_for_active(second)
         lab.wait_for("it serves", lambda: second.is_healthy)
-        flows = open_flows(lab, lab.clients, SOURCES)
+        flows = open_flows_at_all_ends(lab, SOURCES)
         assert {flow.seen_as for flow in flows} == {"10.255.0.1"}
         first.write_services(describe_services(BACKENDS))
         first.start_agent()
@@ -92,7 +50,7 @@ def test_gateway_that_cannot_serve_gives_up_the_address(directory):
         first.reload_firewall()
         assert_all_work(flows)
         lab.wait_for_active(second)
-        assert_all_work(flows + open_flows(lab, lab.clients, SOURCES))
+        assert_all_work(flows + open_flows_at_all_ends(lab, SOURCES))
         first.start_agent()
         lab.wait_until_settled()
 
@@ -118,26 +76,24 @@ def test_gateway_that_cannot_serve_gives_up_the_address(directory):
 
 
 def test_failed_checks_and_restarts_end_no_connection_and_move_no_address(directory):
-    with PairLab(directory) as lab:
+    with PairLab(directory, REALISTIC) as lab:
         first, second = lab.boot_both()
         takeovers = count_takeovers(read_log(second))
-        streams = open_flows(lab, lab.clients, SOURCES, [TCP])
-        datagrams = open_flows(lab, lab.clients, SOURCES, [UDP])
+        streams = open_flows_at_all_ends(lab, SOURCES, [TCP])
+        datagrams = open_flows_at_all_ends(lab, SOURCES, [UDP])
         assert {flow.backend for flow in streams} == set(BACKENDS)
 
-        def wait_for_health(backend, health):
-            lab.wait_for(health, lambda: [item["health"] for item in lab.node.read_backend(backend)] == [health] * 2)
-
+        record_own_packets(lab.gateways)
         isolate(lab.backends[0], "eth0")
-        wait_for_health(BACKENDS[0], "down")
+        lab.wait_for_health(BACKENDS[0], "down", "down")
         assert {flow.identify()[0] for flow in datagrams} == {BACKENDS[1]}
         lab.backends[0].run("nft", "delete table inet cut")
         assert_all_work(streams)
 
-        wait_for_health(BACKENDS[0], "up")
+        lab.wait_for_health(BACKENDS[0], "up", "up")
         for backend, server in zip(BACKENDS, lab.servers, strict=True):
             server.stop_listening()
-            wait_for_health(backend, "down")
+            lab.wait_for_health(backend, "down", "down")
             assert_all_work(streams)
         first.stop_agent()
         lab.wait_for("keepalived misses the agent", lambda: has_script_failed(read_log(first), "has_the_flows"))
@@ -146,20 +102,21 @@ def test_failed_checks_and_restarts_end_no_connection_and_move_no_address(direct
         lab.node.host.kill()
         lab.wait_for("the standby misses the cluster", lambda: read_priority(read_log(second)) == 100)
         assert_all_work(streams)
+        assert list_disturbed(lab.gateways, streams) == []
         assert count_takeovers(read_log(second)) == takeovers
         assert not any("cannot serve" in (item.directory / "agent.log").read_text() for item in lab.gateways)
 
 
 def test_only_a_client_whose_entry_is_gone_for_good_is_reset(directory):
-    with PairLab(directory) as lab:
+    with PairLab(directory, REALISTIC) as lab:
         first, second = lab.boot_both()
         first.stop_agent()
-        (lost,) = open_flows(lab, lab.clients, SOURCES[:1], [TCP])
+        (lost,) = open_flows_at_all_ends(lab, SOURCES[:1], [TCP])
         first.host.run("conntrack", "-D", "--orig-src", lost.source)
         first.start_agent()
         lab.wait_until_healthy()
         first.host.run_ip_batch("route add blackhole 10.9.0.1")
-        (late,) = open_flows(lab, lab.clients, SOURCES[:1], [TCP])
+        (late,) = open_flows_at_all_ends(lab, SOURCES[:1], [TCP])
         first.host.run("kill", (first.directory / "pid.pid").read_text().strip())
         lab.wait_for_active(second)
         for flow in (late, lost):
@@ -169,16 +126,16 @@ def test_only_a_client_whose_entry_is_gone_for_good_is_reset(directory):
         first.host.run_ip_batch("route delete blackhole 10.9.0.1")
         assert late.socket.recv(1) == b"x"
         assert not lost.is_reset
-        lab.wait_for("the reset", lambda: lost.is_reset)
+        lab.wait_for("the reset", lambda: lost.is_reset, RESET_TIMEOUT_S)
         late.assert_works()
 
 
 def test_udp_clients_leave_the_backends_of_a_replaced_service(directory):
-    with PairLab(directory) as lab:
+    with PairLab(directory, REALISTIC) as lab:
         gateway = lab.boot(1, backends=[f"{BACKENDS[0]}:7000"])
         lab.wait_until_healthy()
         lab.wait_for_active(gateway)
-        stream, datagrams = open_flows(lab, lab.clients, SOURCES[:1])
+        stream, datagrams = open_flows_at_all_ends(lab, SOURCES[:1])
         gateway.write_services({f"new-{name}": item for name, item in describe_services(BACKENDS[1:]).items()})
         lab.wait_for("the sender moves", lambda: datagrams.identify()[0] == BACKENDS[1])
         stream.assert_works()

@@ -7,19 +7,22 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, Self
 
 from rocinante.tools.netns.gateway import SERVER, LabGateway
+from rocinante.tools.netns.network import NamespaceHost, NetnsError
 from rocinante.tools.netns.topology import is_agent_ready
 from tests.e2e.demo.scenes import DemoLab
+from tests.e2e.layer4.surroundings import REALISTIC, Nat, locate
 from tests.e2e.operator import traffic
 
 from .scenario import UserVisibleFailure
 
 _ADDRESSES: Final = {"lan0": ("10.1.0.1/24",), "wan0": ("10.2.0.1/24",)}
+_CLIENT: Final = "10.1.0.2"
 _SCRIPT: Final = traffic.__file__
 _CONNECTION_KINDS: Final = ("chat", "chat", "load", "call")
 _SETTLE_S: Final = 14.0
@@ -37,11 +40,22 @@ class _OperatorLab(DemoLab):
         for host in (self._user, self._server):
             host.run_ip_batch("neigh flush dev eth0")
 
-    def start_traffic(self, directory: Path) -> subprocess.Popen[bytes]:
-        """Starts the server and the client program, and returns the client process."""
-        log = directory / "users.log"
-        self._server.start_python("-I", "-S", _SCRIPT, "serve", SERVER, log=log)
-        return self._user.start_python("-I", "-S", _SCRIPT, "use", SERVER, log=log, pipe=True)
+    def start_traffic(self, stack: ExitStack, random: Random) -> subprocess.Popen[bytes]:
+        """Starts the server and the client program, each behind NAT or a firewall, and returns the client process."""
+
+        def surround(host: NamespaceHost, address: str, *published_ports: int) -> tuple[NamespaceHost, str]:
+            REALISTIC.add_delay(stack, self._network, host)
+            if random.random() < 0.5:
+                return locate(REALISTIC.add_firewall(host), address)
+            nat = Nat(self._network, host, published_ports)
+            nat.translate([address])
+            return locate(nat, address)
+
+        log = self.directory / "users.log"
+        server, address = surround(self._server, SERVER, *traffic.PORTS.values())
+        server.start_python("-I", "-S", _SCRIPT, "serve", address, log=log)
+        client, _ = surround(self._user, _CLIENT)
+        return client.start_python("-I", "-S", _SCRIPT, "use", SERVER, log=log, pipe=True)
 
 
 class GatewayDeployment:
@@ -49,7 +63,8 @@ class GatewayDeployment:
     connections."""
 
     def __init__(self, random: Random, directory: Path) -> None:
-        self._random, self._directory = random, directory
+        self._random = random
+        self._stack = ExitStack()
         self._lab = _OperatorLab(directory)
         self._options = random.choice(((), ("--install", "always")))
         self._active: LabGateway
@@ -58,8 +73,8 @@ class GatewayDeployment:
         self._unpublished: set[str] = set()
         """Connections opened while their gateway's agent was down, which no agent has published yet."""
         self._lost: set[str] = set()
-        """Unpublished connections whose traffic has moved to another gateway. They are expected to break (see "What
-        does not survive a takeover" in docs/conntrack.md)."""
+        """Connections that may break: unpublished ones whose traffic has moved to another gateway (see "What does not
+        survive a takeover" in docs/conntrack.md), and those whose entry an operator has deleted."""
         self._resume_callbacks: dict[str, Callable[[], object]] = {}
         """Callbacks that resume or restart stopped agents, by gateway name."""
         self._killed_agents: set[str] = set()
@@ -73,26 +88,27 @@ class GatewayDeployment:
             self._pause_agent,
             self._flush_standby,
             self._cut_connection,
+            self._delete_entry,
             self._open_connection,
         )
 
     def __enter__(self) -> Self:
-        self._lab.__enter__()
+        self._stack.enter_context(self._lab)
         try:
             self._lab.add_datacenters("dc1")
             gateways = self._lab.add_gateways("dc1", "dc1", keepalived=False, options=self._options)
             self._move_addresses(gateways[0])
-            self._client_process = self._lab.start_traffic(self._directory)
+            self._client_process = self._lab.start_traffic(self._stack, self._random)
             self._lab.wait_until("the server listens", lambda: bool(self._send_client_command("open first chat")))
             for _ in range(6):
                 self._open_connection()
         except BaseException:
-            self._lab.__exit__(None, None, None)
+            self._stack.close()
             raise
         return self
 
-    def __exit__(self, *error: Any) -> None:
-        self._lab.__exit__(*error)
+    def __exit__(self, *_: Any) -> None:
+        self._stack.close()
 
     def perform_action(self) -> str:
         return self._random.choice(self._actions)()
@@ -151,15 +167,26 @@ class GatewayDeployment:
         return f"conntrack -F on the standby {standby.name}"
 
     def _cut_connection(self) -> str:
-        """Deletes the first connection on the active gateway. Opens a connection instead if that gateway's agent is
-        stopped."""
-        if self._active.name in self._resume_callbacks:
+        """Cuts the first connection. Opens a connection instead if an agent is stopped."""
+        if self._resume_callbacks or self._cut:
             return self._open_connection()
-        port = self._send_client_command("port first")
+        source = f"{_CLIENT}:{self._send_client_command('port first')}"
+        if self._lab.start_command("dc1", "flow", "cut", "--yes", f"--address={source}").wait(_RESPONSE_TIMEOUT_S):
+            raise UserVisibleFailure("`flow cut` of the first connection has failed")
         self._cut.add("first")
-        with suppress(Exception):
-            self._active.host.run("conntrack", "-D", "-p", "tcp", "--orig-port-src", str(port))
-        return f"conntrack -D of the first connection on {self._active.name}"
+        time.sleep(_REPLICATION_S)
+        return "the first connection is cut"
+
+    def _delete_entry(self) -> str:
+        """Deletes a connection on the active gateway, which must affect no other one. It works again if the other
+        gateway takes over while its copy lasts."""
+        name = str(self._random.randint(1, self._opened_count))
+        self._lost.add(name)
+        port = self._send_client_command(f"port {name}")
+        for protocol in ("tcp", "udp"):
+            with suppress(NetnsError):  # There is no such entry.
+                self._active.host.run("conntrack", "-D", "-p", protocol, "--orig-port-src", str(port))
+        return f"conntrack -D of connection {name} on {self._active.name}"
 
     def _open_connection(self) -> str:
         self._opened_count += 1
@@ -215,6 +242,6 @@ class GatewayDeployment:
         for name, outcome in self._send_client_command(f"ask {_RESPONSE_TIMEOUT_S}").items():
             if name in self._cut:
                 if outcome == "answered":
-                    raise UserVisibleFailure("the first connection still works after it was deleted")
+                    raise UserVisibleFailure("the first connection still works after it was cut")
             elif outcome != "answered" and name not in self._lost:
                 raise UserVisibleFailure(f"connection {name} through {self._active.name}: {outcome}")

@@ -8,9 +8,9 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from rocinante.tools.netns.network import NamespaceHost
-from tests.e2e.layer4.echo import IDENTIFY, PORT, TCP, UDP, open_socket
+from tests.e2e.layer4.echo import IDENTIFY, PORT, TCP, UDP
 from tests.e2e.layer4.sites import SERVICE
+from tests.e2e.layer4.surroundings import End, open_socket
 
 _UDP_SOURCE_PORT: Final = 5060
 """All clients use it, so a gateway that translates a flow again usually chooses another port."""
@@ -31,10 +31,10 @@ class Identity(NamedTuple):
 class Client:
     """One flow, which never reconnects."""
 
-    def __init__(self, host: NamespaceHost, kind: ClientKind, source: str) -> None:
+    def __init__(self, end: End, kind: ClientKind, source: str) -> None:
         self.kind, self.source = kind, source
         self.is_udp = kind is ClientKind.UDP
-        self._socket = open_socket(host, UDP if self.is_udp else TCP, source, _UDP_SOURCE_PORT * self.is_udp)
+        self._socket = open_socket(end, UDP if self.is_udp else TCP, source, _UDP_SOURCE_PORT * self.is_udp)
         self.port: int = self._socket.getsockname()[1]
         self._socket.setblocking(False)
         self._socket.connect_ex((SERVICE, PORT))

@@ -14,17 +14,18 @@ from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from tests.e2e.layer4.routed_lab import RoutedLab
 from tests.e2e.layer4.sites import Gateway
+from tests.e2e.layer4.surroundings import REALISTIC, add_addresses
 from tests.e2e.operator.scenario import UserVisibleFailure
 
 from .clients import Client, ClientKind
-from .faults import ENTRY_TIMEOUT_S, Fault, FaultCatalog, describe_site
-from .guarantees import RECONNECT_S, FlowGuarantee, list_components_between
+from .faults import Fault, FaultCatalog, describe_site
+from .guarantees import ENTRY_TIMEOUT_S, RECONNECT_S, FlowGuarantee, list_components_between
 from .load import LOAD_SOURCES, BackgroundLoad
 from .outages import WAN, Outage, OutageLog, Part
 from .paths import SOURCES, RouteSnapshot, find_site
 
 DURATIONS_S: Final = (1, 3, 8, 15, 40, 70)
-"""The longest faults outlast the cut of connections after 30 s, and the copies of UDP flows."""
+"""The longest faults outlast the reset of a client that gets no response, and the copies of UDP flows."""
 QUIET_TIMES_S: Final = (0, 0, 5, 10, 30)
 SERVICE_S: Final = 20.0
 """Time after a fault begins or ends within which new flows must work."""
@@ -32,6 +33,8 @@ _CONNECT_S_MAX: Final = 5.0
 _TICK_S: Final = 0.5
 _NEW_FLOW_INTERVAL_S: Final = 2.0
 _FIRST_FLOWS: Final = 24
+_KINDS: Final = (*ClientKind, ClientKind.IDLE)
+"""Their number has no common divisor with that of the clients' ends, so each kind occurs at each end."""
 _RECOVERY_S: Final = 200.0
 """After a move, a closed TCP connection can count for three minutes."""
 _LOG_LINES: Final = 60
@@ -45,18 +48,19 @@ class _ActiveFault(NamedTuple):
 
 
 class RoutedDeployment:
-    """`load_per_s` is the rate of short connections to another service of the same gateways and backends."""
+    """`load_per_s` is the rate of short connections to another service of the same gateways and backends. The
+    ends then have no delay, which could not carry that load."""
 
     def __init__(self, random: Random, directory: Path, load_per_s: float = 0.0) -> None:
         self._random = random
         self._load_per_s = load_per_s
-        self._lab = RoutedLab(directory)
+        self._lab = RoutedLab(directory, REALISTIC._replace(delay_s=0.0) if load_per_s else REALISTIC)
         self._outages = OutageLog()
         self._active: list[_ActiveFault] = []
         self._planned_s = 0.0
         self._connecting: list[Client] = []
         self._flows: list[FlowGuarantee] = []
-        self._clients = zip(itertools.cycle(ClientKind), SOURCES)
+        self._clients = zip(itertools.cycle(_KINDS), SOURCES)
         self._next_flow_s = 0.0
         self._is_recovering = False
         self._probed_s = 0.0
@@ -74,7 +78,8 @@ class RoutedDeployment:
             self._catalog = FaultCatalog(lab, self._random, self._outages, self._flows, has_load=has_load)
             lab.start_gateways(partial(describe_site, has_load=has_load), timeouts_s=ENTRY_TIMEOUT_S)
             self._load = BackgroundLoad(lab, self._load_per_s) if has_load else None
-            lab.clients.run_ip_batch(*(f"address add {source} dev eth0" for source in SOURCES))
+            for end in lab.client_ends:
+                add_addresses(end, [source for source in SOURCES if lab.find_client_end(source) is end])
             self._routes = RouteSnapshot(lab, self._outages)
             for _ in range(_FIRST_FLOWS):
                 self._open_flow()
@@ -129,7 +134,7 @@ class RoutedDeployment:
     def _open_flow(self) -> None:
         self._next_flow_s = time.monotonic() + _NEW_FLOW_INTERVAL_S
         for kind, source in itertools.islice(self._clients, 1):
-            self._connecting.append(Client(self._lab.clients, kind, source))
+            self._connecting.append(Client(self._lab.find_client_end(source), kind, source))
             self._lab.callback(self._connecting[-1].close)
 
     def _tick(self, *, wakes_idle: bool = False) -> None:
@@ -196,7 +201,7 @@ class RoutedDeployment:
             return False
         knows_other_site = not has_any((Part.CLUSTER, "dc1"), (Part.CLUSTER, "dc2"))
         backends = (address for address in self._lab.backends if find_site(address) == site or knows_other_site)
-        return any(not has_any(*list_components_between(site, address)) for address in backends)
+        return any(not has_any(*list_components_between(site, item), (Part.CAPACITY, item)) for item in backends)
 
     def _forget_retired_gateways(self) -> None:
         """Runs `backend forget`, and repeats it while the cluster is unreachable."""

@@ -16,13 +16,11 @@ from tests.e2e.layer4.echo import EchoServer, describe_services
 from tests.e2e.layer4.routed_lab import GATEWAY_NUMBERS, RoutedLab, read_site_settings
 from tests.e2e.layer4.sites import TIMEOUT_S, Gateway, drop_packets, pass_packets
 
-from .guarantees import FlowGuarantee
+from .guarantees import ENTRY_TIMEOUT_S, FlowGuarantee
 from .load import describe_load_service, shorten_time_wait
 from .outages import WAN, Component, OutageLog, Part
 from .paths import find_site
 
-ENTRY_TIMEOUT_S: Final = 35
-"""The timeout of UDP entries and of closing connections. It is below the default, so that faults outlast it."""
 _DIRECTIONS: Final = {"": (True, True), " for its own packets": (True, False), " for packets to it": (False, True)}
 _LAG_CYCLE_S: Final = 2.0
 _LAG_RUNNING_S: Final = 0.5
@@ -80,6 +78,7 @@ class FaultCatalog:
             partial(self._isolate, self._lab.backends[backend], backend, (Part.HOST, backend), direction),
             partial(self._lose_cluster, site),
             partial(self._lose_backend, backend),
+            partial(self._fill_backend, backend),
             partial(self._lose_backends, site),
             partial(self._lose_site, site),
             self._move_route,
@@ -132,7 +131,7 @@ class FaultCatalog:
         return Fault(f"the cluster of dc{site} is down", components, node.host.kill, node.start)
 
     def _start_server(self, address: str) -> None:
-        self._servers[address] = self._lab.enter_context(closing(EchoServer(self._lab.backends[address], address)))
+        self._servers[address] = self._lab.enter_context(closing(EchoServer(self._lab.backend_ends[address], address)))
 
     def _lose_backend(self, address: str) -> Fault:
         def stop() -> None:
@@ -143,7 +142,14 @@ class FaultCatalog:
 
         isolation = self._isolate(self._lab.backends[address], address, (Part.HOST, address), "")
         restart = Fault("", frozenset(), stop, partial(self._start_server, address))
-        return _combine(f"the backend {address} is down", [isolation, restart])
+        return _combine(f"the backend {address} is down", [isolation, restart], (Part.CAPACITY, address))
+
+    def _fill_backend(self, address: str) -> Fault:
+        def set_full(is_full: bool) -> None:
+            self._servers[address].set_full(is_full=is_full)
+
+        components = frozenset({(Part.CAPACITY, address)})
+        return Fault(f"the backend {address} is full", components, partial(set_full, True), partial(set_full, False))
 
     def _lose_backends(self, site: int) -> Fault:
         faults = [self._lose_backend(address) for address in self._lab.backends if find_site(address) == site]

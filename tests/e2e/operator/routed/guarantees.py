@@ -16,8 +16,10 @@ REPLICATION_S: Final = 3.0
 RECONNECT_S: Final = 15.0
 """Time after an outage for routes, links, watches and health checks to recover."""
 TOLERATED_OUTAGE_S: Final = 18.0
-"""An outage of this length and the recovery from it stay below the 30 s after which connections are cut, and UDP
-entries can expire."""
+"""An outage of this length and the recovery from it stay below the 30 s after which a client that gets no response
+is reset, and UDP entries can expire."""
+ENTRY_TIMEOUT_S: Final = 35
+"""The timeout of UDP entries and of closing connections. It is below the default, so that faults outlast it."""
 PAUSE_S_MAX: Final = 10.0
 
 
@@ -80,22 +82,30 @@ class FlowGuarantee:
                 self._holders[name] = now_s
             else:
                 self.exempt("it reached a gateway that could not have it, or had given up its backend")
-        if now_s - self._complete_s > (0 if self.client.is_udp and self._is_backend_lost() else TOLERATED_OUTAGE_S):
+        if self._measure_outage(now_s) > (0 if self._is_backend_lost() else TOLERATED_OUTAGE_S):
             self.exempt("its path was interrupted")
+
+    def _measure_outage(self, now_s: float) -> float:
+        """Returns the length of the path's interruption. For TCP, only the time in which the client sends counts."""
+        if self.client.is_udp:
+            return now_s - self._complete_s
+        return self._interrupted_s - (self.client.waiting_since_s or now_s)
 
     def _is_backend_lost(self) -> bool:
         return any(self._may_give_up(name) for name in self.path.gateways)
 
     def _may_give_up(self, holder: str) -> bool:
-        """Returns whether a gateway or cluster has missed the backend for long enough to drop the flow."""
+        """Returns whether a gateway or cluster has missed the backend, and may therefore drop the flow. That never
+        applies to TCP."""
         site = find_site(holder) if holder.startswith("gateway") else int(holder[-1])
         components = [*list_components_between(site, self.backend), (Part.HOST, holder)]
-        outage_s = self._outages.measure_longest(*components, within_s=RECONNECT_S)
-        return outage_s > (0 if self.client.is_udp else TOLERATED_OUTAGE_S)
+        return self.client.is_udp and self._outages.has_any(*components, within_s=RECONNECT_S)
 
     def _drop_holders(self, now_s: float) -> None:
         for holder, renewed_s in list(self._holders.items()):
-            if self._may_give_up(holder) or (self.client.is_udp and now_s - renewed_s > TOLERATED_OUTAGE_S):
+            if self._may_give_up(holder) or (
+                self.client.is_udp and now_s - renewed_s > ENTRY_TIMEOUT_S - REPLICATION_S
+            ):
                 del self._holders[holder]
 
     def _add_holders(self, now_s: float, gateways: Collection[str]) -> None:

@@ -15,6 +15,8 @@ class Part(StrEnum):
     CLUSTER = "cluster"
     HOST = "host"
     """A gateway or backend, with its connection to the router."""
+    CAPACITY = "capacity"
+    """A backend's ability to accept TCP connections."""
     AGENT = "agent"
     BGP = "BGP"
 
@@ -43,17 +45,6 @@ class OutageLog:
         """Returns whether one of the components is out of order, or was so within the given time."""
         since_s = time.monotonic() - within_s
         return any(item.ended_s > since_s and not item.components.isdisjoint(components) for item in self._outages)
-
-    def measure_longest(self, *components: Component, within_s: float) -> float:
-        """Returns the length of the longest recent period during which one of the components was out of order. Outages
-        count as one period if they are less than `within_s` apart."""
-        now_s = time.monotonic()
-        first_s, last_s = math.inf, -math.inf
-        for item in self._outages:
-            if not item.components.isdisjoint(components):
-                first_s = item.started_s if item.started_s > last_s + within_s else first_s
-                last_s = max(last_s, min(item.ended_s, now_s))
-        return last_s - first_s if last_s + within_s > now_s else 0.0
 
     @property
     def changed_s(self) -> float:
