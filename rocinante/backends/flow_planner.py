@@ -9,10 +9,11 @@ refuses them, while both still serve their connections. A flow leaves a dead bac
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from rocinante.backends.backend_record import BackendRecord
+from rocinante.backends.other_sites import OtherSites
 from rocinante.backends.policy import find_ending, list_family_candidates
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.settings import Frontend, Protocol, Removal, ServiceConfig
@@ -36,6 +37,8 @@ class ServicePlan:
     """The frontends that a reload has removed. They get no new flows, but may still have some."""
     dead: frozenset[Backend] = frozenset()
     """The `kept` backends that are agreed dead. The data plane decides which of their flows leave."""
+    other_sites: OtherSites = field(default_factory=OtherSites)
+    """For a director, which may have to give up its addresses."""
 
     @property
     def counted_frontends(self) -> tuple[Frontend, ...]:
@@ -104,7 +107,7 @@ class ServicePlanner:
             disabled = frozenset()
         ending = disabled | self._removed
         kept = frozenset({*pool.records, *pool.states} - targets.keys() - ending)
-        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, dead & kept)
+        return ServicePlan(self._config, targets, kept, ending, self._former_frontends, dead & kept, pool.other_sites)
 
     def _find_removals(self, pool: BackendPool) -> None:
         """Finds the backends that the pool has dropped because their listing was deleted, and not merely expired."""

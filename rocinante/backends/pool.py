@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.backend_record import BackendRecord, CheckOutcome, CheckResult, Failure, Health, Membership
+from rocinante.backends.other_sites import OtherSites
 from rocinante.backends.records import parse_address_keys
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, HealthCheckConfig, Removal, ServiceConfig
 from rocinante.backends.verdicts import ServiceVerdict
@@ -89,7 +90,7 @@ class Decision(Enum):
 class BackendPool:
     """The backends of one service. Every change to a record goes through this class."""
 
-    def __init__(self, config: ServiceConfig) -> None:
+    def __init__(self, config: ServiceConfig, *, can_use_standbys: bool = True) -> None:
         self.config = config
         self._records: dict[Backend, BackendRecord] = {}
         self.records: Mapping[Backend, BackendRecord] = MappingProxyType(self._records)
@@ -110,6 +111,9 @@ class BackendPool:
         self.withdrawn: Mapping[Backend, BackendConfig | None] = MappingProxyType(self._withdrawn)
         """The backends whose listings must still be deleted, each with its former entry."""
         self._standbys: Container[Backend] = ()
+        self._can_use_standbys = can_use_standbys
+        self.other_sites = OtherSites()
+        """Known only to a director."""
         self._awaited_until_s: dict[Backend, float] = {}
 
     @classmethod
@@ -285,6 +289,11 @@ class BackendPool:
             if record.absences >= constants.UNLISTED_AFTER_CHECKS:
                 record.is_removed = record.is_listing_renewed
                 del self._records[backend]
+
+    @property
+    def uses_standbys(self) -> bool:
+        """Whether new sessions may go to the backends of other hosts. A director can use only those in its file."""
+        return self.config.has_failover and self._can_use_standbys
 
     def set_standbys(self, standbys: Container[Backend]) -> None:
         self._standbys = standbys

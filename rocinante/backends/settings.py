@@ -149,7 +149,8 @@ class ServiceConfig:
     """Replaces the default attributes of a cookie that the agent issues."""
     check: HealthCheckConfig | None = TCP_CHECK
     has_failover: bool = False
-    """Whether new sessions may use the backends of other hosts while none in the file is usable."""
+    """Whether new sessions may use the backends of other hosts while none in the file is usable. A director gives up
+    its addresses instead (`other_sites.py`)."""
     has_mirror: bool = True
     """Whether the agent holds all sessions of the service, or only those that it uses."""
     move_after_s: float = 0.0

@@ -19,7 +19,8 @@ def load_balanced_services(path: Path, explain_unsupported: Callable[[ServiceCon
     def explain(config: ServiceConfig) -> str:
         return (_explain_proxy_setting(config) or explain_unsupported(config)) if config.protocol.is_layer4 else ""
 
-    return {name: config for name, config in load_services(path, explain).items() if config.protocol.is_layer4}
+    services = load_services(path, explain, has_failover=True)
+    return {name: config for name, config in services.items() if config.protocol.is_layer4}
 
 
 def _explain_proxy_setting(config: ServiceConfig) -> str:

@@ -163,7 +163,7 @@ class DataPlaneSynchronizer:
     def _is_informed(self, service: BalancedService) -> bool:
         pool = service.monitor.pool
         has_backend = any(pool.records[item].health is Health.UP for item in service.rules.plan.targets if item in pool)
-        needs_standbys = pool.config.has_failover and not has_backend
+        needs_standbys = pool.uses_standbys and not has_backend
         return service.rules.has_loaded_states or (self._database.describes_rules and not needs_standbys)
 
     async def _apply(self, plan: Plan) -> None:

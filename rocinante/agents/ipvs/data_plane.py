@@ -22,6 +22,7 @@ from rocinante.agents.ipvs.services import BalancerLink, RealServer, Services
 from rocinante.agents.ipvs.sync_protocol import METHOD_NAT
 from rocinante.agents.ipvs.track_files import TrackFiles
 from rocinante.backends.flow_planner import Plan
+from rocinante.backends.other_sites import explain_handover
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import EXIT_USAGE
 
@@ -44,6 +45,8 @@ class IpvsDataPlane:
         self._cut_count = 0
         self.forwarding = UNKNOWN
         """Whether the kernel can forward to its real servers, as of its last inspection. Any thread may read it."""
+        self.handover = ""
+        """Why the director leaves its clients to another datacenter, or "". Any thread may read it."""
         try:  # keepalived ignores the track files of a directory that is missing when it starts
             self._files.directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -58,6 +61,7 @@ class IpvsDataPlane:
 
     def apply(self, plan: Plan) -> None:
         self._plan = plan
+        self.handover = explain_handover({name: service.other_sites for name, service in plan.items()})
         removed = {server for server, setting in self._settings.items() if setting.is_removed}
         self._settings = server_plan.build_settings(plan)
         self._counter = ServerCounter()

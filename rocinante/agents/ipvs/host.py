@@ -19,7 +19,8 @@ class DirectorHost:
         return previous
 
     def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
-        return decide_serving(HostFacts(has_rules, self._plane.forwarding, backend_path), previous)
+        path = Finding.failed(reason) if (reason := self._plane.handover) else backend_path
+        return decide_serving(HostFacts(has_rules, self._plane.forwarding, path), previous)
 
     def collect_takeover_facts(self) -> TakeoverFacts:
         return TakeoverFacts(self._plane.link.replication, is_standby=not self._plane.link.is_active, zone=self._zone)

@@ -38,8 +38,6 @@ def explain_unsupported(config: ServiceConfig) -> str:
         cause = "extraPorts, because it keeps a client's server for each port separately"
     elif config.balance is Balance.CONNECTION:
         cause = "balance: connection, because its services are persistent"
-    elif config.has_failover:
-        cause = "failover, because keepalived knows only the backends in this file"
     elif not all(isinstance(item.address, Backend) for item in config.backends):
         cause = "host names as backends, because keepalived's configuration does not follow DNS"
     elif config.ttl_s > PERSISTENCE_S_MAX:

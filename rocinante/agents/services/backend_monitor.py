@@ -25,9 +25,10 @@ from rocinante.backends import constants as backend_constants
 from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.balancing import SessionBalancer
 from rocinante.backends.connection_report import CallerHistory, ConnectionReport
+from rocinante.backends.other_sites import OtherSites, find_other_sites, list_director_sites
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.readiness import Readiness, describe_proxy
-from rocinante.backends.records import BalancerIdentity, parse_backend_address
+from rocinante.backends.records import IPVS_AGENT, BalancerIdentity, parse_backend_address
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import Reason, RocinanteError
@@ -60,6 +61,7 @@ class BackendMonitor:
         rules: KernelRules | None = None,
     ) -> None:
         self._has_sessions = rules is None
+        self._is_director = rules is not None and rules.kind == IPVS_AGENT
         self._config = config
         self._store = store
         self._state = state
@@ -71,7 +73,7 @@ class BackendMonitor:
         self._rounds = itertools.count()
         self._tasks: list[asyncio.Task[None]] = []
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
-        self.pool = BackendPool(config)
+        self.pool = BackendPool(config, can_use_standbys=not self._is_director)
         self.balancer = SessionBalancer(self.pool)
         self._counts = SessionCountUpdater(self.balancer, store, identity.instance)
         self.listings = ServiceListings(self.pool, store)
@@ -160,7 +162,7 @@ class BackendMonitor:
             (self._discover_backends, backend_constants.RESOLVE_INTERVAL_S),
             (self._update_listings, constants.LISTING_INTERVAL_S),
             (self._check_backends, (config.check or TCP_CHECK).interval_s),
-            (self._find_standbys, constants.STANDBY_INTERVAL_S),
+            (self._find_other_sites if self._is_director else self._find_standbys, constants.STANDBY_INTERVAL_S),
             (self._update_counts, constants.COUNT_INTERVAL_S),
         )
         for activity, interval_s in activities:
@@ -265,6 +267,26 @@ class BackendMonitor:
             standbys = list(map(parse_backend_address, addresses))
             self.pool.set_standbys(frozenset(standbys))
             await asyncio.gather(*map(self.is_member, standbys))
+
+    async def _find_other_sites(self) -> None:
+        """Finds the datacenters to which a director can leave its clients. Without the cluster, it knows none."""
+        sites = OtherSites()
+        if self._config.has_failover:
+            with suppress(RocinanteError, FlowError):
+                sites = await run_in_greenlet(self._query_other_sites)
+        self.pool.other_sites = sites
+        self.status.publish()
+
+    def _query_other_sites(self) -> OtherSites:
+        client, name = self._store.client, self._config.name
+        timeout_s = constants.STATES_WAIT_S
+        services = client.backends.list(name, sessions=False, stale=True, timeout_s=timeout_s)
+        backends = [item for service in services for item in service.backends]
+        if len({site for item in backends for site in item.datacenters}) < 2:
+            return OtherSites()
+        status = client.backends.check_failover(name, sessions=False, stale=True, timeout_s=timeout_s)
+        sites = list_director_sites(item for service in status.services for item in service.balancers)
+        return find_other_sites(self._config, backends, sites - {client.cluster.status(timeout_s=timeout_s).datacenter})
 
 
 def _format_states(states: Mapping[Backend, BackendState]) -> _FormattedStates:

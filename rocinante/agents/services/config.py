@@ -69,9 +69,10 @@ _UDP_CHECK_NEEDED: Final = (
 
 
 def load_services(
-    path: Path, explain_unsupported: Callable[[ServiceConfig], str] = lambda _: ""
+    path: Path, explain_unsupported: Callable[[ServiceConfig], str] = lambda _: "", *, has_failover: bool = False
 ) -> dict[str, ServiceConfig]:
-    """Returns the services by name. Raises ConfigError, also for a valid service that the caller cannot serve."""
+    """Returns the services by name. Raises ConfigError, also for a valid service that the caller cannot serve.
+    `has_failover` is the default of `failover`."""
     diagnostics = ConfigDiagnostics(str(path))
     root = compose_yaml_file(path, diagnostics, is_large=True)
     services: dict[str, ServiceConfig] = {}
@@ -90,7 +91,7 @@ def load_services(
                     section.report_error(name, f"the name {error.problem}")
                 if (service := section.get_section(name, required=True)) is not None:
                     errors = len(diagnostics.errors)
-                    config = _parse_service(name, service)
+                    config = _parse_service(name, service, has_failover=has_failover)
                     _report_shared_frontend(service, config, services.values())
                     if len(diagnostics.errors) == errors and (cause := explain_unsupported(config)):
                         section.report_error(name, cause)
@@ -115,7 +116,7 @@ def _report_shared_frontend(section: ConfigSection, config: ServiceConfig, other
                 return
 
 
-def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
+def _parse_service(name: str, section: ConfigSection, *, has_failover: bool) -> ServiceConfig:
     section.reject_unknown_keys(_SERVICE_KEYS)
     backends: dict[str, BackendConfig] = {}
     for item in section.get_items("backends", maximum=BACKENDS_MAX):
@@ -137,7 +138,7 @@ def _parse_service(name: str, section: ConfigSection) -> ServiceConfig:
         backends=tuple(backends.values()),
         ttl_s=ttl_s or DEFAULT_TTL_S,
         check=_parse_check(section, protocol or Protocol.HTTP, tls),
-        has_failover=section.get_bool("failover", default=False),
+        has_failover=section.get_bool("failover", default=has_failover),
         has_mirror=section.get_bool("mirror", default=True),
         move_after_s=_parse_duration(section, "moveAfter", 0, constants.MOVE_AFTER_S_MAX, "0s to 1h, such as 60s") or 0,
         removal=_parse_choice(section, "removal", Removal.MOVE),

@@ -197,7 +197,7 @@ class SharedStatus:
             check_timeout_s=(config.check or TCP_CHECK).timeout_s,
             check_group=group_id,
             skipped_repetitions=0 if group is None or has_drain else group.skipped_repetitions,
-            has_failover=config.has_failover,
+            has_failover=self._pool.uses_standbys,
             cookie_scopes=self.cookie_scopes.own,
             return_addresses=self._rules.return_addresses if self._rules else (),
             used_return_addresses=self._rules.used_return_addresses if self._rules else (),

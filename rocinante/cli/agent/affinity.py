@@ -211,7 +211,8 @@ them there while it passes its checks.
 (the default), or `warn` to accept a warning.
 
 `failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
-none in this file is usable (default false).
+none in this file is usable. A director gives up its addresses instead. The default is false for proxies, and true for
+gateways and directors.
 
 `networks`: the networks, such as 10.0.0.0/24, in which the agent uses backends that only other hosts list (default
 all). The session of any other backend moves.

@@ -10,9 +10,9 @@ from rocinante.cli.agent.affinity import SERVICES_HELP
 from tests.tools.reference.markdown import escape, table
 
 _BALANCERS: Final = {
-    "all": ("protocol", "listen", "backends", "check", "moveAfter", "removal", "forgetAfter"),
+    "all": ("protocol", "listen", "backends", "check", "moveAfter", "removal", "forgetAfter", "failover"),
     "proxies": ("cookie", "issued", "learned", "cookieAttributes", "tls", "proxyProtocol", "remoteProxy", "mirror"),
-    "proxies, gateways": ("extraPorts", "failover", "networks"),
+    "proxies, gateways": ("extraPorts", "networks"),
     "proxies, directors": ("ttl",),
     "gateways": ("balance",),
 }

@@ -7,7 +7,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,7 @@ from rocinante.flows.key import zone_for_group
 from rocinante.flows.value import unpack_record
 from tests.integration.cli.runner import RunCli, cli
 from tests.support.cluster import Cluster
+from tests.support.datacenters import Datacenters
 from tests.support.ipvs_agent import read_status, run_agent_process
 from tests.support.ipvs_keepalived import format_kernel_services
 from tests.support.ipvs_kernel import FakeKernel, build_datagram, connection, template
@@ -144,3 +145,56 @@ def test_director_confirms_counts_and_ends_connections(cli: RunCli, tmp_path: Pa
         client.backends.set_state(drained, "disabled")
         run_keepalived_until(lambda: has_status(connections=0, safe_to_stop=True))
         wait_until(lambda: kernel.table.get(opened) is None, describe)
+
+
+class Site:
+    """A director with default settings, and its only backend."""
+
+    def __init__(self, stack: ExitStack, cli: RunCli, directory: Path, endpoint: str) -> None:
+        directory.mkdir()
+        self.listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024))
+        self.port = self.listener.getsockname()[1]
+        services = f"services:\n  app: {{protocol: tcp, listen: 127.0.0.1:80, backends: [127.0.0.1:{self.port}]}}\n"
+        self._config = generate(cli, directory, services)
+        self._kernel = stack.enter_context(closing(FakeKernel(directory / "proc")))
+        self._kernel.set_sysctl("expire_nodest_conn", "1")
+        self._kernel.set_sysctl("expire_quiescent_template", "0")
+        options = "--services", str(directory / "services.yaml"), "--state-dir", str(directory)
+        stack.enter_context(run_agent_process(self._kernel.ipvs, endpoint, *options))
+
+    def observe(self) -> tuple[bool, str, list[int]]:
+        """Runs keepalived, and returns the agent's readiness, the text of the fault file, and the weights."""
+        self._kernel.set_services(format_kernel_services(self._config, {}))
+        ipvs, fault = self._kernel.ipvs, ""
+        with suppress(FileNotFoundError):
+            fault = (ipvs.proc / "control.fault").read_text().strip()
+        weights = [load.weight for load in ipvs.read_services().loads.values()]
+        return read_status(ipvs).get("ready", False), fault, weights
+
+
+@pytest.mark.extended
+def test_director_without_backend_gives_up_its_addresses_while_another_site_can_serve(
+    cli: RunCli, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        datacenters = stack.enter_context(Datacenters(tmp_path / "nodes", nodes=1))
+        datacenters.start()
+        datacenters.wait_links()
+        first, second = (Site(stack, cli, tmp_path / name, datacenters[name].endpoint(1)) for name in datacenters)
+        serving = True, "", [1]
+
+        def wait_for(*expected: object) -> None:
+            def observe() -> tuple[object, ...]:
+                return first.observe(), second.observe()
+
+            wait_until(lambda: observe() == expected, lambda: str(observe()))
+
+        wait_for(serving, serving)
+        first.listener.close()
+        wait_for((False, "app has no usable backend here, and dc2 can serve its clients", [1]), serving)
+        second.listener.close()
+        wait_for(serving, serving)
+        stack.enter_context(socket.create_server(("127.0.0.1", first.port), backlog=1024))
+        wait_for(serving, (False, "app has no usable backend here, and dc1 can serve its clients", [1]))
+        datacenters["dc2"].kill(1)
+        wait_until(lambda: not second.observe()[1], "a director without its cluster keeps its addresses")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.agents.balancer.config import load_balanced_services
+from rocinante.agents.services.config import load_services
 from rocinante.errors import ConfigError
 from tests.unit.agents.balancer.fake_plane import FakePlane
 
@@ -34,3 +35,12 @@ def test_http_services_are_skipped_and_a_name_may_have_any_family(tmp_path):
 def test_setting_that_the_kernel_cannot_honor_is_refused(tmp_path, settings, cause):
     with pytest.raises(ConfigError, match=rf"services.yaml:4: services.web: .*{cause}"):
         load(tmp_path, settings)
+
+
+@pytest.mark.parametrize(
+    ("settings", "kernel", "proxy"),
+    [("", True, False), ("failover: false", False, False), ("failover: true", True, True)],
+)
+def test_failover_is_the_default_only_for_kernel_balancers(tmp_path, settings, kernel, proxy):
+    assert load(tmp_path, settings)["web"].has_failover is kernel
+    assert load_services(tmp_path / "services.yaml")["web"].has_failover is proxy

@@ -362,11 +362,10 @@ def test_count_is_unknown_while_cluster_lacks_templates(host: Host) -> None:
     ("settings", "cause"),
     [
         ({"extra_ports": (4500,)}, "extraPorts"),
-        ({"has_failover": True}, "failover"),
         ({"backends": (BackendConfig(A), BackendConfig(BackendName("app.test", 80)))}, "host names"),
         ({"ttl_s": 31 * 86_400 + 1}, "31 days"),
     ],
-    ids=["ports", "failover", "names", "ttl"],
+    ids=["ports", "names", "ttl"],
 )
 def test_settings_that_ipvs_cannot_honor_are_refused(settings: dict[str, object], cause: str) -> None:
     assert explain_unsupported(WEB) == ""
