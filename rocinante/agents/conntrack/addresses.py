@@ -10,6 +10,7 @@ from typing import Final
 
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
+from rocinante.agents.conntrack.ctnetlink import read_queued
 from rocinante.agents.conntrack.netlink import parse_attributes
 
 _RTM_NEWADDR: Final = 20
@@ -58,15 +59,12 @@ class AddressMonitor:
     def read(self) -> None:
         """Applies pending address notifications from the kernel to `current` and `removed`."""
         previous, self._removed_in_read = self.current, set()
-        while True:
-            try:
-                self._apply_datagram(self._socket.recv(DATAGRAM_BYTES))
-                self.current = self._collect_addresses()
-            except BlockingIOError:
-                break
-            except OSError:  # ENOBUFS: notifications were lost
+        for datagram in read_queued(self._socket):
+            if not datagram:  # notifications were lost
                 self._reload_addresses()
                 break
+            self._apply_datagram(datagram)
+            self.current = self._collect_addresses()
         self.removed = frozenset(self._removed_in_read | (previous - self.current))
 
     def get_age_s(self, addresses: frozenset[bytes]) -> float:
@@ -94,12 +92,7 @@ class AddressMonitor:
         Queued notifications are discarded first, because one may report an added address whose removal notification was
         lost."""
         self._socket.setblocking(False)
-        try:
-            while self._socket.recv(DATAGRAM_BYTES):
-                pass
-        except BlockingIOError:
-            pass
-        except OSError:
+        if not all(read_queued(self._socket)):
             return False
         self._interface_addresses.clear()
         self._socket.setblocking(True)

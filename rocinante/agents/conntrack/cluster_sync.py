@@ -9,7 +9,6 @@ from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.sync_delay import SyncDelay
 from rocinante.agents.constants import WATCH_QUEUE_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource
@@ -25,7 +24,6 @@ class ClusterSync:
         watcher: FlowChangeSource,
         probe: ClusterProbe,
         local_flows: LocalFlows,
-        remote_flows: RemoteFlows,
         installer: FlowInstaller,
         monotonic: Callable[[], float],
     ) -> None:
@@ -33,7 +31,7 @@ class ClusterSync:
         self.watcher = watcher
         self.probe = probe
         self._local_flows = local_flows
-        self._remote_flows = remote_flows
+        self._remote_flows, self._queue = local_flows.table.remote_flows, local_flows.queue
         self._installer = installer
         self.delay = SyncDelay(local_flows)
         self._monotonic = monotonic
@@ -59,7 +57,7 @@ class ClusterSync:
     @property
     def waiting_count(self) -> int:
         """The number of flows whose latest state the cluster has not acknowledged."""
-        return self._local_flows.queue.pending_count + self.writer.unacked_flow_count
+        return self._queue.pending_count + self.writer.unacked_flow_count
 
     def find_problem(self) -> str | None:
         """Returns why this gateway does not exchange flows with the cluster."""
@@ -84,8 +82,8 @@ class ClusterSync:
         While remote records may be missing locally, only new connections are written, because rewriting an older one
         could overwrite the record that cut it."""
         writer = self.writer
-        self._local_flows.queue.requeue(writer.take_failed_flows())
-        if not self._local_flows.queue.pending_count or not writer.can_write or not self.probe.has_responded:
+        self._queue.requeue(writer.take_failed_flows())
+        if not self._queue.pending_count or not writer.can_write or not self.probe.has_responded:
             return
         self.is_in_sync = self.is_in_sync and self.watcher.is_live
         if not self._remote_flows.is_synced or (writer.is_failing and not self.is_in_sync):
@@ -94,11 +92,11 @@ class ClusterSync:
             writer.is_cluster_full = False
             self._cluster_full_until_s = now_s + constants.CLUSTER_FULL_BACKOFF_S
         self.delay.set_aside_new_flows()
-        if not self._local_flows.queue.pending_count:
+        if not self._queue.pending_count:
             self.flush_due_s = now_s + pause_s_min
             return
         flow_count = 0
-        for flows, batch in self._local_flows.queue.take_batches(
+        for flows, batch in self._queue.take_batches(
             constants.BATCH_RECORDS_MAX, only_stored=now_s < self._cluster_full_until_s, only_new=not self.is_in_sync
         ):
             writer.write_encoded(flows, batch)
@@ -124,20 +122,18 @@ class ClusterSync:
             now_ms = self._local_flows.table.now_ms if self.probe.has_responded else 0
             if not change.is_early:
                 return self._remote_flows.apply_batch(change.origin, change.batch, now_ms)
-            if (
-                self._local_flows.traffic.role.is_sole_forwarder
-            ):  # while all traffic passes here, no other gateway has new flows
+            if self._local_flows.traffic.role.is_sole_forwarder:  # no other gateway has new flows
                 return []
             commit_deadline_s = self._monotonic() + constants.WATCH_LAG_S_MAX
             return self._remote_flows.apply_uncommitted_batch(change.batch, now_ms, commit_deadline_s)
         if change.kind is EventKind.RESET:
             self.is_in_sync = False
             self._remote_flows.start_full_sync()
-            self._local_flows.queue.start_full_sync()
+            self._queue.start_full_sync()
         elif change.kind is EventKind.SYNCED:
             self.is_in_sync = True
             self._local_flows.orphans.handle_expired_records(self._remote_flows.finish_full_sync())
-            self._local_flows.queue.finish_full_sync()
+            self._queue.finish_full_sync()
             if has_scanned:
                 self._installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
                 if self._local_flows.traffic.role.installs_flows:

@@ -7,11 +7,10 @@ policy, so the scans extend it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import (
@@ -27,8 +26,6 @@ from rocinante.agents.conntrack.record_conversion import (
     merge_remote_record,
     record_to_entry,
 )
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows import TcpState
@@ -39,21 +36,10 @@ _ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 
 
 class Copies:
-    def __init__(
-        self,
-        table: FlowTable,
-        traffic: TrafficObserver,
-        queue: WriteQueue,
-        remote_flows: RemoteFlows,
-        scope: ReplicationScope,
-        default_timeouts_s: Sequence[int],
-    ) -> None:
+    def __init__(self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue) -> None:
         self._table = table
         self._traffic = traffic
         self._queue = queue
-        self._remote_flows = remote_flows
-        self._scope = scope
-        self._default_timeouts_s = default_timeouts_s
         self.timeouts_to_extend: list[tuple[ConntrackEntry, int]] = []
         """Entries that would expire too early, each with the timeout in seconds that the caller must set."""
 
@@ -67,7 +53,7 @@ class Copies:
         elif flow.is_in_flight and key not in queue.dirty:
             own_value, flow.last_scan = flow.value, table.scan_number
             flow.value = extend_established_deadline(
-                merge_remote_record(own_value, value), value, self._default_timeouts_s
+                merge_remote_record(own_value, value), value, table.default_timeouts_s
             )
             if flow.value[:8] != own_value[:8]:
                 queue.mark_dirty(flow)
@@ -75,7 +61,7 @@ class Copies:
             has_lost_state = self._has_lost_state(value, flow)
             queue.delayed.pop(key, None)
             flow.value, flow.last_scan = inherit_omitted_fields(value, flow.value), table.scan_number
-            flow.written_ms = -1 if self._remote_flows.get(key) is not None else ENDED_REMOTELY
+            flow.written_ms = -1 if table.remote_flows.get(key) is not None else ENDED_REMOTELY
             flow.earlier_writes_ms = ()
             if has_lost_state:
                 queue.mark_dirty(flow)
@@ -129,7 +115,7 @@ class Copies:
 
     def get_margin_s(self, entry: ConntrackEntry, value: bytes) -> int:
         """Returns the time by which a copy outlasts its record. A single exchange, as in a flood, needs none."""
-        default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
+        default_s = self._table.get_default_timeout_s(entry)
         is_open = entry.protocol != _TCP or entry.tcp_state == _ESTABLISHED
         is_stream = entry.status & ConntrackStatus.ASSURED or sum(get_counters(value)[::2]) > 2
         return default_s if is_open and is_stream and default_s <= constants.SHORT_TIMEOUT_S else 0
@@ -143,7 +129,7 @@ class Copies:
             timeout_s = min(timeout_s + margin_s, margin_s)
         else:
             is_due = timeout_s > 2 * constants.UNACKNOWLEDGED_TIMEOUT_S and self._awaits_unseen_ack(flow, entry)
-            timeout_s = min(timeout_s, self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)])
+            timeout_s = min(timeout_s, table.get_default_timeout_s(entry))
         if is_due and 1000 * (timeout_s - entry.timeout_s) > constants.DEADLINE_TOLERANCE_MS:
             self.timeouts_to_extend.append((entry, timeout_s))
 
@@ -157,4 +143,4 @@ class Copies:
         if is_first_scan and not traffic.has_packets_since_release(flow):
             return True
         is_short = constants.ENDED_FLOW_TIMEOUT_S < entry.timeout_s < constants.ONE_WAY_IDLE_TIMEOUT_S
-        return is_short and bool(self._scope.return_addresses)
+        return is_short and bool(self._table.scope.return_addresses)

@@ -13,6 +13,7 @@ import socket
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final, Protocol
 
 from rocinante import native
@@ -126,6 +127,20 @@ def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_by
     return sock
 
 
+def read_queued(sock: NetlinkSocket) -> Iterator[bytes]:
+    """Yields the queued datagrams, and an empty one in place of those that were lost. The kernel queues a response when
+    the request is sent, and the next part of a dump when the previous one is read."""
+    while True:
+        try:
+            yield sock.recv(DATAGRAM_BYTES)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
+            yield b""
+
+
 class ConntrackEventReader:
     """Receives conntrack events from the kernel.
 
@@ -183,17 +198,7 @@ class ConntrackEventReader:
         """Returns the next events, with an empty one in place of those that were lost."""
         if isinstance(self._socket, socket.socket):
             return native.compiled.receive_datagrams(self._socket.fileno(), READ_EVENTS_MAX)
-        events = []
-        for _ in range(READ_EVENTS_MAX):
-            try:
-                events.append(self._socket.recv(DATAGRAM_BYTES))
-            except BlockingIOError:
-                break
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:
-                    raise
-                events.append(b"")
-        return events
+        return list(islice(read_queued(self._socket), READ_EVENTS_MAX))
 
     def count_unread(self) -> int:
         """Estimates the number of queued events from their memory, which is the first field of SO_MEMINFO."""
@@ -332,7 +337,7 @@ class CtnetlinkClient:
         self._socket.send(b"".join(requests))
         return {
             _SEQUENCE.unpack_from(header.data)[0]: self._decoder.decode(header.data)
-            for response in self._read_responses()
+            for response in read_queued(self._socket)
             for header in netlink.split_messages(response)
             if header.kind == CT_NEW
         }
@@ -413,20 +418,9 @@ class CtnetlinkClient:
         rejected: dict[int, int] = {}
         for start in range(0, len(requests), REQUESTS_PER_SEND):
             self._socket.send(b"".join(requests[start : start + REQUESTS_PER_SEND]))
-            for response in self._read_responses():
+            for response in read_queued(self._socket):
                 rejected.update((sequence, error) for error, sequence in netlink.iter_errors(response))
         return rejected
-
-    def _read_responses(self) -> Iterator[bytes]:
-        """Yields all responses to the last requests, which the kernel has already queued."""
-        while True:
-            try:
-                yield self._socket.recv(DATAGRAM_BYTES)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:
-                    raise  # ENOBUFS only loses responses; the next table scan finds any missing entries
 
 
 _BPF_INSTRUCTION: Final = struct.Struct("=HBBI")

@@ -13,13 +13,13 @@ The other gateways let their entries of an ended record expire (orphans.py), and
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
-from rocinante.agents.conntrack.local_balancer import NO_BALANCER, LocalBalancer, get_route
+from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
 from rocinante.agents.conntrack.record_conversion import (
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
@@ -32,8 +32,6 @@ from rocinante.agents.conntrack.record_conversion import (
     replace_counters,
     with_state,
 )
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows import TcpState
@@ -50,22 +48,11 @@ _TIME_WAIT, _CLOSE = int(TcpState.TIME_WAIT), int(TcpState.CLOSE)
 
 
 class FlowRemovals:
-    def __init__(
-        self,
-        table: FlowTable,
-        traffic: TrafficObserver,
-        queue: WriteQueue,
-        remote_flows: RemoteFlows,
-        scope: ReplicationScope,
-        default_timeouts_s: Sequence[int],
-    ) -> None:
+    def __init__(self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue) -> None:
         self._table = table
         self._traffic = traffic
         self._queue = queue
-        self._remote_flows = remote_flows
-        self._scope = scope
-        self._default_timeouts_s = default_timeouts_s
-        self.balancer: LocalBalancer = NO_BALANCER
+        self.balancer = LocalBalancer()
         self.pending_deletes: dict[bytes, int] = {}
         """Flows whose entry is being deleted, mapped to the number of the preceding scan. A flow is removed on its
         destroy event or after the next scan, because the kernel does not report every deletion."""
@@ -91,12 +78,13 @@ class FlowRemovals:
             self.balancer.reset_connections([entry])
             return
         flow = self._table.flows.get(key)
-        remote_value = None if flow is not None and flow.written_ms >= 0 else self._remote_flows.get_live(key)
+        remote_value = None if flow is not None and flow.written_ms >= 0 else self._table.remote_flows.get_live(key)
         early = self._early_removals
-        if early is not None and not self._remote_flows.is_synced and len(early) < ENDED_FLOWS_MAX:
+        if early is not None and not self._table.remote_flows.is_synced and len(early) < ENDED_FLOWS_MAX:
             early[key] = entry, deleter_port
         if flow is None:
-            if remote_value is None or not (deleter_port or early is not None) or not self._scope.is_replicated(entry):
+            is_unexplained = deleter_port or early is not None
+            if remote_value is None or not (is_unexplained and self._table.scope.is_replicated(entry)):
                 return
             flow = self._table.flows[key] = LocalFlow(key, remote_value, self._table.scan_number)
         was_reset = not (deleter_port or entry.timeout_s) and self._has_expired_early(flow, entry)
@@ -120,7 +108,7 @@ class FlowRemovals:
         if entry.tcp_state != _ESTABLISHED or flow.written_ms == ENDED_REMOTELY or flow.counters is None:
             return False
         self._traffic.observe_entry(flow, entry)
-        shortest_s = min(self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX], UNACKNOWLEDGED_TIMEOUT_S)
+        shortest_s = min(self._table.default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX], UNACKNOWLEDGED_TIMEOUT_S)
         return self._table.now_ms - flow.packet_ms < 1000 * shortest_s // 2
 
     def _handle_deleted_entry(self, flow: LocalFlow, value: bytes, entry: ConntrackEntry, deleter_port: int) -> None:
@@ -149,7 +137,7 @@ class FlowRemovals:
     def _handle_expired_entry(self, flow: LocalFlow, value: bytes) -> None:
         table, state = self._table, value[STATE_OFFSET]
         is_closed = state in CLOSED_STATES
-        remote_value = self._remote_flows.get_live(flow.key)
+        remote_value = table.remote_flows.get_live(flow.key)
         is_unwritten = flow.key in self._queue.dirty or (flow.is_in_flight and is_closed)
         if is_closed and (is_unwritten or flow.value[STATE_OFFSET] not in CLOSED_STATES):
             self._end_flow(flow, value)
@@ -157,7 +145,7 @@ class FlowRemovals:
             self._keep_record(flow)
         elif remote_value is not None and not is_unwritten:
             self.remove(flow)
-            self._remote_flows.handle_local_expiry(flow.key, table.now_ms + table.grace_ms)
+            table.remote_flows.handle_local_expiry(flow.key, table.now_ms + table.grace_ms)
         elif not self._traffic.has_packets_since_release(flow):
             self._keep_record(flow)
         else:
@@ -173,14 +161,14 @@ class FlowRemovals:
 
     def _end_flow(self, flow: LocalFlow, value: bytes) -> None:
         self.remove(flow)
-        if flow.written_ms >= 0 or self._remote_flows.get_live(flow.key) is not None:
+        if flow.written_ms >= 0 or self._table.remote_flows.get_live(flow.key) is not None:
             self._queue.add_end_record(flow, value)
 
     def _cut_flow(self, flow: LocalFlow, value: bytes) -> None:
         """Removes a flow, and cuts it on all gateways unless they have never had it."""
         is_unknown = self._queue.has_pending_write(flow) and flow.written_ms < 0 and not flow.is_replica
         self.remove(flow)
-        remote_value = self._remote_flows.get_live(flow.key)
+        remote_value = self._table.remote_flows.get_live(flow.key)
         if remote_value is not None or not is_unknown:
             flow.value = flow.value[:8] + value[8:]
             self._queue.add_cut_record(flow, 0 if remote_value is None else times_ms(remote_value)[1])
@@ -206,7 +194,7 @@ class FlowRemovals:
         if times_ms(value)[0] - self._table.grace_ms > self._table.now_ms:
             self._queue.add_end_record(flow, replace_counters(value, NO_COUNTS))
         else:  # it may simply have expired
-            self._remote_flows.remove(key)
+            self._table.remote_flows.remove(key)
 
     def handle_unattended_close(self, key: bytes, value: bytes, age_s: float) -> None:
         """Handles a missing flow whose FIN or RST has passed while no agent was running. A later record may belong to

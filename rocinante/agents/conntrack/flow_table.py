@@ -1,18 +1,24 @@
-"""The flows that the local kernel has an entry for, and the clock and the scan by which they are judged. Performs no
-I/O."""
+"""The flows that the local kernel has an entry for, and all by which they are judged. Performs no I/O."""
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.entry import ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.flow import ConntrackCounters, LocalFlow
 from rocinante.agents.conntrack.record_conversion import has_nat_helper
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows.value import times_ms
 
 
 class FlowTable:
-    def __init__(self) -> None:
+    def __init__(self, scope: ReplicationScope, remote_flows: RemoteFlows, default_timeouts_s: Sequence[int]) -> None:
+        self.scope = scope
+        self.remote_flows = remote_flows
+        self.default_timeouts_s = default_timeouts_s
         self.flows: dict[bytes, LocalFlow] = {}
         self.helper_flows: OrderedDict[bytes, LocalFlow] = OrderedDict()
         """Open connections with a NAT helper, which must be looked up in turns (helper_monitor.py)."""
@@ -38,6 +44,9 @@ class FlowTable:
             self.helper_zones.add(flow.key[:2])
         else:
             self.helper_flows.pop(flow.key, None)
+
+    def get_default_timeout_s(self, entry: ConntrackEntry) -> int:
+        return self.default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
 
     def expires_soon(self, value: bytes) -> bool:
         """Returns whether a record expires before the scan after next, allowing a second to rewrite it."""

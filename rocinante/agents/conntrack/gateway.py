@@ -40,7 +40,6 @@ from rocinante.agents.conntrack.saved_state import (
     ConntrackSavedState,
     SavedStateStore,
     collect_cut_record_ids,
-    collect_recent_record_ids,
 )
 from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
@@ -49,6 +48,7 @@ from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
+from rocinante.flows.value import times_ms
 
 
 class Gateway:
@@ -117,23 +117,23 @@ class Gateway:
             is_active_active=is_active_active,
             default_timeouts_s=default_timeouts_s,
         )
+        self._table, self._traffic = local_flows.table, local_flows.traffic
+        self._queue = local_flows.queue
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
-        self._flow_installer = FlowInstaller(local_flows, remote_flows, scope, self._ctnetlink, self._deleter)
+        self._flow_installer = FlowInstaller(local_flows, self._ctnetlink, self._deleter)
         self._auditor = FlowAuditor(self._local_flows)
         self._helper_monitor = HelperMonitor(self._ctnetlink, local_flows)
         probe = ClusterProbe(writer.look_up, clock, monotonic())
-        self._cluster = ClusterSync(writer, watcher, probe, local_flows, remote_flows, self._flow_installer, monotonic)
-        self._sharing = SharingPolicy(scope, local_flows, self._cluster, sync_delay_s, log_line, has_hold=bool(queue))
+        self._cluster = ClusterSync(writer, watcher, probe, local_flows, self._flow_installer, monotonic)
+        self._sharing = SharingPolicy(local_flows, self._cluster, sync_delay_s, log_line, has_hold=bool(queue))
         self._lookups = CtnetlinkClient(open_socket, default_timeouts_s, longest_s)
         self._scanner = TableScanner(
             dump, self._lookups, local_flows, self._timeouts, self._timeout_refresher, install_mode, monotonic, cpu_time
         )
         self._roles = RoleSwitch(
-            scope,
             install_mode,
             addresses=VirtualAddressTracker(scope, addresses, saved_state.staying if saved_state else frozenset()),
             local_flows=local_flows,
-            remote_flows=remote_flows,
             installer=self._flow_installer,
             scanner=self._scanner,
             timeouts=self._timeouts,
@@ -150,11 +150,11 @@ class Gateway:
     @property
     def is_withdrawn(self) -> bool:
         """Whether this gateway has withdrawn the routes of its services, so that it carries no flow."""
-        return self._local_flows.traffic.is_withdrawn
+        return self._traffic.is_withdrawn
 
     @is_withdrawn.setter
     def is_withdrawn(self, is_withdrawn: bool) -> None:
-        self._local_flows.traffic.is_withdrawn = is_withdrawn
+        self._traffic.is_withdrawn = is_withdrawn
 
     def get_poll_sources(self) -> list[tuple[Pollable, Callable[[], None]]]:
         """Returns the file descriptors to poll, each with the callback to run when it is readable."""
@@ -172,7 +172,8 @@ class Gateway:
         """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
         first loop iteration."""
         if (saved_state := self._roles.saved_state) is not None:
-            self._local_flows.new_flows.last_written_ms = saved_state.alive_ms
+            written_ms = saved_state.alive_ms if saved_state.has_all else saved_state.known_ms
+            self._local_flows.new_flows.last_written_ms = written_ms
             self._local_flows.removals.had_cut_record = saved_state.had_cut_record
             self._remote_flows.local_datacenter = saved_state.home
         self._roles.start(self._update_clock())
@@ -192,7 +193,7 @@ class Gateway:
     @property
     def sync_delay_ms(self) -> int:
         """The delay that is in effect. Thread-safe."""
-        return self._local_flows.queue.delay_ms
+        return self._queue.delay_ms
 
     def suspend_sync_delay(self) -> None:
         """Queues the delayed flows, and delays no others for a while."""
@@ -224,7 +225,7 @@ class Gateway:
         self._last_iteration_at = now
         self._roles.take_over_if_due()
         self._helper_monitor.check_due_entries(now)
-        self._local_flows.traffic.follow_routes()
+        self._traffic.follow_routes()
         self._sharing.update_delay(now)
         if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
             self._cluster.flush(now, self.event_pause_s)
@@ -243,7 +244,7 @@ class Gateway:
         if self._cluster.watcher.is_live:  # without a live watch, the committed records may still arrive
             # A gateway that now carries all traffic writes the uncommitted flows immediately, because their original
             # gateway may have died.
-            inherits_flows = self._local_flows.traffic.role.is_sole_forwarder and not self._flow_installer.is_installing
+            inherits_flows = self._traffic.role.is_sole_forwarder and not self._flow_installer.is_installing
             self._flow_installer.end_uncommitted_flows(
                 self._remote_flows.take_timed_out_flows(inf if inherits_flows else now)
             )
@@ -263,7 +264,7 @@ class Gateway:
         """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
         if self._flow_installer.is_busy or self._scanner.poller.is_busy:
             return 0.0
-        if not self._cluster.probe.has_responded or self._local_flows.queue.pending_count:
+        if not self._cluster.probe.has_responded or self._queue.pending_count:
             return self._cluster.get_flush_wait_s()
         if self._cluster.writer.unacked_flow_count or self._auditor.is_in_flight or self._cluster.probe.is_in_flight:
             timeout_s = constants.FLUSH_INTERVAL_S_MAX
@@ -289,23 +290,21 @@ class Gateway:
         if self._state_store is None or not self._scanner.has_scanned:
             return
         if self._cluster.is_receiving:
-            self._synced_until_ms = self._local_flows.table.now_ms - int(1000 * constants.WATCH_LAG_S_MAX)
-        has_all = self._local_flows.traffic.role.installs_flows and not self._local_flows.traffic.role.is_standby
+            lag_s = constants.WATCH_LAG_S_MAX
+            if self._scope.holds_all_virtual_addresses and self._roles.addresses.get_virtual_address_age_s() > lag_s:
+                lag_s = 0.0  # no other gateway writes these flows
+            self._synced_until_ms = self._table.now_ms - int(1000 * lag_s)
+        has_all = self._traffic.role.installs_flows and not self._traffic.role.is_standby
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
-        recent = (
-            collect_recent_record_ids(self._local_flows.flows(), self._synced_until_ms) if is_final else frozenset()
-        )
-        cuts = collect_cut_record_ids(self._remote_flows) if is_final else None
         self._state_store.save(
             ConntrackSavedState(
-                alive_ms=self._local_flows.table.now_ms,
+                alive_ms=self._table.now_ms,
                 alive_s=self._monotonic(),
                 known_ms=self._synced_until_ms,
                 has_all=has_all,
-                told_active=self._local_flows.traffic.role is GatewayRole.FORCED_ACTIVE,
-                recent=recent,
+                told_active=self._traffic.role is GatewayRole.FORCED_ACTIVE,
                 staying=self._scope.static_addresses,
-                cuts=cuts,
+                cuts=collect_cut_record_ids(self._remote_flows) if is_final else None,
                 home=self._remote_flows.local_datacenter,
             )
         )
@@ -322,22 +321,22 @@ class Gateway:
 
     @property
     def is_standby(self) -> bool:
-        return self._local_flows.traffic.role.is_standby
+        return self._traffic.role.is_standby
 
     def carries_traffic(self, address: bytes) -> bool:
         """Returns whether the packets for a destination address may arrive at this gateway."""
         if address in self._scope.virtual:
-            return address in self._scope.held_virtual or self._local_flows.traffic.role is GatewayRole.FORCED_ACTIVE
-        return address in self._scope.local_addresses or not self._local_flows.traffic.role.is_standby
+            return address in self._scope.held_virtual or self._traffic.role is GatewayRole.FORCED_ACTIVE
+        return address in self._scope.local_addresses or not self._traffic.role.is_standby
 
     def carries_entry(self, entry: ConntrackEntry) -> bool:
         """Returns whether this gateway carries an entry's flow, as of the last scan."""
         flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
-        return flow is not None and self._local_flows.traffic.find_carrier(flow).is_this_gateway
+        return flow is not None and self._traffic.find_carrier(flow).is_this_gateway
 
     def estimate_idle_s(self, entry: ConntrackEntry) -> float:
         """Returns the time for which an entry that has just been read has had no packet, or less."""
-        return (self._local_flows.table.now_ms - self._local_flows.traffic.estimate_packet_ms(entry)) / 1000
+        return (self._table.now_ms - self._traffic.estimate_packet_ms(entry)) / 1000
 
     def count_remote_responses(self, entry: ConntrackEntry) -> int:
         """Returns a number that grows with the responses that the other gateways' records show."""
@@ -351,14 +350,8 @@ class Gateway:
     def close(self) -> None:
         if self._reply_holder is not None:
             self._reply_holder.close()
-        for resource in (
-            self._events,
-            self._scanner.dump,
-            self._addresses,
-            self._ctnetlink,
-            self._deleter,
-            self._lookups,
-        ):
+        sockets = self._ctnetlink, self._deleter, self._lookups
+        for resource in (self._events, self._scanner.dump, self._addresses, *sockets):
             resource.close()
 
     def force_takeover(self, reason: str) -> int:
@@ -384,7 +377,7 @@ class Gateway:
         now, cluster = self._monotonic(), self._cluster
         return ReplicationFacts(
             is_active=self._roles.is_active,
-            installs_flows=self._local_flows.traffic.role.installs_flows,
+            installs_flows=self._traffic.role.installs_flows,
             cluster_problem=cluster.find_problem(),
             is_cluster_unavailable=cluster.is_unavailable,
             is_write_blocked=cluster.is_write_blocked,
@@ -418,9 +411,9 @@ class Gateway:
         """Returns a snapshot of the agent's state and counters."""
         audit_result = self._auditor.result
         written = self._cluster.writer.totals
-        counters = self._local_flows.table.counters
+        counters = self._table.counters
         reply_holder = self._reply_holder
-        delayed = len(self._local_flows.queue.delayed)
+        delayed = len(self._queue.delayed)
         flows = len(self._local_flows) - delayed
         facts = self._collect_facts()
         waiting, missing = facts.waiting_count, facts.missing_count
@@ -455,13 +448,13 @@ class Gateway:
             healthy=not problem,
             problem=problem or "",
             replicated=facts.is_replicated,
-            active_active=self._local_flows.traffic.role is GatewayRole.ACTIVE_ACTIVE,
+            active_active=self._traffic.role is GatewayRole.ACTIVE_ACTIVE,
             delayed=delayed,
         )
 
     def _update_clock(self) -> float:
         """Updates the cluster time of the local flow table, and returns the current monotonic time."""
-        self._local_flows.table.now_ms = self._clock.cluster_ms()
+        self._table.now_ms = self._clock.cluster_ms()
         return self._monotonic()
 
     @property
@@ -486,23 +479,19 @@ class Gateway:
         had_backlog, self._roles.has_event_backlog = self._roles.has_event_backlog, True
         self._update_addresses()  # event handling depends on the gateway's role
         if self._was_paused:  # other gateways may have newer records
-            self._local_flows.queue.has_stale_events = True
-        on_update = (
-            self._local_flows.on_stale_event if self._local_flows.queue.has_stale_events else self._local_flows.on_entry
-        )
-        self._local_flows.traffic.is_input_delayed = had_backlog or self._local_flows.queue.has_stale_events
+            self._queue.has_stale_events = True
+        on_update = self._local_flows.on_stale_event if self._queue.has_stale_events else self._local_flows.on_entry
+        self._traffic.is_input_delayed = had_backlog or self._queue.has_stale_events
         started_s = self._monotonic()
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
-        self._local_flows.traffic.is_input_delayed = False
-        self._local_flows.table.counters.events += event_count
+        self._traffic.is_input_delayed = False
+        self._table.counters.events += event_count
         self._sharing.pacer.note_read(event_count, started_s)
         self._roles.has_event_backlog = event_count == constants.READ_EVENTS_MAX
         self._events.backlog.note_read(started_s, has_more=self._roles.has_event_backlog, has_lost=self._events.overrun)
         if not self._roles.has_event_backlog:
-            self._local_flows.traffic.has_events_from_before_release = False
-        self._local_flows.queue.has_stale_events = (
-            self._local_flows.queue.has_stale_events and self._roles.has_event_backlog
-        )
+            self._traffic.has_events_from_before_release = False
+        self._queue.has_stale_events = self._queue.has_stale_events and self._roles.has_event_backlog
         if self._events.overrun:
             self._events.overrun = False
             self._scanner.request_scan(constants.RESCAN_DELAY_S)
@@ -512,14 +501,9 @@ class Gateway:
 
         The first scan waits for the remote flows, because entries that match them need not be written. No scan starts
         while flows are being installed."""
-        if (
-            self._scanner.dump.running
-            or self._flow_installer.is_installing
-            or not self._remote_flows.is_synced
-            or not self._cluster.probe.has_responded
-        ):
-            return False
-        return now >= self._scanner.due_s
+        is_busy = self._scanner.dump.running or self._flow_installer.is_installing
+        is_informed = self._remote_flows.is_synced and self._cluster.probe.has_responded
+        return is_informed and not is_busy and now >= self._scanner.due_s
 
     def _start_scan(self) -> None:
         self._timeouts.reload()
@@ -568,11 +552,11 @@ class Gateway:
     def _handle_missing_flows(self) -> None:
         """Handles the flows that the kernel had when the previous agent exited, and no longer has."""
         saved_state, self._roles.saved_state = self._roles.saved_state, None
-        role = self._local_flows.traffic.role
+        role = self._traffic.role
         if saved_state is None or not (
             saved_state.has_all and role.installs_flows and not role.is_standby and self._scanner.dump.is_complete
         ):
             return
         for key, value in list(self._flow_installer.iter_missing_flows()):
-            if saved_state.had_record(key, value, may_be_delayed=self._remote_flows.is_from_other_datacenter(key)):
+            if times_ms(value)[1] <= saved_state.known_ms and not self._remote_flows.is_from_other_datacenter(key):
                 self._local_flows.removals.handle_missing_flow(key, value)

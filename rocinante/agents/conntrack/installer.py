@@ -32,8 +32,6 @@ from rocinante.agents.conntrack.record_conversion import (
     state_differs,
     with_deadline,
 )
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
 from rocinante.flows.record import CLOSED_STATES
@@ -58,17 +56,12 @@ class FlowInstaller:
     `deleter` removes entries through a separate socket, so that the agent receives events for these deletions as it
     does for those of any other process."""
 
-    def __init__(
-        self,
-        local_flows: LocalFlows,
-        remote_flows: RemoteFlows,
-        scope: ReplicationScope,
-        ctnetlink: CtnetlinkClient,
-        deleter: CtnetlinkClient,
-    ) -> None:
+    def __init__(self, local_flows: LocalFlows, ctnetlink: CtnetlinkClient, deleter: CtnetlinkClient) -> None:
         self._local_flows = local_flows
-        self._remote_flows = remote_flows
-        self._scope = scope
+        self._table, self._traffic = local_flows.table, local_flows.traffic
+        self._remote_flows, self._scope = self._table.remote_flows, self._table.scope
+        self._removals, self._copies = local_flows.removals, local_flows.copies
+        self._queue = local_flows.queue
         self._ctnetlink, self._deleter = ctnetlink, deleter
         self._pending_installs: Iterator[EntryChange] | None = None
         self._pending_liberal: Iterator[LocalFlow] | None = None
@@ -93,14 +86,9 @@ class FlowInstaller:
     @property
     def is_busy(self) -> bool:
         """Whether `run_step` has work to do."""
-        return bool(
-            self._pending_installs
-            or self._pending_liberal
-            or self._uncounted
-            or self._local_flows.removals.entries_to_delete
-            or self._local_flows.removals.entries_to_recheck
-            or self._local_flows.removals.keys_to_restore
-        )
+        has_removals = self._removals.entries_to_delete or self._removals.entries_to_recheck
+        has_steps = self._pending_installs or self._pending_liberal or self._uncounted
+        return bool(has_steps or has_removals or self._removals.keys_to_restore)
 
     def start_bulk_install(self) -> None:
         """Starts installing all remote flows that the kernel lacks. `run_step` does the work incrementally."""
@@ -127,13 +115,13 @@ class FlowInstaller:
     def run_step(self) -> None:
         """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
         self._delete_terminated_entries()
-        if self._local_flows.removals.keys_to_restore:
+        if self._removals.keys_to_restore:
             self._restore_copies()
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)
-        if self._local_flows.copies.timeouts_to_extend:
-            extensions, self._local_flows.copies.timeouts_to_extend = self._local_flows.copies.timeouts_to_extend, []
+        if self._copies.timeouts_to_extend:
+            extensions, self._copies.timeouts_to_extend = self._copies.timeouts_to_extend, []
             self._ctnetlink.set_timeouts(extensions)
         if self._pending_liberal is not None:
             self._disable_window_checks(liberal_batch := list(islice(self._pending_liberal, INSTALL_BATCH_SIZE)))
@@ -158,9 +146,9 @@ class FlowInstaller:
                 self._uncounted, self.missing_count = None, self._rejected_count
 
     def _restore_copies(self) -> None:
-        keys = self._local_flows.removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
-        del self._local_flows.removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
-        if self._local_flows.traffic.role.installs_flows:
+        keys = self._removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        del self._removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
+        if self._traffic.role.installs_flows:
             self.apply_remote_changes([key for key in keys if self._local_flows.get(key) is None], create=True)
 
     def apply_remote_changes(self, keys: Iterable[bytes], *, create: bool) -> None:
@@ -172,16 +160,16 @@ class FlowInstaller:
             local_flow = self._get_current_flow(key, value)
             if value is not None and read_cut_time_ms(value) is not None:
                 if local_flow is not None:
-                    self._local_flows.removals.apply_cut(key, value)
+                    self._removals.apply_cut(key, value)
             elif local_flow is not None and value is not None and _is_stale_end_record(value, local_flow):
                 continue
             elif local_flow is not None:
                 if value is not None and not _is_rival(key, value, local_flow.value):
-                    self._local_flows.traffic.observe_record(local_flow, value)
+                    self._traffic.observe_record(local_flow, value)
                 if (change := self._plan_entry_update(key, local_flow.value, value)) is not None:
                     changes.append(change)
                 elif value is not None:
-                    self._local_flows.copies.reconcile_remote_record(local_flow, value)
+                    self._copies.reconcile_remote_record(local_flow, value)
             elif create and value is not None and (change := self._plan_entry_creation(key, value)) is not None:
                 changes.append(change)
         self._apply_changes(changes)
@@ -198,32 +186,29 @@ class FlowInstaller:
         if not self._is_outdated(local_flow, value) or (entry := record_to_entry(key, local_flow.value, 0)) is None:
             return local_flow
         self._outdated_entries.append(entry)
-        self._local_flows.removals.remove(local_flow)
+        self._removals.remove(local_flow)
         return None
 
     def _is_outdated(self, flow: LocalFlow, value: bytes) -> bool:
         if _is_rival(flow.key, value, flow.value) and (entry := record_to_entry(flow.key, flow.value, 0)) is not None:
             current = self._ctnetlink.look_up([entry]).get(0)
-            return current is None or not self._local_flows.copies.defend_nat(flow, current, value)
+            return current is None or not self._copies.defend_nat(flow, current, value)
         if not is_tuple_reused(value, flow.value) and flow.written_ms != ENDED_REMOTELY:
             return False
-        is_own = flow.written_ms >= 0 or self._local_flows.queue.has_pending_write(flow)
+        is_own = flow.written_ms >= 0 or self._queue.has_pending_write(flow)
         return not is_own or times_ms(value)[1] > times_ms(flow.value)[1]  # otherwise its time may come from a scan
 
     def _is_forwarding(self, flow: LocalFlow) -> bool:
-        traffic = self._local_flows.traffic
-        return not traffic.role.is_standby and traffic.has_packets_since_release(flow)
+        return not self._traffic.role.is_standby and self._traffic.has_packets_since_release(flow)
 
     def end_uncommitted_flows(self, keys: Iterable[bytes]) -> None:
         """Ends the flows that were received from other gateways before their Raft commit and were then never committed.
         If their packets now pass through this gateway, queues them for writing instead."""
         for key in keys:
-            if (local_flow := self._local_flows.get(key)) is None or self._local_flows.queue.has_pending_write(
-                local_flow
-            ):
+            if (local_flow := self._local_flows.get(key)) is None or self._queue.has_pending_write(local_flow):
                 continue
-            if self._local_flows.traffic.holds_address(local_flow) or self._is_forwarding(local_flow):
-                self._local_flows.queue.mark_dirty(local_flow)
+            if self._traffic.holds_address(local_flow) or self._is_forwarding(local_flow):
+                self._queue.mark_dirty(local_flow)
             else:
                 self.apply_remote_changes([key], create=False)
 
@@ -245,7 +230,7 @@ class FlowInstaller:
             if local_flow is None or self._get_current_flow(key, value) is None:
                 change = self._plan_entry_creation(key, value)
             elif _is_stale_end_record(value, local_flow) or (
-                is_tuple_reused(local_flow.value, value) and self._local_flows.queue.has_pending_write(local_flow)
+                is_tuple_reused(local_flow.value, value) and self._queue.has_pending_write(local_flow)
             ):
                 continue
             elif state_differs(value, local_flow.value) or self._expires_prematurely(local_flow.value, value):
@@ -259,33 +244,28 @@ class FlowInstaller:
         """Returns whether the local entry will soon expire although another gateway still forwards the connection. An
         established TCP connection has days left, so its entry needs no update."""
         deadline_ms = times_ms(local_value)[0]
-        return deadline_ms < self._local_flows.table.now_ms + _EXPIRY_HORIZON_MS and times_ms(value)[0] > deadline_ms
+        return deadline_ms < self._table.now_ms + _EXPIRY_HORIZON_MS and times_ms(value)[0] > deadline_ms
 
     def _plan_entry_creation(self, key: bytes, value: bytes) -> EntryChange | None:
         """Returns the change that creates the entry for a missing flow, or None if the flow should not be installed."""
-        if (
-            value[STATE_OFFSET] in CLOSED_STATES
-            or self._local_flows.queue.is_end_pending(key)
-            or not self._scope.matches_filters(key)
-        ):
+        if value[STATE_OFFSET] in CLOSED_STATES or self._queue.is_end_pending(key):
             return None
-        if (
-            entry := record_to_entry(key, value, self._local_flows.table.now_ms)
-        ) is None or not self._scope.is_replicated(entry):
+        entry = record_to_entry(key, value, self._table.now_ms) if self._scope.matches_filters(key) else None
+        if entry is None or not self._scope.is_replicated(entry):
             return None
         return key, value, self._complete_copy(entry, value)
 
     def _plan_entry_update(self, key: bytes, local_value: bytes, value: bytes | None) -> EntryChange | None:
         """Returns the change that updates an existing entry from the remote record `value`, or None if no update is
         needed. A `value` of None means that the flow has ended."""
-        now_ms = self._local_flows.table.now_ms
+        now_ms = self._table.now_ms
         if value is None:
             if local_value[STATE_OFFSET] not in CLOSED_STATES:  # such a copy outlasts its record
-                local_value = max(local_value, with_deadline(local_value, now_ms + self._local_flows.table.grace_ms))
+                local_value = max(local_value, with_deadline(local_value, now_ms + self._table.grace_ms))
             if (final_entry := record_to_entry(key, local_value, now_ms)) is None:
                 return None
             final_timeout_s = min(final_entry.timeout_s, ENDED_FLOW_TIMEOUT_S)
-            deadline_ms = now_ms + 1000 * final_timeout_s + self._local_flows.table.grace_ms
+            deadline_ms = now_ms + 1000 * final_timeout_s + self._table.grace_ms
             return key, with_deadline(local_value, deadline_ms), final_entry._replace(timeout_s=final_timeout_s)
         if _is_rival(key, value, local_value):  # it has lost in `_is_outdated`
             return None
@@ -302,7 +282,7 @@ class FlowInstaller:
 
     def _complete_copy(self, entry: ConntrackEntry, value: bytes) -> ConntrackEntry:
         """Returns the entry with the longer timeout of a copy (copies.py), and a state that passes its packets."""
-        if entry.timeout_s < SHORT_TIMEOUT_S and (margin_s := self._local_flows.copies.get_margin_s(entry, value)):
+        if entry.timeout_s < SHORT_TIMEOUT_S and (margin_s := self._copies.get_margin_s(entry, value)):
             return entry._replace(timeout_s=max(entry.timeout_s, margin_s))
         return self._promote_half_open(entry)
 
@@ -312,9 +292,7 @@ class FlowInstaller:
 
         Another gateway may have forwarded the SYN-ACK, and its record may never arrive. That is so after a takeover,
         and with return addresses. Otherwise the SYN-ACK may be expected here."""
-        if entry.tcp_state in _UNREPLIED_STATES and (
-            self._local_flows.traffic.role.is_active or self._scope.return_addresses
-        ):
+        if entry.tcp_state in _UNREPLIED_STATES and (self._traffic.role.is_active or self._scope.return_addresses):
             return entry._replace(tcp_state=TcpState.SYN_RECV)
         return entry
 
@@ -337,18 +315,15 @@ class FlowInstaller:
             else:
                 # The later sequence number adjustment wins, unless it belongs to an earlier connection with the same
                 # tuple.
-                since_ms = (
-                    local_flow.created_ms
-                    if has_newer_seqadj(value, local_flow.value)
-                    else times_ms(local_flow.value)[1]
-                )
+                is_adjusted = has_newer_seqadj(value, local_flow.value)
+                since_ms = local_flow.created_ms if is_adjusted else times_ms(local_flow.value)[1]
                 if not self._is_forwarding(local_flow) or times_ms(value)[1] > since_ms:
                     to_replace.append(change)
         if to_update:
             rejected = self._ctnetlink.change([entry for _, _, entry in to_update])
             self._record_install_results(to_update, rejected, created=False)
             if expired := [to_update[index][0] for index, error in rejected.items() if error == errno.ENOENT]:
-                self._local_flows.removals.missed_updates.update(expired)
+                self._removals.missed_updates.update(expired)
                 self.has_failed_installs = self.has_failed_installs or self.is_installing
         if to_create:
             rejected = self._ctnetlink.create([entry for _, _, entry in to_create])
@@ -370,7 +345,7 @@ class FlowInstaller:
         If it belongs to the same connection, whose handshake another gateway has completed, it is updated instead."""
         key, value, entry = change
         for existing in self._ctnetlink.find_conflicts(entry):
-            existing_key, existing_value = entry_to_record(existing, self._local_flows.table.now_ms, 0)
+            existing_key, existing_value = entry_to_record(existing, self._table.now_ms, 0)
             if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:
                 if not is_earlier_connection_stage(existing_value, value):
                     return False
@@ -380,7 +355,7 @@ class FlowInstaller:
                 return False
             if existing_key == key and _is_rival(key, value, existing_value):  # its event may date from a pause
                 self._local_flows.on_scanned_entry(existing)
-                if (flow := self._local_flows.get(key)) and self._local_flows.copies.defend_nat(flow, existing, value):
+                if (flow := self._local_flows.get(key)) and self._copies.defend_nat(flow, existing, value):
                     return False
             local_flow = self._local_flows.get(existing_key)
             if existing_key != key and local_flow is not None and self._is_forwarding(local_flow):
@@ -394,11 +369,11 @@ class FlowInstaller:
         return any(not self._scope.is_replicated(existing) for existing in self._ctnetlink.find_conflicts(entry))
 
     def _delete_terminated_entries(self) -> None:
-        if self._local_flows.removals.entries_to_delete:
-            entries, self._local_flows.removals.entries_to_delete = self._local_flows.removals.entries_to_delete, []
+        if self._removals.entries_to_delete:
+            entries, self._removals.entries_to_delete = self._removals.entries_to_delete, []
             self._deleter.delete(entries)
-        if self._local_flows.removals.entries_to_recheck:
-            entries, self._local_flows.removals.entries_to_recheck = self._local_flows.removals.entries_to_recheck, []
+        if self._removals.entries_to_recheck:
+            entries, self._removals.entries_to_recheck = self._removals.entries_to_recheck, []
             for entry in self._ctnetlink.look_up(entries).values():
                 self._local_flows.on_tuple_reused(entry)
 
@@ -409,13 +384,13 @@ class FlowInstaller:
             record_to_entry(flow.key, flow.value, 0) for flow in flows if flow.value[STATE_OFFSET] not in CLOSED_STATES
         ]
         self._ctnetlink.set_liberal([entry for entry in entries if entry is not None])
-        if self._local_flows.traffic.role.is_active:
+        if self._traffic.role.is_active:
             self._promote_own_handshakes([flow for flow in flows if flow.value[STATE_OFFSET] in _UNREPLIED_STATES])
 
     def _promote_own_handshakes(self, flows: list[LocalFlow]) -> None:
         """Applies `_promote_half_open` to the handshakes that started before this gateway took over the traffic."""
         entries = [
-            record_to_entry(flow.key, flow.value, self._local_flows.table.now_ms)
+            record_to_entry(flow.key, flow.value, self._table.now_ms)
             for flow in flows
             if not (flow.created_ms and self._is_forwarding(flow))
         ]
@@ -424,12 +399,12 @@ class FlowInstaller:
     def _record_install_results(
         self, changes: list[EntryChange], rejected: dict[int, int], *, created: bool = True
     ) -> None:
-        if created and rejected and self._local_flows.traffic.role.installs_flows:
+        if created and rejected and self._traffic.role.installs_flows:
             self._rejected_count += sum(error in _TABLE_FULL_ERRNOS for error in rejected.values())
             self.missing_count = max(self.missing_count, self._rejected_count)
         for index, (key, value, _) in enumerate(changes):
             if index not in rejected:
-                self._local_flows.copies.mark_installed(key, value, created=created)
+                self._copies.mark_installed(key, value, created=created)
 
 
 def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:

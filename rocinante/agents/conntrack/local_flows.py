@@ -17,7 +17,6 @@ from rocinante.agents.conntrack.entry import (
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     ConntrackStatus,
-    default_timeout_index,
 )
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
@@ -77,23 +76,20 @@ class LocalFlows:
         is_active_active: bool = False,
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
-        self.table = table = FlowTable()
-        self.traffic = traffic = TrafficObserver(table, scope, default_timeouts_s)
-        self.queue = queue = WriteQueue(table, traffic, remote_flows)
-        self.orphans = Orphans(table, traffic, queue, remote_flows)
-        self.removals = FlowRemovals(table, traffic, queue, remote_flows, scope, default_timeouts_s)
-        self.copies = Copies(table, traffic, queue, remote_flows, scope, default_timeouts_s)
-        self.new_flows = NewFlows(table, traffic, queue, self.removals, remote_flows, scope, default_timeouts_s)
+        self.table = table = FlowTable(scope, remote_flows, default_timeouts_s)
+        self.traffic = traffic = TrafficObserver(table)
+        self.queue = queue = WriteQueue(table, traffic)
+        self.orphans = Orphans(table, traffic, queue)
+        self.removals = FlowRemovals(table, traffic, queue)
+        self.copies = Copies(table, traffic, queue)
+        self.new_flows = NewFlows(table, traffic, queue, self.removals)
         self.get = table.flows.get
         remote_flows.is_own_record, remote_flows.on_overwritten = queue.confirm_write, queue.merge_overwritten_record
         remote_flows.get_confirmed_ms = lambda key: flow.confirmed_ms if (flow := self.get(key)) else -1
         remote_flows.is_local = lambda key: key in table.flows or key in queue.ended
         remote_flows.is_stale_end = self.orphans.handle_end_record
-        self._scope = scope
-        self._remote_flows = remote_flows
         self._half_open = half_open
         self._is_active_active = is_active_active
-        self._default_timeouts_s = default_timeouts_s
         self.flows_to_set_liberal: list[LocalFlow] = []
         """Connections for which the caller must disable TCP window checks."""
         self._unreported_closes: set[bytes] = set()
@@ -113,7 +109,7 @@ class LocalFlows:
             return
         self.traffic.shift_timestamps(delta_ms)
         for flow in self.table.flows.values():
-            has_record = flow.written_ms >= 0 or self._remote_flows.get(flow.key) is not None
+            has_record = flow.written_ms >= 0 or self.table.remote_flows.get(flow.key) is not None
             flow.shift_timestamps(delta_ms, is_written=has_record and flow.key not in self.queue.dirty)
 
     # --- Entries in the kernel
@@ -132,7 +128,7 @@ class LocalFlows:
         """Handles an event that was queued while this process was paused. Other gateways may have newer records by
         now. With return addresses, a flow without a handshake waits for the next scan, because the event's timeout
         would claim a current packet against a gateway at which the flow has begun again."""
-        if entry.protocol == _TCP or not self._scope.return_addresses:
+        if entry.protocol == _TCP or not self.table.scope.return_addresses:
             self.on_entry(entry, from_event=False, is_stale=True)
 
     def on_queued_packet(self, entry: ConntrackEntry) -> bytes | None:
@@ -217,7 +213,7 @@ class LocalFlows:
             if not is_followed_up and (flow.written_ms == ENDED_REMOTELY or not (has_closed or has_seqadj)):
                 return
         if not (has_packets or is_stale):  # the agent may have set the timeout, and copies must not renew each other
-            full_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
+            full_s = table.get_default_timeout_s(entry)
             known_ms = max(times_ms(previous)[0], flow.packet_ms and flow.packet_ms + 1000 * full_s + table.grace_ms)
             value = with_deadline(value, min(times_ms(value)[0], known_ms))
         has_moved_here = not had_client and flow.client_packet_ms != NEVER and not traffic.role.is_sole_forwarder
@@ -249,7 +245,7 @@ class LocalFlows:
         # After a packet, an established connection has at least several minutes. A mark change does not extend them.
         is_alive = entry.timeout_s > ENDED_FLOW_TIMEOUT_S
         if value[STATE_OFFSET] == _ESTABLISHED:
-            value = extend_established_deadline(value, previous, self._default_timeouts_s, packet_ms * is_alive)
+            value = extend_established_deadline(value, previous, self.table.default_timeouts_s, packet_ms * is_alive)
         if not state_differs(value, previous):
             if (flow.written_ms < 0 or self.orphans.waiting) and self.orphans.lacks_record(flow):
                 is_due = has_packets or (self.traffic.holds_address(flow) and times_ms(value)[0] > self.table.now_ms)
@@ -275,7 +271,7 @@ class LocalFlows:
         if value[STATE_OFFSET] in CLOSED_STATES:
             return False
         if timeout_s < SHORT_TIMEOUT_S and not flow.is_in_flight:  # a concurrent record may end earlier
-            record = min(record, self._remote_flows.get(flow.key) or record)
+            record = min(record, table.remote_flows.get(flow.key) or record)
         deadline_ms, updated_ms = times_ms(record)
         interval_s = min(timeout_s // constants.RENEWALS_PER_TIMEOUT, constants.RENEWAL_INTERVAL_S_MAX)
         is_old = table.now_ms - updated_ms > 1000 * interval_s

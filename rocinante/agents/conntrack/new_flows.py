@@ -5,7 +5,6 @@ carried the traffic while no agent ran here, and it may be a copy that a previou
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS
@@ -18,6 +17,7 @@ from rocinante.agents.conntrack.record_conversion import (
     add_base_counters,
     extend_established_deadline,
     has_newer_seqadj,
+    has_same_nat,
     inherit_omitted_fields,
     inherit_policy_timeout,
     is_earlier_connection_stage,
@@ -25,8 +25,6 @@ from rocinante.agents.conntrack.record_conversion import (
     is_tuple_reused,
     state_differs,
 )
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
@@ -44,23 +42,11 @@ _TCP: Final = 6
 
 
 class NewFlows:
-    def __init__(
-        self,
-        table: FlowTable,
-        traffic: TrafficObserver,
-        queue: WriteQueue,
-        removals: FlowRemovals,
-        remote_flows: RemoteFlows,
-        scope: ReplicationScope,
-        default_timeouts_s: Sequence[int],
-    ) -> None:
+    def __init__(self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue, removals: FlowRemovals) -> None:
         self._table = table
         self._traffic = traffic
         self._queue = queue
         self._removals = removals
-        self._remote_flows = remote_flows
-        self._scope = scope
-        self._default_timeouts_s = default_timeouts_s
         self.asymmetric_flow_ms = 0
         """The last time at which a flow began here whose responses may reach another gateway."""
         self.is_flooded = False
@@ -77,7 +63,7 @@ class NewFlows:
     ) -> LocalFlow | None:
         """Tracks an entry, unless it is out of scope, is part of a flood, has closed within the delay, or was cut."""
         table, queue = self._table, self._queue
-        scope = self._scope
+        scope = table.scope
         if (previous := table.flows.get(key)) is not None:
             self._removals.remove(previous)  # the end of the previous connection with this tuple was not reported
         if not (scope.is_replicated(entry) and scope.matches_filters(key)):
@@ -85,7 +71,7 @@ class NewFlows:
         is_assured = entry.status & _ASSURED != 0
         if from_event:
             table.counters.unassured += -_HANDSHAKE_EVENTS if is_assured else 1
-        remote_value = self._remote_flows.get(key)
+        remote_value = table.remote_flows.get(key)
         is_urgent = previous is not None or key in queue.ended or remote_value is not None
         if self._traffic.role is GatewayRole.ACTIVE_ACTIVE and entry.reply_destination not in scope.return_addresses:
             is_urgent, self.asymmetric_flow_ms = True, table.now_ms if from_event else self.asymmetric_flow_ms
@@ -94,7 +80,7 @@ class NewFlows:
         if queue.delay_ms:
             # Only its record makes a drain wait for a flow that the operator's own rules have sent to a backend.
             is_urgent = is_urgent or (entry.status & _DST_NAT != 0 and not self._removals.balancer.is_balanced(entry))
-            if entry.tcp_state in CLOSED_STATES and self._remote_flows.is_synced and not is_urgent:
+            if entry.tcp_state in CLOSED_STATES and table.remote_flows.is_synced and not is_urgent:
                 return None
         flow = LocalFlow(key, value, table.scan_number, table.now_ms if from_event else 0)
         if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
@@ -105,7 +91,7 @@ class NewFlows:
                 return None
             remote_value, flow.created_ms = None, flow.created_ms or max(table.last_full_scan_ms, cut_ms + 1)
         if from_event and remote_value is not None and is_tuple_reused(value, remote_value):
-            self._remote_flows.remove(key)
+            table.remote_flows.remove(key)
             remote_value = None
         table.flows[key] = flow
         queue.ended.pop(key, None)
@@ -126,10 +112,10 @@ class NewFlows:
         packet_ms = table.now_ms + table.grace_ms
         if from_event or is_stale:  # events may omit fields, unlike scanned entries
             value = inherit_omitted_fields(value, remote_value or b"")
-            value = extend_established_deadline(value, b"", self._default_timeouts_s, packet_ms)
+            value = extend_established_deadline(value, b"", table.default_timeouts_s, packet_ms)
         if from_event:
             traffic.observe_event(flow)
-            if remote_value is None and self._remote_flows.is_synced:  # otherwise the entry may be older than the agent
+            if remote_value is None and table.remote_flows.is_synced:  # otherwise the entry may be older than the agent
                 flow.counters, flow.client_packet_ms = NO_COUNTS, flow.packet_ms
             needs_write = remote_value is None or state_differs(value, remote_value)
         else:
@@ -147,10 +133,11 @@ class NewFlows:
         if remote_value is not None and needs_write:
             # timeout_refresh.py needs the policy timeout now, before the flow is written.
             value = inherit_policy_timeout(value, remote_value, packet_ms if from_event else 0)
-            value = extend_established_deadline(value, remote_value, self._default_timeouts_s)
+            value = extend_established_deadline(value, remote_value, table.default_timeouts_s)
         elif remote_value is not None:  # the installer updates an entry whose value differs from the record
-            is_behind = self._scope.is_routed_elsewhere(entry) or is_remote_newer(remote_value, value, table.grace_ms)
-            value = value if not from_event and (is_behind or traffic.role.is_standby) else remote_value
+            is_behind = table.scope.is_routed_elsewhere(entry) or is_remote_newer(remote_value, value, table.grace_ms)
+            is_behind = is_behind or traffic.role.is_standby or is_tuple_reused(remote_value, value)
+            value = value if is_behind and not from_event else remote_value
         flow.value = value
         return needs_write
 
@@ -159,7 +146,7 @@ class NewFlows:
         table, is_standby = self._table, self._traffic.role.is_standby
         is_copy = entry.has_counters and not (entry.packets_original or entry.packets_reply)
         if remote_value is None:  # routes can lead to a standby too
-            return not is_copy and (self.was_sole_forwarder or not is_standby or bool(self._scope.return_addresses))
+            return not is_copy and (self.was_sole_forwarder or not is_standby or bool(table.scope.return_addresses))
         deadline_ms, updated_ms = times_ms(remote_value)
         is_closed = remote_value[STATE_OFFSET] in CLOSED_STATES
         if is_closed and self._traffic.estimate_packet_ms(entry) < updated_ms - TIMEOUT_RESOLUTION_MS:
@@ -168,8 +155,12 @@ class NewFlows:
             return has_newer_seqadj(value, remote_value)
         is_newer_record = 0 < self.last_written_ms < updated_ms
         is_later_stage = is_earlier_connection_stage(remote_value, value)
-        if is_standby or self._scope.is_routed_elsewhere(entry):  # a newer record may be that of a new connection
+        if is_standby or table.scope.is_routed_elsewhere(entry):  # a newer record may be that of a new connection
             return is_later_stage and value[STATE_OFFSET] > _ESTABLISHED and updated_ms <= self.last_written_ms
+        # A new connection can have reused the tuple. Only a return address, with its random ports, rules that out.
+        is_same_connection = not is_newer_record or (table.scope.return_addresses and has_same_nat(value, remote_value))
+        if is_tuple_reused(remote_value, value) and not is_same_connection:
+            return False
         is_stage_behind = is_earlier_connection_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
         if state_differs(value, remote_value) and (is_later_stage or not (is_stage_behind or is_newer_record)):
             return True

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import get_counters
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows.record import CLOSED_STATES
@@ -26,13 +25,10 @@ class _Orphan(NamedTuple):
 
 
 class Orphans:
-    def __init__(
-        self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue, remote_flows: RemoteFlows
-    ) -> None:
+    def __init__(self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue) -> None:
         self._table = table
         self._traffic = traffic
         self._queue = queue
-        self._remote_flows = remote_flows
         self.waiting: dict[bytes, _Orphan] = {}
 
     def handle_end_record(self, key: bytes, end_record: bytes) -> bool:
@@ -58,7 +54,7 @@ class Orphans:
         """Handles expired records. An entry normally times out by itself. If it has long to live, another datacenter
         has ended the flow while the link was down, and only the tombstone has arrived."""
         flows = (flow for key in keys if (flow := self._table.flows.get(key)) and self._table.is_long_lived(flow))
-        self.handle_deleted_records([flow.key for flow in flows if self._remote_flows.get(flow.key) is None])
+        self.handle_deleted_records([flow.key for flow in flows if self._table.remote_flows.get(flow.key) is None])
 
     def handle_deleted_records(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -75,7 +71,7 @@ class Orphans:
         is_deleted = orphan and flow.written_ms <= orphan.written_ms and flow.confirmed_ms <= orphan.confirmed_ms
         if (flow.written_ms >= 0 and not is_deleted) or flow.key in self._queue.dirty:
             return False
-        return self._remote_flows.get(flow.key) is None
+        return self._table.remote_flows.get(flow.key) is None
 
     def take_ended(self) -> list[bytes]:
         """Returns the keys of the orphans whose wait has ended, and whose entries must now expire."""

@@ -12,12 +12,13 @@ import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.constants import DATAGRAM_BYTES, HELD_PACKETS_MAX, HOLD_TIMEOUT_S, READ_EVENTS_MAX
-from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, open_netfilter_socket
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, open_netfilter_socket, read_queued
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.netlink import MalformedMessage, encode_attribute, parse_attributes
@@ -180,13 +181,7 @@ class NetfilterQueue:
 
     def read_packets(self, limit: int) -> Iterator[QueuedPacket]:
         """Yields up to `limit` packets that are waiting in the queue."""
-        for _ in range(limit):
-            try:
-                datagram = self._socket.recv(DATAGRAM_BYTES)
-            except BlockingIOError:
-                return
-            except OSError:  # packets were lost, and their senders will retransmit
-                continue
+        for datagram in islice(read_queued(self._socket), limit):  # the senders of lost packets will retransmit
             with suppress(MalformedMessage):
                 for message in netlink.split_messages(datagram):
                     if message.kind == _PACKET and (packet := _parse_packet(message.data)) is not None:

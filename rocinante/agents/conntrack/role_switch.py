@@ -7,8 +7,7 @@ from collections.abc import Callable
 
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope, VirtualAddressTracker
+from rocinante.agents.conntrack.replication_scope import VirtualAddressTracker
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
 from rocinante.agents.conntrack.saved_state import ConntrackSavedState
 from rocinante.agents.conntrack.sysctl import KernelTimeouts
@@ -20,23 +19,20 @@ class RoleSwitch:
 
     def __init__(
         self,
-        scope: ReplicationScope,
         install_mode: InstallMode,
         *,
         addresses: VirtualAddressTracker,
         local_flows: LocalFlows,
-        remote_flows: RemoteFlows,
         installer: FlowInstaller,
         scanner: TableScanner,
         timeouts: KernelTimeouts,
         saved_state: ConntrackSavedState | None,
         log_line: Callable[[str], None],
     ) -> None:
-        self._scope = scope
+        self._scope, self._remote_flows = local_flows.table.scope, local_flows.table.remote_flows
         self._install_mode = install_mode
         self.addresses = addresses
-        self._local_flows = local_flows
-        self._remote_flows = remote_flows
+        self._traffic, self._new_flows = local_flows.traffic, local_flows.new_flows
         self._installer = installer
         self._scanner = scanner
         self._timeouts = timeouts
@@ -54,7 +50,7 @@ class RoleSwitch:
 
     @property
     def is_active(self) -> bool:
-        return self._local_flows.traffic.role.is_active
+        return self._traffic.role.is_active
 
     @property
     def is_taking_over(self) -> bool:
@@ -67,18 +63,18 @@ class RoleSwitch:
         if self.saved_state is not None and self.saved_state.told_active and not scope.virtual:
             self.take_over("restoring the active role set by the `takeover` command before the restart", forced=True)
         if scope.virtual:
-            self._local_flows.traffic.set_role(self._standby_role)
+            self._traffic.set_role(self._standby_role)
         self.follow_addresses(now_s)
         self.addresses.detect_static_addresses(now_s, at_start=True)
         if scope.held_virtual:
             age_s = self.addresses.get_virtual_address_age_s()
             if self.saved_state is not None and now_s - age_s > self.saved_state.alive_s:
                 self.saved_state = None  # other gateways carried the traffic while no agent was running
-            self._local_flows.new_flows.was_sole_forwarder = (
+            self._new_flows.was_sole_forwarder = (
                 self.saved_state is not None and self.saved_state.has_all and scope.holds_all_virtual_addresses
             )
             self.take_over("this gateway holds the virtual address")
-            self._local_flows.traffic.released_ms -= int(1000 * age_s)
+            self._traffic.released_ms -= int(1000 * age_s)
         elif scope.virtual:
             self.saved_state = None
 
@@ -87,7 +83,7 @@ class RoleSwitch:
         self.addresses.refresh(now_s)
         if self.addresses.lost_virtual and not self.is_active:
             # Packets may have arrived while the address was here.
-            self._local_flows.traffic.set_role(GatewayRole.PARTIALLY_ACTIVE)
+            self._traffic.set_role(GatewayRole.PARTIALLY_ACTIVE)
             self.release("the virtual address was added and removed again")
         elif not self._scope.virtual or not self.is_active:
             return
@@ -95,8 +91,8 @@ class RoleSwitch:
             self.release("the virtual address was removed")
         elif self.addresses.lost_virtual:
             self.release("the virtual address was removed and added again")
-        elif self._scope.holds_all_virtual_addresses and not self._local_flows.traffic.role.is_sole_forwarder:
-            self._local_flows.traffic.set_role(GatewayRole.ACTIVE)
+        elif self._scope.holds_all_virtual_addresses and not self._traffic.role.is_sole_forwarder:
+            self._traffic.set_role(GatewayRole.ACTIVE)
             self._awaits_install = True
             if self._scanner.has_scanned:
                 self.install_missing_flows()
@@ -117,7 +113,7 @@ class RoleSwitch:
         `forced` means that a command, rather than a virtual address, triggered the takeover."""
         self._awaits_install = True
         by_addresses = GatewayRole.ACTIVE if self._scope.holds_all_virtual_addresses else GatewayRole.PARTIALLY_ACTIVE
-        self._local_flows.traffic.set_role(GatewayRole.FORCED_ACTIVE if forced else by_addresses)
+        self._traffic.set_role(GatewayRole.FORCED_ACTIVE if forced else by_addresses)
         self._timeouts.reload()
         if self._scanner.has_scanned:
             self._log_line(f"{reason}: taking over, installing {len(self._remote_flows):,} flows from other gateways")
@@ -128,7 +124,7 @@ class RoleSwitch:
 
     def release(self, reason: str) -> None:
         """Switches this gateway to standby because another gateway carries the traffic."""
-        self._local_flows.traffic.set_role(self._standby_role, has_event_backlog=self.has_event_backlog)
+        self._traffic.set_role(self._standby_role, has_event_backlog=self.has_event_backlog)
         self.saved_state = None
         self._log_line(f"{reason}: switching to standby")
         if self._install_mode is InstallMode.ON_TAKEOVER:

@@ -8,20 +8,16 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Iterable
-from dataclasses import dataclass, fields
-from itertools import islice
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.constants import RECENT_FLOWS_MAX
-from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.constants import SAVED_CUTS_MAX
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.flows.value import times_ms
 
 _BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
-_SET_FIELDS: Final = "recent", "staying"
 _SO_NETNS_COOKIE: Final = 71
 """Socket option that returns the ID of the network namespace (Linux 5.14 and later)."""
 
@@ -40,22 +36,12 @@ class ConntrackSavedState:
     """Whether the kernel had the flows of all gateways."""
     told_active: bool
     """Whether a `takeover` command, rather than a virtual address, made the gateway active, with no `release` since."""
-    recent: frozenset[bytes] = frozenset()
-    """IDs (`make_record_id`) of the records newer than `known_ms` whose flows were in the kernel when the agent
-    stopped."""
     staying: frozenset[bytes] = frozenset()
     """Static addresses of this host, which do not move with the virtual addresses."""
     cuts: frozenset[bytes] | None = None
     """IDs of the cut records that the agent had when it stopped. None if it was killed or had too many."""
     home: str = ""
     """The gateway's datacenter, or "" if unknown."""
-
-    def had_record(self, key: bytes, value: bytes, *, may_be_delayed: bool) -> bool:
-        """Returns whether the previous agent had received this record, which means that no other gateway has written
-        the flow since.
-
-        `may_be_delayed` means that the record may have arrived long after its update time."""
-        return (not may_be_delayed and times_ms(value)[1] <= self.known_ms) or make_record_id(key, value) in self.recent
 
     def had_cut_record(self, key: bytes, value: bytes) -> bool:
         """Returns whether the previous agent had received this record of a cut (terminated) connection and had
@@ -69,22 +55,10 @@ def make_record_id(key: bytes, value: bytes) -> bytes:
 
 
 def collect_cut_record_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
-    """Returns the record IDs of all cut (terminated) flows, or None if there are more than `RECENT_FLOWS_MAX`."""
+    """Returns the record IDs of all cut (terminated) flows, or None if there are more than `SAVED_CUTS_MAX`."""
     keys = remote_flows.get_cut_keys()
-    return (
-        frozenset(make_record_id(key, remote_flows.get(key) or b"") for key in keys)
-        if len(keys) <= RECENT_FLOWS_MAX
-        else None
-    )
-
-
-def collect_recent_record_ids(flows: Iterable[LocalFlow], since_ms: int) -> frozenset[bytes]:
-    """Returns the IDs of up to `RECENT_FLOWS_MAX` records of `flows` that were updated at or after `since_ms`.
-
-    A flow's latest change may not have been written, so its last written record is included too."""
-    records = ((flow.key, value) for flow in flows for value in {flow.value, flow.last_written} if value)
-    record_ids = (make_record_id(key, value) for key, value in records if times_ms(value)[1] >= since_ms)
-    return frozenset(islice(record_ids, RECENT_FLOWS_MAX))
+    ids = (make_record_id(key, remote_flows.get(key) or b"") for key in keys)
+    return frozenset(ids) if len(keys) <= SAVED_CUTS_MAX else None
 
 
 class SavedStateStore:
@@ -97,7 +71,6 @@ class SavedStateStore:
         """Returns the saved state, or None if no agent has saved one for this conntrack table."""
         data = self._storage.read()
         try:
-            recent, staying = (frozenset(map(bytes.fromhex, data.get(name, ()))) for name in _SET_FIELDS)
             cuts = None if data.get("cuts") is None else frozenset(map(bytes.fromhex, data["cuts"]))
             state = ConntrackSavedState(
                 alive_ms=int(data["alive_ms"]),
@@ -105,8 +78,7 @@ class SavedStateStore:
                 known_ms=int(data["known_ms"]),
                 has_all=bool(data["has_all"]),
                 told_active=bool(data["told_active"]),
-                recent=recent,
-                staying=staying,
+                staying=frozenset(map(bytes.fromhex, data.get("staying", ()))),
                 cuts=cuts,
                 home=str(data.get("home", "")),
             )
@@ -116,10 +88,9 @@ class SavedStateStore:
 
     def save(self, state: ConntrackSavedState) -> None:
         """Saves the state for the next agent process."""
-        sets = {name: [item.hex() for item in getattr(state, name)] for name in _SET_FIELDS}
-        cuts = None if state.cuts is None else [item.hex() for item in state.cuts]
-        data = {field.name: getattr(state, field.name) for field in fields(state)}
-        self._storage.write(data | sets | {"cuts": cuts, "table": self._table_id})
+        sets = {name: value for name, value in asdict(state).items() if isinstance(value, frozenset)}
+        texts = {name: [item.hex() for item in value] for name, value in sets.items()}
+        self._storage.write(asdict(state) | texts | {"table": self._table_id})
 
 
 def get_table_id() -> str:

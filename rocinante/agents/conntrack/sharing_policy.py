@@ -11,14 +11,12 @@ from rocinante.agents.conntrack.cluster_sync import ClusterSync
 from rocinante.agents.conntrack.event_pacing import EventPacer
 from rocinante.agents.conntrack.flood import FLOODED, FloodDetector
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 
 
 class SharingPolicy:
     def __init__(
         self,
-        scope: ReplicationScope,
         local_flows: LocalFlows,
         cluster: ClusterSync,
         delay_s: float,
@@ -27,7 +25,6 @@ class SharingPolicy:
         has_hold: bool,
     ) -> None:
         self._has_hold = has_hold
-        self._scope = scope
         self._local_flows = local_flows
         self._cluster = cluster
         self._delay_ms = round(1000 * delay_s)
@@ -41,7 +38,7 @@ class SharingPolicy:
         """Whether the responses of the flows that begin here come back here, and so need no other gateway's copy."""
         role = self._local_flows.traffic.role
         if role is GatewayRole.ACTIVE_ACTIVE:
-            return bool(self._scope.return_addresses) and not self._local_flows.traffic.is_withdrawn
+            return bool(self._local_flows.table.scope.return_addresses) and not self._local_flows.traffic.is_withdrawn
         return role.is_sole_forwarder or role is GatewayRole.UNMANAGED
 
     @property

@@ -13,17 +13,15 @@ Such a flow is renewed if its entry outlasts its record."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import Enum, auto
 from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import NEVER, UNKNOWN_TIME, LocalFlow, shift_time
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import NO_COUNTS, get_counters, record_to_entry, replace_counters
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.value import times_ms
@@ -49,10 +47,8 @@ class Carrier(Enum):
 class TrafficObserver:
     """Owns the gateway's role, and what is known of each flow's packets."""
 
-    def __init__(self, table: FlowTable, scope: ReplicationScope, default_timeouts_s: Sequence[int]) -> None:
+    def __init__(self, table: FlowTable) -> None:
         self._table = table
-        self._scope = scope
-        self._default_timeouts_s = default_timeouts_s
         self.role = GatewayRole.UNMANAGED
         self.is_withdrawn = False
         """Whether this gateway has withdrawn the routes of its services. Any thread may set it."""
@@ -97,7 +93,7 @@ class TrafficObserver:
     def holds_address(self, flow: LocalFlow) -> bool:
         """Returns whether this gateway holds the virtual address to which the flow's packets are sent. A pair in
         another datacenter can hold it too, so with return addresses that applies only to the pair's own flows."""
-        scope, is_sole_forwarder = self._scope, self.role.is_sole_forwarder
+        scope, is_sole_forwarder = self._table.scope, self.role.is_sole_forwarder
         sources = scope.return_addresses if is_sole_forwarder else scope.held_virtual
         if not sources:
             return is_sole_forwarder
@@ -158,7 +154,7 @@ class TrafficObserver:
         """Returns the time of the packet that has set the entry's timeout. It is up to a second too early, because the
         kernel rounds down. It is too late if the full timeout is unknown, or if the agent has set the timeout."""
         now_ms = self._table.now_ms
-        full_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
+        full_s = self._table.get_default_timeout_s(entry)
         if entry.protocol == _TCP:
             if entry.tcp_state != _ESTABLISHED:
                 return now_ms

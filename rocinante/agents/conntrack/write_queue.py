@@ -20,18 +20,16 @@ from rocinante.agents.conntrack.record_conversion import (
     state_differs,
     with_update_time,
 )
-from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
 from rocinante.flows.value import times_ms
 
 
 class WriteQueue:
-    def __init__(self, table: FlowTable, traffic: TrafficObserver, remote_flows: RemoteFlows) -> None:
+    def __init__(self, table: FlowTable, traffic: TrafficObserver) -> None:
         self._table = table
-        self._flows = table.flows
+        self._flows, self._remote_flows = table.flows, table.remote_flows
         self._traffic = traffic
-        self._remote_flows = remote_flows
         self.dirty: dict[bytes, LocalFlow] = {}
         """Flows whose current state the cluster lacks."""
         self.ended: dict[bytes, LocalFlow] = {}

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
-from rocinante.agents.conntrack.local_balancer import Route, ScanObserver, get_route
+from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
@@ -72,13 +72,14 @@ class _Scan(NamedTuple):
     served: _Served
 
 
-class NftablesDataPlane:
+class NftablesDataPlane(LocalBalancer):
     """Implements `DataPlane` for the balancer, and `LocalBalancer` for replication."""
 
     def __init__(self, gateway: GatewayView, table: NftablesTable, entries: FilteredTable, resets: ResetSender) -> None:
         self._gateway = gateway
         self._table = table
         self._entries = entries
+        self.deleter_port = entries.port
         self._resets = resets
         self._unanswered = UnansweredFlows(gateway)
         self._unattended_closes = table.list_closes()
@@ -93,7 +94,6 @@ class NftablesDataPlane:
         self._finished_scan: _Scan | None = None
         self.plan: Plan | None = None
         """The last applied plan. Any thread may read it and the following attributes."""
-        self.ending_routes: Set[Route] = frozenset()
         self._dead_routes: Set[Route] = frozenset()
         self.return_paths = NO_RETURN_PATHS
         self.used_return_addresses: frozenset[bytes] | None = None
@@ -109,10 +109,6 @@ class NftablesDataPlane:
     def addresses(self) -> frozenset[bytes]:
         """The IP addresses that the rules balance. Thread-safe."""
         return frozenset(frontend.address for frontend in self._frontends)
-
-    @property
-    def deleter_port(self) -> int:
-        return self._entries.port
 
     @property
     def lacks_resets(self) -> bool:

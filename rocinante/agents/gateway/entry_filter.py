@@ -9,13 +9,12 @@ import os
 import socket
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink, netlink_requests
-from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
-from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
+from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket, read_queued
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries, DumpDecoder
 from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, ConntrackEntry
 from rocinante.agents.conntrack.local_balancer import get_route
@@ -79,7 +78,7 @@ class FilteredTable:
         requests = [netlink_requests.DELETE(entry, 0) for entry in entries]
         for start in range(0, len(requests), constants.DELETIONS_PER_SEND):
             errors = self._send(b"".join(requests[start : start + constants.DELETIONS_PER_SEND]))
-            for error in errors - {errno.ENOENT, errno.ENOBUFS}:  # only entries that have expired since the dump
+            for error in errors - {errno.ENOENT}:  # only entries that have expired since the dump
                 raise DataPlaneError(f"cannot delete conntrack entries: {os.strerror(error)}")
 
     def close(self) -> None:
@@ -91,20 +90,11 @@ class FilteredTable:
 
     def _send(self, requests: bytes) -> set[int]:
         """Sends requests, and returns their errors."""
-        errors: set[int] = set()
         try:
             self._socket.send(requests)
+            return {code for datagram in read_queued(self._socket) for code, _ in netlink.iter_errors(datagram)}
         except OSError as error:
             raise DataPlaneError(f"cannot delete conntrack entries: {error.strerror}") from None
-        while True:
-            try:
-                errors.update(code for code, _ in netlink.iter_errors(self._socket.recv(DATAGRAM_BYTES)))
-            except BlockingIOError:
-                return errors
-            except OSError as error:
-                errors.add(error.errno or errno.EIO)
-                if error.errno != errno.ENOBUFS:
-                    return errors
 
     def _dump(self, filters: Collection[EntryFilter]) -> Iterator[bytes]:
         try:
@@ -112,9 +102,8 @@ class FilteredTable:
                 for family, item in merge_filters(filters):
                     sock.send(encode_filter_request(CT_GET, netlink.DUMP, family, item))
                     datagram = b""
-                    with suppress(BlockingIOError):  # each read makes the kernel queue the next datagram
-                        while True:
-                            yield (datagram := sock.recv(DATAGRAM_BYTES))
+                    for datagram in read_queued(sock):
+                        yield datagram
                     _check_dump_end(datagram)
         except (AgentError, OSError, netlink.MalformedMessage) as error:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None

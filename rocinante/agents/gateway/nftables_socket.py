@@ -11,8 +11,7 @@ from typing import Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
-from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket
+from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket, read_queued
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested, encode_request
 
 EVENT_GROUP: Final = 1 << 6
@@ -110,14 +109,9 @@ class NftablesSocket:
         return next((error for error, _ in netlink.iter_errors(self._query(batch))), 0)
 
     def _query(self, request: bytes) -> bytes:
-        """Returns the responses, which the kernel queues when the request is sent, or the previous one is read."""
-        responses = []
         try:
             self._socket.send(request)
-            while True:
-                responses.append(self._socket.recv(DATAGRAM_BYTES))
-        except BlockingIOError:
-            return b"".join(responses)
+            return b"".join(read_queued(self._socket))
         except OSError as error:
             raise DataPlaneError(f"cannot query nftables: {error.strerror}") from None
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
-from rocinante.agents.conntrack.local_balancer import NoBalancer
+from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.record_conversion import encode_records, replace_extension_fields
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
@@ -35,7 +35,7 @@ SETTLE_S = 90
 """Longer than the wait for an orphan and the timeout of an ended entry together."""
 
 
-class RecordingBalancer(NoBalancer):
+class RecordingBalancer(LocalBalancer):
     deleter_port = 998
 
     def __init__(self):

@@ -10,7 +10,7 @@ from typing import cast
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
-from rocinante.agents.conntrack.local_balancer import NoBalancer, get_route
+from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -35,7 +35,7 @@ class FakeGateway:
 
     def cut(self, connection: ConntrackEntry) -> None:
         """Deletes an entry as the gateway's balancer does for a disabled backend."""
-        balancer = self.local_flows.removals.balancer = NoBalancer()
+        balancer = self.local_flows.removals.balancer = LocalBalancer()
         balancer.deleter_port, balancer.ending_routes = 7, {get_route(connection)}
         self.local_flows.on_destroy(connection, balancer.deleter_port)
 
@@ -93,8 +93,6 @@ class FakeKernel:
 def run_takeover(gateway: FakeGateway, kernel: FakeKernel) -> list[tuple[str, int]]:
     flow_installer = FlowInstaller(
         gateway.local_flows,
-        gateway.remote_flows,
-        ReplicationScope(),
         cast(CtnetlinkClient, kernel),
         cast(CtnetlinkClient, kernel),
     )

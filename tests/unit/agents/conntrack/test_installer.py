@@ -14,7 +14,6 @@ from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.record_conversion import entry_to_record
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import unpack_record
 from tests.support.conntrack_entries import NOW, entry
@@ -48,8 +47,6 @@ def test_entries_rejected_by_full_table_are_retried(monkeypatch: pytest.MonkeyPa
     successor.receive(*failed_gateway.flush())
     flow_installer = FlowInstaller(
         successor.local_flows,
-        successor.remote_flows,
-        ReplicationScope(),
         cast(CtnetlinkClient, kernel),
         cast(CtnetlinkClient, kernel),
     )
@@ -149,7 +146,7 @@ def test_copy_that_expires_just_before_its_renewal_is_installed_again() -> None:
     gateway.local_flows.table.now_ms += 6_000
     gateway.receive(unpack_record(*entry_to_record(udp._replace(timeout_s=120), NOW + 6_000, 0)))
     kernel = cast(CtnetlinkClient, ExpiringKernel())
-    flow_installer = FlowInstaller(gateway.local_flows, gateway.remote_flows, ReplicationScope(), kernel, kernel)
+    flow_installer = FlowInstaller(gateway.local_flows, kernel, kernel)
     flow_installer.apply_remote_changes([key], create=True)
     flow_installer.run_step()
     gateway.local_flows.on_destroy(udp._replace(timeout_s=0))
@@ -163,7 +160,7 @@ def test_entry_expiring_during_takeover_is_retried() -> None:
     gateway.local_flows.on_scanned_entry(udp._replace(timeout_s=5))
     gateway.receive(unpack_record(*entry_to_record(udp, NOW + 1, 0)))
     kernel = cast(CtnetlinkClient, ExpiringKernel())
-    flow_installer = FlowInstaller(gateway.local_flows, gateway.remote_flows, ReplicationScope(), kernel, kernel)
+    flow_installer = FlowInstaller(gateway.local_flows, kernel, kernel)
     flow_installer.start_bulk_install()
     while flow_installer.is_busy:
         flow_installer.run_step()

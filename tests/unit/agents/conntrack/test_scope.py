@@ -51,8 +51,6 @@ def test_gateway_never_installs_its_own_connections(connection: ConntrackEntry, 
     first.replicate_to(second, connection)
     flow_installer = FlowInstaller(
         second.local_flows,
-        second.remote_flows,
-        make_scope(),
         cast(CtnetlinkClient, kernel),
         cast(CtnetlinkClient, kernel),
     )
@@ -69,8 +67,6 @@ def test_install_never_replaces_local_connection(connection: ConntrackEntry) -> 
     first.replicate_to(second, FORWARDED)
     flow_installer = FlowInstaller(
         second.local_flows,
-        second.remote_flows,
-        make_scope(),
         cast(CtnetlinkClient, kernel),
         cast(CtnetlinkClient, kernel),
     )

@@ -14,7 +14,6 @@ from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
-from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.client import FlowLookupResult
 from rocinante.flows import BatchKind
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, build_cut_batch, mark_as_cut
@@ -32,9 +31,7 @@ class EagerGateway(FakeGateway):
         super().__init__()
         self.kernel = FakeKernel(*existing)
         installer = cast(CtnetlinkClient, self.kernel)
-        self.flow_installer = FlowInstaller(
-            self.local_flows, self.remote_flows, ReplicationScope(), installer, installer
-        )
+        self.flow_installer = FlowInstaller(self.local_flows, installer, installer)
         self.changed: list[ConntrackEntry] = []
         self.kernel.__dict__["change"] = self._change
 
