@@ -64,7 +64,7 @@ TAKE_OVERS: Final = (
         "conntrack",
         "a restarted agent restores a policy timeout only after its second table scan",
         "found here: an idle call is dropped",
-        ("agents/conntrack/local_flows.py", "if needs_write and remote_value is not None:", "if False:"),
+        ("agents/conntrack/new_flows.py", "if remote_value is not None and needs_write:", "if False:"),
         (
             "agents/conntrack/record_conversion.py",
             "return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)",
@@ -112,7 +112,11 @@ ENDS: Final = (
         "conntrack",
         "a conntrack flush on the standby closes the active gateway's connections",
         "found here: an idle connection is dropped 35 s after conntrack -F on another gateway",
-        ("agents/conntrack/dirty_flows.py", "is_withdrawn=flow.epoch != self._epoch", "is_withdrawn=False"),
+        (
+            "agents/conntrack/traffic.py",
+            "if self.role.is_standby:\n            return Carrier.OTHER",
+            "if self.role.is_standby:\n            return Carrier.THIS",
+        ),
         script=f"{_TESTS}test_teardown.py::test_conntrack_flush_on_standby_keeps_active_gateway_flows",
     ),
     agent_mutant(
@@ -122,15 +126,19 @@ ENDS: Final = (
         (
             "agents/conntrack/flow_removals.py",
             "self._handle_deleted_entry(flow, value, entry, deleter_port)",
-            "self._handle_ended_entry(flow, value)",
+            "self._handle_expired_entry(flow, value)",
         ),
-        script=f"{_TESTS}test_teardown.py::test_manual_entry_deletion_propagates_to_other_gateways",
+        script=f"{_TESTS}test_teardown.py::test_balancers_cut_propagates_to_other_gateways",
     ),
     agent_mutant(
         "conntrack",
         "connections that closed while the agent was down stay open in the cluster",
         "found here: 50 closed connections reappear as ESTABLISHED",
-        ("agents/conntrack/flow_removals.py", "if times_ms(value)[0] - self.grace_ms > self.now_ms:", "if False:"),
+        (
+            "agents/conntrack/flow_removals.py",
+            "if times_ms(value)[0] - self._table.grace_ms > self._table.now_ms:",
+            "if False:",
+        ),
         script=f"{_TESTS}test_teardown.py::test_record_expires_if_connection_closed_while_agent_was_down",
     ),
     agent_mutant(
@@ -144,7 +152,7 @@ ENDS: Final = (
         "conntrack",
         "a new connection that reuses the tuple of a cut connection is not replicated",
         "found here: the connection is never written to the cluster",
-        ("agents/conntrack/local_flows.py", "self.entries_to_recheck.append(entry)", "pass"),
+        ("agents/conntrack/local_flows.py", "self.removals.entries_to_recheck.append(entry)", "pass"),
         script="tests/sim/conntrack/test_vip_failover.py::test_connection_reusing_ports_of_killed_flow_is_forwarded_and_stored[2]",
     ),
     agent_mutant(

@@ -7,7 +7,6 @@ from typing import Final
 from tests.mutation.mutant import Mutant, mutant
 
 _FIELD: Final = "agents/conntrack/backend_field.py"
-_DIRTY: Final = "agents/conntrack/dirty_flows.py"
 _MONITOR: Final = "agents/conntrack/helper_monitor.py"
 _SCAN: Final = "tables/backend_flows.py"
 _COUNTS: Final = "server/monitoring/backend_flow_counts.py"
@@ -28,10 +27,6 @@ FORWARDED_FLOWS: Final = (
          _FIELD, "value[STATE_OFFSET] not in CLOSED_STATES", "True"),
         ("a received backend causes a rewrite", "test_replica_is_not_rewritten",
          "agents/conntrack/remote_flows.py", "value = strip_backend(stored)", "value = stored"),
-        ("the backend is added again and again", "test_record_without_backend_is_rewritten_once_by_the_forwarder",
-         _DIRTY, " and not flow.last_written", ""),
-        ("every gateway adds the backend", "test_record_without_backend_is_rewritten_once_by_the_forwarder",
-         _DIRTY, " and (self.is_sole_forwarder or self.is_forwarding(flow))", ""),
     ),
     *_rules(
         "docs/internals/backend-status.md",

@@ -49,7 +49,7 @@ GATEWAY_BALANCING: Final = (
     _mutant(
         "the gateway's cut ends the extra ports of a usable host",
         "data_plane",
-        " and service.identify_backend(frontend, target) in service.ending",
+        " and service.identify_backend(frontend, target) in backends",
         "",
         "test_extra_port_is_not_cut_while_its_host_has_a_usable_backend",
     ),

@@ -27,16 +27,6 @@ ROUTED_GATEWAYS: Final = (
         ("agents/conntrack/table_scanner.py", "max(self._timeouts.shortest_udp_s, 1)", "30"),
         script=_UDP_TEST,
     ),
-    mutant(
-        "traffic on a new copy is noticed too late",
-        "found here",
-        (
-            "agents/conntrack/record_conversion.py",
-            "min(deadline_ms, now_ms + 1000 * get_copy_timeout_s(timeout_s))",
-            "deadline_ms",
-        ),
-        script=_UDP_TEST,
-    ),
     _mutant(
         "backends that are down for all balancers move the address",
         "balancer/reachability",
@@ -60,10 +50,10 @@ ROUTED_GATEWAYS: Final = (
     ),
     _mutant(
         "a gateway that lacks flows resets their clients",
-        "gateway/strays",
-        " if is_synchronized else {}",
+        "gateway/stalls",
+        " if is_synchronized else math.inf",
         "",
-        "gateway/test_resets.py::test_stray_is_reset_once_after_30_synchronized_seconds",
+        "gateway/test_resets.py::test_entry_counts_as_lost_only_after_30_synchronized_seconds",
     ),
     _mutant(
         "a return address is forgotten while flows use it",

@@ -7,7 +7,6 @@ from typing import Final
 from tests.mutation.mutant import Mutant, agent_mutant
 
 _SCENARIOS: Final = "tests/sim/conntrack/routed/test_scenarios.py::test_"
-_VERIFICATION: Final = "tests/unit/agents/conntrack/test_verification.py::test_"
 _INSTALLER: Final = "tests/unit/agents/conntrack/test_installer.py::test_"
 _UPKEEP: Final = "tests/unit/agents/gateway/test_upkeep.py::test_"
 
@@ -19,14 +18,6 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
 
 
 ROUTED_SIMULATION: Final = (
-    agent_mutant(
-        "conntrack.routed",
-        "routed: a WAN outage cuts the other site's connections",
-        "found here",
-        ("agents/conntrack/flow_removals.py", "elif route in ending.commanded and", "elif route in ending.all and"),
-        ("agents/conntrack/dirty_flows.py", "if last_packet_ms is None or", "if True or"),
-        script=f"{_SCENARIOS}wan_outage_breaks_no_flow_and_allows_a_later_move",
-    ),
     _mutant(
         "an older record replaces the entry of a flow that began during a pause",
         "conntrack/installer",
@@ -57,9 +48,9 @@ ROUTED_SIMULATION: Final = (
     ),
     _mutant(
         "a restarted agent takes a closed connection for a new one",
-        "conntrack/local_flows",
-        "not (is_ending or is_closed)",
-        "not is_ending",
+        "conntrack/new_flows",
+        "if is_closed and self._traffic",
+        "if False and self._traffic",
         "restarted_agent_adopts_a_close_without_reviving_the_connection",
     ),
     _mutant(
@@ -72,7 +63,7 @@ ROUTED_SIMULATION: Final = (
     _mutant(
         "an event from before a pause counts as a current packet",
         "conntrack/local_flows",
-        "if entry.protocol == _TCP or not self._scope.return_addresses:",
+        "if entry.protocol == _TCP or not self.table.scope.return_addresses:",
         "if True:",
         "udp_flow_that_left_a_paused_agent_keeps_its_new_backend",
     ),
@@ -120,120 +111,15 @@ ROUTED_SIMULATION: Final = (
     ),
     _mutant(
         "a UDP flow yields to a newer record with an older packet",
-        "conntrack/local_flows",
-        "if carries_flow(TrafficEvidence(rival_ms, holds_address=True), flow.packet_ms):",
+        "conntrack/copies",
+        "if flow.packet_ms <= rival_ms + constants.TIMEOUT_RESOLUTION_MS:",
         "if True:",
         "udp_flow_that_has_returned_to_its_first_gateway_keeps_its_first_backend",
     ),
     _mutant(
-        "a removed entry that returns is not verified",
-        "conntrack/flow_removals",
-        "self.doubted_keys.append(flow.key)",
-        "pass",
-        f"{_VERIFICATION}entry_that_is_installed_again_gets_keepalives_while_it_exists",
-    ),
-    _mutant(
-        "a write that overtakes a connection's end is not verified",
-        "conntrack/flow_removals",
-        "self.doubted_keys.append(flow.key)",
-        "pass",
-        "connection_ends_although_a_write_in_flight_has_undone_its_close",
-    ),
-    _mutant(
-        "an entry that is restored after its client's reset is not verified",
-        "conntrack/flow_removals",
-        "self.doubted_keys.append(flow.key)",
-        "pass",
-        "tests/sim/conntrack/test_authority.py::test_withdrawn_gateway_cuts_nothing",
-    ),
-    _mutant(
-        "a connection whose record was deleted is not verified",
-        "conntrack/dirty_flows",
-        "self.doubted_keys.append(key)",
-        "pass",
-        f"{_VERIFICATION}connection_whose_record_was_deleted_gets_keepalives",
-    ),
-    _mutant(
-        "a keepalive is sent only once",
-        "conntrack/verification",
-        "self._schedule(remaining, attempt + 1, now_s)",
-        "pass",
-        f"{_VERIFICATION}connection_whose_record_was_deleted_gets_keepalives",
-    ),
-    _mutant(
-        "a connection without an entry gets keepalives",
-        "conntrack/verification",
-        "if flow is not None and (entry :=",
-        "if (entry :=",
-        f"{_VERIFICATION}entry_that_is_installed_again_gets_keepalives_while_it_exists",
-    ),
-    _mutant(
-        "a closed connection gets keepalives",
-        "conntrack/verification",
-        "value[STATE_OFFSET] == _ESTABLISHED and ",
-        "",
-        f"{_VERIFICATION}keepalives_stop_when_the_connection_has_ended",
-    ),
-    _mutant(
-        "an ending connection gets keepalives",
-        "conntrack/verification",
-        " and times_ms(value)[0] > ending_ms",
-        "",
-        f"{_VERIFICATION}keepalives_stop_when_the_connection_has_ended",
-    ),
-    _mutant(
-        "a resynchronization skips the withheld flows",
-        "conntrack/verification",
-        " local_flows.withheld,",
-        "",
-        f"{_VERIFICATION}resynchronization_includes_the_flows_that_wait_for_their_entry",
-    ),
-    _mutant(
-        "a resynchronization forgets the earlier doubts",
-        "conntrack/verification",
-        "chain(keys, pending,",
-        "chain(keys,",
-        f"{_VERIFICATION}resynchronization_includes_the_flows_that_wait_for_their_entry",
-    ),
-    _mutant(
-        "keepalives have no rate limit",
-        "conntrack/verification",
-        " and len(entries) < keepalives_left",
-        "",
-        f"{_VERIFICATION}repeated_resynchronization_verifies_each_connection_once_at_a_limited_rate",
-    ),
-    _mutant(
-        "a start or takeover verifies nothing",
-        "gateway/agent",
-        "self.gateway.verify_all_connections()",
-        "pass",
-        "takeover_verifies_a_connection_whose_close_died_with_the_master",
-    ),
-    _mutant(
-        "a gap in the replication verifies nothing",
-        "gateway/upkeep",
-        "self._gateway.verify_all_connections()",
-        "pass",
-        f"{_UPKEEP}all_connections_are_verified_once_after_a_gap",
-    ),
-    _mutant(
-        "a link's outage is no gap",
-        "gateway/sync_gaps",
-        ", *previous.values()]",
-        "]",
-        f"{_UPKEEP}all_connections_are_verified_once_after_a_gap",
-    ),
-    _mutant(
-        "a standby sends no keepalives",
-        "gateway/data_plane",
-        "submit_keepalives(filter(self.is_balanced, entries),",
-        "submit_keepalives(self._select_open(entries),",
-        "standby_verifies_a_close_that_it_forwarded_without_its_agent",
-    ),
-    _mutant(
         "a standby keeps its own flows to itself after a restart",
-        "conntrack/dirty_flows",
-        " or bool(self._scope.return_addresses)",
+        "conntrack/new_flows",
+        " or bool(table.scope.return_addresses)",
         "",
         "standby_writes_a_flow_that_it_began_without_its_agent",
     ),
@@ -266,20 +152,6 @@ ROUTED_SIMULATION: Final = (
         script="tests/unit/backends/test_return_addresses.py::test_address_is_retired_after_its_report_has_been_deleted",
     ),
     _mutant(
-        "a client that has missed a reset keeps its closed entry",
-        "conntrack/local_flows",
-        " and self._reset_unaware_client(flow, entry):",
-        " and False:",
-        "client_that_has_missed_a_reset_does_not_hang_on_a_closed_entry",
-    ),
-    _mutant(
-        "the kernel ignores the resets for keepalives after retransmissions",
-        "conntrack/verification",
-        "self._forget_acks(entries)",
-        "pass",
-        "verification_closes_an_entry_that_has_had_retransmissions",
-    ),
-    _mutant(
         "a full sync brings back a replaced record",
         "conntrack/remote_flows",
         "elif self._is_in_full_sync and",
@@ -287,31 +159,10 @@ ROUTED_SIMULATION: Final = (
         "tests/unit/agents/conntrack/test_local_flows.py::test_full_sync_does_not_bring_back_a_record_that_this_gateway_has_replaced",
     ),
     _mutant(
-        "a closed entry without a record keeps its client waiting",
-        "conntrack/flow_removals",
-        "ENDED_REMOTELY or has_expired",
-        "ENDED_REMOTELY",
-        "client_that_has_missed_a_reset_does_not_hang_after_the_record_has_expired",
-    ),
-    _mutant(
         "a copy that expires before its renewal stays missing",
         "conntrack/flow_removals",
         "if key in self.missed_updates:",
         "if False:",
         f"{_INSTALLER}copy_that_expires_just_before_its_renewal_is_installed_again",
-    ),
-    _mutant(
-        "an old packet proves a cut",
-        "conntrack/flow_removals",
-        "if is_proven and carries_flow",
-        "if carries_flow",
-        "flush_of_a_former_gateway_cuts_nothing_although_no_agent_can_contest_it",
-    ),
-    _mutant(
-        "a confirmed reset proves no cut",
-        "conntrack/withheld_flows",
-        "local_flows.confirm_reset(key)",
-        "pass",
-        "deletion_cuts_an_idle_connection_that_has_moved_once_its_client_confirms",
     ),
 )
