@@ -64,8 +64,7 @@ class ExtensionKind(IntEnum):
     LABELS = 6
     """The 128 bits of conntrack labels set by firewall rules (`ct label`)."""
     LAST_PACKET = 7
-    """Only with CUT: the cluster time of the last packet at the gateway that cut the connection (u64), or 0 if it had
-    none. A gateway that has seen a later packet contests the cut."""
+    """Only with CUT, from a gateway of 0.10.0 on which a program has deleted the entry."""
 
 
 def pack_extensions(extensions: Extensions) -> bytes:
