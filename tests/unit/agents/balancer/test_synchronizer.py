@@ -8,6 +8,7 @@ import time
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -17,8 +18,9 @@ from rocinante.agents.balancer.synchronizer import BalancedService, DataPlaneSyn
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services import shared_status
 from rocinante.agents.services.saved_state import StateDatabase
-from rocinante.backends.backend_record import CheckOutcome, CheckResult
+from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
 from rocinante.backends.pool import CheckKind, Instant
+from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT
 from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.backends.verdicts import ServiceVerdict
 from rocinante.backends.view import ServiceView
@@ -46,10 +48,10 @@ class Gateway(Surroundings):
         monkeypatch.setattr(shared_status, "time", SimpleNamespace(monotonic=lambda: self.now_s, time=time.time))
 
     @asynccontextmanager
-    async def start(self, **settings):
+    async def start(self, kind="test agent", **settings):
         """Runs one process of the agent."""
         self.store.affinity.ready = self.follower.view.is_loaded
-        rules = ServiceRules(ServiceConfig("web", (), **settings), "test agent", list)
+        rules = ServiceRules(ServiceConfig("web", (), **settings), kind, list)
         async with self.run(A, B, rules=rules, **settings) as monitor:
             self.monitor = monitor
             sync = DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts)
@@ -63,6 +65,16 @@ class Gateway(Surroundings):
         await self.sync.step()
 
     async def declare_dead(self, backend):
+        await self.fail_checks(backend)
+        await self.step()
+
+    def revive(self, backend):
+        self.dead.discard(backend)
+        self.monitor.pool.record_checks({backend: PASSED}, CheckKind.REGULAR, Instant(self.now_s, 1))
+        self.show(verdict=ServiceVerdict())
+        self.monitor.status.publish()
+
+    async def fail_checks(self, backend):
         """Fails a backend's checks, and makes the observers agree."""
         pool = self.monitor.pool
         self.dead.add(backend)
@@ -71,7 +83,6 @@ class Gateway(Surroundings):
             pool.record_checks({backend: result}, CheckKind.REGULAR, Instant(self.now_s, 1))
         self.show(verdict=ServiceVerdict(backends={str(backend): DOWN}))
         await asyncio.sleep(0)
-        await self.step()
 
     async def reload(self, *backends):
         await self.monitor.start(replace(self.monitor.pool.config, backends=tuple(map(BackendConfig, backends))))
@@ -303,6 +314,34 @@ async def test_dead_backend_is_cut_again_when_it_is_disabled(gateway):
         await gateway.set_states({B: DISABLED})
         await gateway.step()
         assert not gateway.plane.flows
+
+
+@on_event_loop
+async def test_backend_is_cut_each_time_it_dies_unless_it_has_recovered(gateway):
+    async with gateway.start(protocol=Protocol.TCP):
+        for cuts in (1, 2):
+            await gateway.declare_dead(B)
+            assert gateway.plane.calls["cut"] == cuts
+            gateway.revive(B)
+            await gateway.step()
+        await gateway.fail_checks(B)
+        async with gateway.pause_in("apply"):
+            gateway.revive(B)
+        assert gateway.plane.calls["cut"] == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_failover", "uses_standbys", "queries"),
+    [(CONNTRACK_AGENT, True, True, 1), (IPVS_AGENT, True, False, 1), (IPVS_AGENT, False, False, 0)],
+)
+@on_event_loop
+async def test_director_uses_no_standbys_and_can_opt_out_of_failover(
+    gateway, kind, has_failover, uses_standbys, queries
+):
+    gateway.store.client.backends.list = query = mock.Mock(return_value=[])
+    async with gateway.start(kind, has_failover=has_failover):
+        assert gateway.publisher.publish.call_args.kwargs["has_failover"] is uses_standbys
+        assert query.call_count == queries
 
 
 @on_event_loop

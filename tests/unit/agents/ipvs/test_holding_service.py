@@ -106,6 +106,14 @@ def test_copy_that_arrives_late_is_held(director) -> None:
     assert director.is_held(connection())
 
 
+@pytest.mark.parametrize("entry", [connection(virtual_port=81), connection(state=CLOSE, flags=INACTIVE)])
+def test_copy_that_needs_no_holding_is_installed_unchanged(director, entry) -> None:
+    director.fail()
+    director.receive(director.record(entry))
+    director.run()
+    assert [(item.server_port, item.mark) for item in director.kernel.received] == [(8080, 0)]
+
+
 def test_placeholder_is_not_shared() -> None:
     assert entries_to_records(decode_datagram(build_datagram([connection(server_port=0)])), 7, 0, 60) == []
 
