@@ -59,12 +59,13 @@ def _list_layer4_services() -> list[ServiceConfig]:
     return [service for service in load_services(SERVICES).values() if service.protocol.is_layer4]
 
 
-def _generate_nft(paths: ReturnPaths) -> str:
-    """Omits the elements of the maps, which have one entry for each bucket."""
-    plan = {
-        service.name: ServicePlan(service, {item.address: item.weight for item in service.backends})
-        for service in _list_layer4_services()
-    }
+def _generate_nft(paths: ReturnPaths, *, dead_count: int = 0) -> str:
+    """Omits the elements of the maps, which have one entry for each bucket. `dead_count` applies to each service."""
+    plan = {}
+    for service in _list_layer4_services():
+        dead = frozenset(item.address for item in service.backends[:dead_count])
+        targets = {item.address: item.weight for item in service.backends[dead_count:]}
+        plan[service.name] = ServicePlan(service, targets, kept=dead, dead=dead)
     return render_table(build_ruleset(plan, paths), fills_maps=False)
 
 
@@ -77,6 +78,6 @@ OUTPUTS: Final[Mapping[str, Callable[[], str]]] = {
     **{name: partial(_generate_proxy, name, arguments) for name, arguments in _PROXY_ARGUMENTS.items()},
     "../../docs/examples/limiter.conf": partial(render_template, "nginx/limiter.conf.j2"),
     "nft/gateway.nft": partial(_generate_nft, NO_RETURN_PATHS),
-    "nft/routed-gateway.nft": partial(_generate_nft, _ROUTED),
+    "nft/routed-gateway.nft": partial(_generate_nft, _ROUTED, dead_count=1),
     **{f"keepalived/{method.lower()}.conf": partial(_generate_keepalived, method) for method in ForwardingMethod},
 }
