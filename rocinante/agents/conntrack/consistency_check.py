@@ -15,6 +15,7 @@ from rocinante.agents.conntrack.constants import AUDIT_SAMPLE_SIZE, AUDIT_SETTLE
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import has_same_forwarding, is_tuple_reused
+from rocinante.agents.conntrack.traffic import Carrier
 from rocinante.client import FlowLookupResult
 from rocinante.errors import RocinanteError
 from rocinante.flows import iter_pairs, validate_batch
@@ -107,7 +108,8 @@ class FlowAuditor:
                     result.differing += 1
                 else:
                     continue
-                self._local_flows.queue.mark_dirty(flow)
+                if self._local_flows.traffic.find_carrier(flow) is not Carrier.OTHER:
+                    self._local_flows.queue.mark_dirty(flow)
         self.result = result
 
 

@@ -128,14 +128,14 @@ class Copies:
             is_due = 1000 * entry.timeout_s < table.grace_ms
             timeout_s = min(timeout_s + margin_s, margin_s)
         else:
-            is_due = timeout_s > 2 * constants.UNACKNOWLEDGED_TIMEOUT_S and self._awaits_unseen_ack(flow, entry)
+            is_due = flow.written_ms != ENDED_REMOTELY and self._expires_early(flow, entry)
             timeout_s = min(timeout_s, table.get_default_timeout_s(entry))
         if is_due and 1000 * (timeout_s - entry.timeout_s) > constants.DEADLINE_TOLERANCE_MS:
             self.timeouts_to_extend.append((entry, timeout_s))
 
-    def _awaits_unseen_ack(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
-        """Returns whether an entry has the short timeout for unacknowledged data, because the ACK has passed another
-        gateway: after a failover, or because this one sees one direction. A reset leaves an even shorter timeout."""
+    def _expires_early(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
+        """Returns whether an established entry lacks the packets that pass another gateway. Without the ACK, it has the
+        short timeout for unacknowledged data. A reset leaves an even shorter one."""
         traffic = self._traffic
         if entry.tcp_state != _ESTABLISHED or flow.value[STATE_OFFSET] != _ESTABLISHED:
             return False
@@ -143,4 +143,4 @@ class Copies:
         if is_first_scan and not traffic.has_packets_since_release(flow):
             return True
         is_short = constants.ENDED_FLOW_TIMEOUT_S < entry.timeout_s < constants.ONE_WAY_IDLE_TIMEOUT_S
-        return is_short and bool(self._table.scope.return_addresses)
+        return is_short and (flow.written_ms == -1 or bool(self._table.scope.return_addresses))

@@ -310,6 +310,8 @@ class FlowInstaller:
             key, value, _ = change
             if (local_flow := self._local_flows.get(key)) is None:
                 to_create.append(change)
+            elif self._is_mere_renewal(local_flow, value):
+                self._copies.mark_installed(key, value, created=False)
             elif _can_update_in_place(local_flow.value, change):
                 to_update.append(change)
             else:
@@ -337,6 +339,13 @@ class FlowInstaller:
             rejected = self._ctnetlink.replace([entry for _, _, entry in to_replace])
             self._record_install_results(to_replace, rejected)
             self.has_failed_installs = self.has_failed_installs or bool(rejected)
+
+    def _is_mere_renewal(self, flow: LocalFlow, value: bytes) -> bool:
+        """Returns whether a record only extends a connection whose entry the scans keep alive (copies.py). An update
+        would undo the short timeout of a reset that the kernel has not validated."""
+        is_established = flow.is_liberal and value[STATE_OFFSET] == TcpState.ESTABLISHED and len(value) <= WIDE_BYTES
+        is_extended = self._table.is_long_lived(flow) and times_ms(value)[0] >= times_ms(flow.value)[0]
+        return is_established and is_extended and not state_differs(value, flow.value)
 
     def _resolve_conflict(self, change: EntryChange) -> bool:
         """Resolves a conflict with an untracked kernel entry that uses one of the new entry's tuples. Returns whether

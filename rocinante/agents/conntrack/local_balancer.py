@@ -31,7 +31,7 @@ class LocalBalancer:
     deleter_port = 0
     """The netlink port ID in the events of its own deletions."""
     ending_routes: Set[Route] = frozenset()
-    """The routes whose flows it cuts because of an operator's command."""
+    """The routes whose flows it cuts on all gateways, even during their handshake."""
 
     def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
         """Resets the open TCP connections of its services among these, which have been cut."""

@@ -213,7 +213,7 @@ class LocalFlows:
             if not is_followed_up and (flow.written_ms == ENDED_REMOTELY or not (has_closed or has_seqadj)):
                 return
         if not (has_packets or is_stale):  # the agent may have set the timeout, and copies must not renew each other
-            full_s = table.get_default_timeout_s(entry)
+            full_s = table.get_default_timeout_s(entry) if entry.tcp_state in (NO_STATE, _ESTABLISHED) else 0
             known_ms = max(times_ms(previous)[0], flow.packet_ms and flow.packet_ms + 1000 * full_s + table.grace_ms)
             value = with_deadline(value, min(times_ms(value)[0], known_ms))
         has_moved_here = not had_client and flow.client_packet_ms != NEVER and not traffic.role.is_sole_forwarder

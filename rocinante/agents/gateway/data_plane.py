@@ -147,9 +147,10 @@ class NftablesDataPlane(LocalBalancer):
             if self._table.update(build_ruleset(plan, self.return_paths)):
                 self._swept = frozenset()
             self.plan = plan
-        # A copy of a UDP flow without a backend would keep its client from getting one.
+        # A UDP flow may have begun again elsewhere, so each gateway ends its own. But a copy without a backend would
+        # keep its client from getting one.
         unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != _TCP]
-        self.ending_routes = frozenset([*list_filters(plan), *unbalanced])
+        self.ending_routes = frozenset([*(item for item in list_filters(plan) if item.protocol == _TCP), *unbalanced])
         self._dead_routes = frozenset(list_filters(plan, are_dead=True))
         self._frontends = frontends
         self._delete_unbalanced_entries(frontends - self._swept)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import socket
 import struct
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -23,6 +24,8 @@ from rocinante.agents.gateway import constants
 _PORTS: Final = struct.Struct(">HH")
 _NUMBERS_BYTES: Final = 8
 """A sample has both addresses, both ports, and the sequence and acknowledgment numbers."""
+_SEGMENTS_MAX: Final = 4 * constants.STALL_SAMPLES_MAX
+"""Beyond this, as in a flood of forged segments, the oldest are forgotten."""
 
 
 class Stall(NamedTuple):
@@ -32,32 +35,25 @@ class Stall(NamedTuple):
     """Whether the gateway has had all flows for the whole wait, so that a missing entry is lost."""
 
 
-class _Segment(NamedTuple):
-    numbers: bytes
-    first_seen_s: float
-    last_seen_s: float
-
-
 class StallTracker:
     def __init__(self) -> None:
-        self._segments: dict[bytes, _Segment] = {}
-        """The last sample of each connection."""
+        self._segments = OrderedDict[bytes, tuple[float, float]]()
+        """The first and the last time of each sample, ordered by the latter."""
         self._synchronized_since_s = math.inf
 
     def select_stalled(self, samples: Iterable[bytes], now_s: float, *, is_synchronized: bool) -> list[Stall]:
-        """Returns the connections whose samples have been identical for `STALL_S`, and that have one now."""
+        """Returns the connections whose current sample is one that they sent `STALL_S` ago."""
         self._synchronized_since_s = min(self._synchronized_since_s, now_s) if is_synchronized else math.inf
-        retained_s = now_s - constants.STALL_RETENTION_S
-        self._segments = {key: item for key, item in self._segments.items() if item.last_seen_s > retained_s}
+        segments, retained_s = self._segments, now_s - constants.STALL_RETENTION_S
+        while segments and (len(segments) > _SEGMENTS_MAX or next(iter(segments.values()))[1] <= retained_s):
+            segments.popitem(last=False)
         due_s = now_s - constants.STALL_S - constants.STALL_SAMPLE_S  # a sample can be that old
         stalled = []
         for sample in samples:
-            key, numbers = sample[:-_NUMBERS_BYTES], sample[-_NUMBERS_BYTES:]
-            previous = self._segments.get(key)
-            first_seen_s = previous.first_seen_s if previous and previous.numbers == numbers else now_s
-            self._segments[key] = _Segment(numbers, first_seen_s, now_s)
+            first_seen_s, _ = segments.pop(sample, (now_s, now_s))
+            segments[sample] = first_seen_s, now_s
             if first_seen_s <= due_s:
-                stalled.append(Stall(_decode_connection(key), self._synchronized_since_s <= due_s))
+                stalled.append(Stall(_decode_connection(sample[:-_NUMBERS_BYTES]), self._synchronized_since_s <= due_s))
         return stalled
 
 

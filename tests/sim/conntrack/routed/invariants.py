@@ -91,6 +91,7 @@ class GatewayFacts:
     ready: Period = field(default_factory=Period)
     synced_at: float = -inf
     """The last time at which its agent could reach its cluster."""
+    flushed_at: float = -inf
     outages: dict[tuple[Server, int], Outage] = field(default_factory=lambda: defaultdict(Outage))
     disabled_at: dict[Server, float] = field(default_factory=dict)
     """The last time at which its rules treated a backend as disabled."""
@@ -185,6 +186,7 @@ class Invariants:
         facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
         self._release(flow, gateway)
         facts.witnesses.pop(gateway, None)
+        self._gateways[gateway].flushed_at = self._scheduler.now
         self._gateways[gateway].ready = Period(self._scheduler.now + RESTORE_S)
 
     def note_cut(self, flow: Flow) -> None:
@@ -351,6 +353,8 @@ class Invariants:
                 problem = "have no route"
             elif gateway.kernel.find(flow.ct_tuple):
                 continue
+            elif packets == "responses" and self._gateways[gateway].flushed_at >= self._gateways[gateway].absent.since:
+                continue  # it keeps its own return address, and the flush would end the flow without agents too
             elif self._gateways[gateway].absent.since <= now - ABSENCE_S:
                 problem = f"go to {gateway}, which has no agent"
             elif has_better and self._gateways[gateway].synced_at < gateway.booted_at:

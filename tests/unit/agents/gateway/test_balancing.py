@@ -244,11 +244,12 @@ def test_scan_is_not_counted_during_a_takeover() -> None:
     assert kernel.plane.observe_scan() is None
 
 
-def test_ending_routes_have_the_commands_and_the_unbalanced_flows() -> None:
-    service = plan_service("udp", [FRONTEND], {str(THIRD): 1}, kept=[str(FIRST)], ending=[str(SECOND)])
+@pytest.mark.parametrize(("protocol", "number", "target"), [("tcp", 6, SECOND), ("udp", 17, FRONTEND)])
+def test_ending_routes_have_the_commands_for_tcp_and_the_unbalanced_udp_flows(protocol, number, target) -> None:
+    service = plan_service(protocol, [FRONTEND], {str(THIRD): 1}, kept=[str(FIRST)], ending=[str(SECOND)])
     plane = FakeKernel().plane
     plane.apply({"dns": replace(service, dead=frozenset({FIRST}))})
-    assert plane.ending_routes == {get_route(flow(target, protocol=17)) for target in (SECOND, FRONTEND)}
+    assert plane.ending_routes == {get_route(flow(target, protocol=number))}
 
 
 def test_dead_backend_loses_only_the_unanswered_handshakes_that_pass_here() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rocinante.agents.gateway import stalls
 from rocinante.agents.gateway.constants import RESET_RETENTION_S
 from rocinante.agents.gateway.stalls import StallTracker
 from rocinante.agents.gateway.tcp_reset import Probe, ProbeQueue, ProbeSchedule
@@ -72,15 +73,23 @@ def test_connection_stalls_at_the_first_retransmission_after_30_seconds():
         {0: 1},
         {0: 1, 6: 1, 13: 1, 29: 1},
         {time_s: time_s for time_s in range(0, 300, 5)},
-        {0: 1, 20: 2, 40: 1},
         {0: 1, 200: 1},
     ],
-    ids=["one segment", "the client has moved away", "progress", "the numbers have wrapped", "forgotten"],
+    ids=["one segment", "the client has moved away", "progress", "forgotten"],
 )
 def test_connection_does_not_stall(segments):
     assert not list_stalls(segments)
 
 
+def test_connection_stalls_although_its_client_also_responds_to_the_probes_of_another_gateway():
+    assert list_stalls({0: 1, 20: 2, 40: 1})[0] == (40, True)
+
+
+def test_flood_of_segments_is_forgotten(monkeypatch):
+    monkeypatch.setattr(stalls, "_SEGMENTS_MAX", 2)
+    assert not list_stalls({0: 1, 10: 2, 20: 3, 40: 1})
+
+
 def test_entry_counts_as_lost_only_after_30_synchronized_seconds():
-    stalls = list_stalls(dict.fromkeys(range(0, 300, 5), 1), lambda now_s: not 29 <= now_s < 100)
-    assert min(now_s for now_s, was_synchronized in stalls if was_synchronized) == 135
+    found = list_stalls(dict.fromkeys(range(0, 300, 5), 1), lambda now_s: not 29 <= now_s < 100)
+    assert min(now_s for now_s, was_synchronized in found if was_synchronized) == 135
