@@ -7,11 +7,13 @@ import json
 import socket
 import time
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 
+from rocinante.pb.v1.cluster_pb2 import HeldAddresses
+from rocinante.server.node.address_conflicts import _describe_conflict
 from tests.e2e.ansible.commands import COLLECTION
 
 
@@ -176,6 +178,15 @@ def test_dead_backends_get_a_warning_with_the_service(host, capsys, problem, is_
     else:
         host.script.verify(0, 0)
         assert capsys.readouterr().out == f"service web: cannot use 192.0.2.5:80\nservice staging: {problem}\n"
+
+
+def test_address_conflict_does_not_stop_the_run_that_may_resolve_it(host):
+    def report(name):
+        held = HeldAddresses(held_ms={"192.0.2.1": 60_000}, has_vrrp_daemon=True)
+        return SimpleNamespace(view=SimpleNamespace(host=name), held=held)
+
+    host.report |= {"ready": False, "problem": _describe_conflict("192.0.2.1", [report("lb1"), report("lb2")])}
+    host.script.verify(0, 0)
 
 
 def test_dead_backends_of_a_director_get_a_warning(host, capsys):

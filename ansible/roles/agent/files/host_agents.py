@@ -44,6 +44,8 @@ _HELPER_UNITS: Final = {"conntrack": "rocinante-announce", "ipvs": "rocinante-ip
 """They do not report, and restart with their agent, so that they too run the installed version."""
 _BACKEND_PROBLEM: Final = re.compile(r"no backend |no host name |cannot resolve ")
 """The problems that an agent reports if only its application has failed."""
+_ADDRESS_CONFLICT: Final = re.compile(r".+ hold \S+ at the same time: ")
+"""Lasts until a change of the VRRP settings has reached the last host, so only the end of a run checks the holders."""
 _CREDENTIAL_OPTION: Final = re.compile(r"\0(--(?:config|token-file|cacert|cert|key))[=\0]([^\0]+)")
 
 
@@ -248,7 +250,7 @@ def check_agent(unit: Unit, since_s: float, package_version: str) -> dict[str, s
             dead_services[report["name"]] = report["problem"]
         elif not report["ready"] and unit.kind in ("conntrack", "ipvs") and _BACKEND_PROBLEM.match(cause):
             dead_services[name] = cause
-        elif not report["ready"]:
+        elif not report["ready"] and not _ADDRESS_CONFLICT.match(report["problem"]):
             service = f" for the service {report['name']}" if unit.kind == "affinity" else ""
             raise AgentProblem(f"it is not ready{service}: {report['problem']}")
         if not re.match(re.escape(report["version"].replace(".dev", "dev")) + r"\b", package_version.replace("~", "")):
