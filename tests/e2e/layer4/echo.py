@@ -158,6 +158,11 @@ class Flow:
         poller.register(self.socket, select.POLLERR)
         return bool(poller.poll(0))
 
+    @property
+    def is_retransmitting(self) -> bool:
+        """Whether TCP has had to repeat its last segment more than once (`tcpi_retransmits`)."""
+        return self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2] > 1
+
     def abort(self) -> None:
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close()

@@ -42,11 +42,7 @@ def open_connections(lab):
 
 @pytest.mark.parametrize(
     "command",
-    [
-        ("flow", "cut", "--yes", "--backend"),
-        pytest.param(("backend", "disable"), marks=pytest.mark.extended),
-        pytest.param(("backend", "drain", "--deadline=2s"), marks=pytest.mark.extended),
-    ],
+    [("flow", "cut", "--yes", "--backend"), ("backend", "disable"), ("backend", "drain", "--deadline=2s")],
     ids=["cut", "disable", "deadline"],
 )
 def test_command_resets_both_ends_through_nat(lab, command):
@@ -85,19 +81,26 @@ def test_only_a_client_that_keeps_sending_to_a_dead_backend_is_reset(lab):
 
 @pytest.mark.extended
 def test_udp_flows_leave_a_dead_backend_only_when_it_stops_responding_on_them(lab):
+    """A flow on which the backend has responded despite its failed checks waits as long as a TCP connection."""
     flows = [flow for flow in open_flows_at_all_ends(lab, SOURCES, [UDP]) if flow.backend == BACKENDS[0]]
-    assert flows
-    with closing(Caller(flows)):
+    busy, quiet = flows[:3], flows[3:6]
+    assert quiet
+
+    def list_remaining():
+        entries = str(lab.gateways[0].list_entries("-p", "udp", "--reply-src", BACKENDS[0]))
+        return [flow for flow in busy + quiet if f"src={flow.source} " in entries]
+
+    with closing(Caller(busy)):
         drop_packets(lab.backends[0], "checks", arriving="ip saddr { 198.51.100.1, 198.51.100.11, 198.51.100.12 }")
         lab.wait_for_health(BACKENDS[0], "down", "down")
         time.sleep(CUT_S_MAX)  # they would have left by now
-    assert_all_work(flows)
+    assert_all_work(busy)
+    assert list_remaining() == busy + quiet
     drop_packets(lab.backends[0], "outage", arriving="iifname eth0")
-    started_s = time.monotonic()
-    with closing(Caller(flows)):
-        lab.wait_for("the flows leave", lambda: BACKENDS[0] not in str(lab.gateways[0].list_entries("-p", "udp")))
-    assert time.monotonic() - started_s < CUT_S_MAX
-    assert {flow.identify()[0] for flow in flows} == {BACKENDS[1]}
+    with closing(Caller(busy + quiet)):
+        lab.wait_for("the quiet flows leave", lambda: list_remaining() == busy, CUT_S_MAX)
+        lab.wait_for("the others leave", lambda: not list_remaining(), UNANSWERED_S + CUT_S_MAX)
+    assert {flow.identify()[0] for flow in busy + quiet} == {BACKENDS[1]}
 
 
 @pytest.mark.extended

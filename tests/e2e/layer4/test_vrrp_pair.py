@@ -121,8 +121,7 @@ def test_only_a_client_whose_entry_is_gone_for_good_is_reset(directory):
         lab.wait_for_active(second)
         for flow in (late, lost):
             flow.socket.send(b"x")
-        strays = ("nft", "list set inet rocinante_services strays4")
-        lab.wait_for("both packets are dropped", lambda: second.host.run(*strays).count(f". {SERVICE} .") == 2)
+        lab.wait_for("both packets are dropped", lambda: late.is_retransmitting and lost.is_retransmitting)
         first.host.run_ip_batch("route delete blackhole 10.9.0.1")
         assert late.socket.recv(1) == b"x"
         assert not lost.is_reset
