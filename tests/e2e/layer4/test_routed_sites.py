@@ -62,9 +62,12 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         calls = open_flows_at_all_ends(lab, SOURCES, [UDP], SIP_PORT)
         lab.wait_for_replication()
 
+        log = lab.gateways[-1].directory / "agent.log"
         with closing(Caller(calls)):
             with lab.interrupt_wan():
-                lab.wait_for("dc2 misses the backends of dc1", lambda: lab.gateways[-1].status["balancer"]["down"])
+                lab.wait_for(
+                    "dc2 misses the backends of dc1", lambda: "10.1.0.22:7000 of stream failed" in log.read_text()
+                )
             move_route(lab, clients, 2)
         assert_all_work([*calls, *idle])
         assert set(clients.join(4).values()) <= {"10.2.0.21", "10.2.0.22"}
@@ -208,6 +211,8 @@ def fail_over_to_dc2(lab, servers):
 def flush_unused_gateways(lab, flows):
     """Flushes the gateway that was just withdrawn, and the idle one. Both install the entries again."""
     withdrawn, carrier, idle = lab.gateways
+    lab.wait_for("its agent has noticed", lambda: "withdrawn: " in withdrawn.status["problem"])
+    assert_all_work(flow for flow in flows if flow.kind == UDP)  # or they would expire
     for gateway in (withdrawn, idle):
         gateway.host.run("conntrack", "-F")
     lab.wait_for_replication()
