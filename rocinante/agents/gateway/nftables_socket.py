@@ -32,7 +32,7 @@ _BATCH_HEADER: Final = bytes((0, 0, 0, 10))
 _INET_HEADER: Final = bytes((1, 0, 0, 0))
 _ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
 _OWNER_FLAG: Final = 2
-_KEYS_AND_EXPIRATIONS: Final[netlink.AttributeTree] = {3: {1: {1: {1: 0}, 5: 1}}}
+_KEYS_AND_EXPIRATIONS: Final[netlink.AttributeTree] = {3: {1: {1: {1: 0}, 5: 0}}}
 _ELEMENTS_PER_MESSAGE: Final = 1_024
 """An attribute has at most 64 KiB."""
 _INDEX: Final = struct.Struct("=I")
