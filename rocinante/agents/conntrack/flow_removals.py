@@ -32,6 +32,7 @@ from rocinante.agents.conntrack.record_conversion import (
     replace_counters,
     with_state,
 )
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows import TcpState
@@ -118,21 +119,28 @@ class FlowRemovals:
             self._handle_expired_entry(flow, value)
         elif deleter_port != self.balancer.deleter_port or self._traffic.role.is_standby:
             self._traffic.observe_entry(flow, entry)
-            if not self._end_if_carried(flow, value):
+            if state == _ESTABLISHED and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
+                flow.last_scan = self._table.scan_number + 1  # the route may just have moved, so a later scan decides
+            elif not self._end_if_carried(flow, value):
                 self.keys_to_restore.append(flow.key)
         elif (state and state not in HALF_OPEN_STATES) or get_route(entry) in self.balancer.ending_routes:
             self._cut_flow(flow, value)
         else:
             self._end_flow(flow, value)
 
+    @property
+    def _is_routed(self) -> bool:
+        return self._traffic.role is GatewayRole.ACTIVE_ACTIVE or bool(self._table.scope.return_addresses)
+
     def _end_if_carried(self, flow: LocalFlow, value: bytes) -> bool:
         """Removes a flow, and returns whether its record ends. That has counters only if they prove the authority."""
         carrier = self._traffic.find_carrier(flow)
-        if carrier.is_this_gateway:
+        is_carried = carrier is Carrier.THIS or (carrier is Carrier.ADDRESS_HOLDER and not self._is_routed)
+        if is_carried:
             self._end_flow(flow, value if carrier is Carrier.THIS else replace_counters(value, NO_COUNTS))
         else:
             self._keep_record(flow)
-        return carrier.is_this_gateway
+        return is_carried
 
     def _handle_expired_entry(self, flow: LocalFlow, value: bytes) -> None:
         table, state = self._table, value[STATE_OFFSET]

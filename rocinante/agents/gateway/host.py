@@ -130,7 +130,7 @@ class GatewayHost:
         )
         self.serving = decide_serving(facts, previous)
         has_routes = self.serving.state.attracts_clients and not self._return_check.has_just_failed
-        self._gateway.is_withdrawn = not (facts.is_vrrp_member or has_routes)
+        self._gateway.is_withdrawn = not (has_routes or (facts.is_vrrp_member and not paths.own))
         unattended = decide_serving(facts._replace(copies=_outdate(facts.copies)), previous)
         self._announcements.write(self.serving, unattended, facts.copies, observed_s)
         return self.serving

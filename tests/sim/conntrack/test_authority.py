@@ -156,7 +156,7 @@ def test_first_packet_gives_authority_however_new_the_copy_is(monkeypatch, age_s
         assert gateways.exchange(gateways.second)
     gateways.wait(0.3)
     gateways.delete(gateways.second)
-    gateways.wait(1)
+    gateways.wait(2 * SCAN_S + 1)
     assert gateways.has_had_end() == has_packet
     gateways.assert_unharmed()  # the first gateway has not learned that the client has moved
 
@@ -202,7 +202,7 @@ def test_deletion_at_the_carrier_ends_the_flow_without_a_reset(monkeypatch, carr
     assert gateways.exchange(getattr(gateways, carrier))
     gateways.wait(SCAN_S)
     gateways.delete(getattr(gateways, carrier))
-    gateways.wait(1)
+    gateways.wait(2 * SCAN_S + 1)
     assert not gateways.has_record()
     gateways.assert_ended()
     assert not any(balancer.resets for balancer in gateways.balancers.values())
@@ -218,7 +218,7 @@ def test_counters_keep_the_authority_through_a_restart_unless_the_client_has_mov
     gateways.start_agent(gateways.first)
     gateways.wait(1)
     gateways.delete(gateways.first)
-    gateways.wait(1)
+    gateways.wait(2 * SCAN_S + 1)
     assert gateways.has_had_end() != has_moved
 
 

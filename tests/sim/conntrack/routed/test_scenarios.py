@@ -122,7 +122,7 @@ def test_site_without_backends_serves_new_flows_with_failover() -> None:
 
 @pytest.mark.parametrize("is_move_known", [True, False])
 def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_down(*, is_move_known: bool) -> None:
-    """Until the carrier has reported the move, the former gateway ends the record, and only the carrier has it."""
+    """Until the carrier has reported the move, the former gateway does not install the entry again."""
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         flow = world.traffic.open_flow(TCP, IDLE_S, has_nat=True)
         for datacenter in reversed(world.datacenters):
@@ -409,3 +409,19 @@ def test_idle_pair_does_not_revive_connections_that_closed_during_a_wan_outage()
             world.run_for(40)
         world.run_for(3 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
         assert not list_holders(world, flow)
+
+
+@pytest.mark.parametrize("layout", [Layout.SINGLE, Layout.VRRP], ids=["single", "vrrp"])
+@pytest.mark.parametrize("is_withdrawn", [True, False], ids=["BIRD is stopped", "the provider moves the route"])
+def test_flush_just_after_the_route_has_moved_loses_no_idle_connection(layout: Layout, *, is_withdrawn: bool) -> None:
+    with start(TCP, layouts=(layout, Layout.SINGLE)) as world:
+        world.move_route(world.datacenters[0])
+        flows = open_flows(world, 4)
+        for gateway in world.gateways[:-1] if is_withdrawn else ():
+            world.begin(Fault.BIRD_STOPPED, gateway)
+        world.move_route(world.datacenters[1])
+        assert is_withdrawn or not list_broken(world, flows[:1])
+        for gateway in world.gateways[:-1]:
+            world.delete_entries(gateway)
+        world.run_for(4 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
+        assert not list_broken(world, flows)

@@ -340,7 +340,7 @@ def test_scan_ignores_an_entry_that_was_removed_after_its_start(remaining_s, del
     def remove_during_scan(*, is_in_dump):
         gateway = FakeGateway()
         flows = gateway.local_flows
-        gateway.set_role(GatewayRole.ACTIVE_ACTIVE)
+        gateway.set_role(GatewayRole.ACTIVE)
         flows.on_entry(entry())
         gateway.flush()
         flows.start_scan()
