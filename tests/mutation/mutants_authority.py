@@ -18,7 +18,7 @@ AUTHORITY: Final = (
     _mutant(
         "a copy's deletion is published",
         "conntrack/flow_removals",
-        "if carrier.is_this_gateway:",
+        "if is_carried:",
         "if True:",
         f"{_SIMULATED}deleted_copy_is_installed_again_at_once",
     ),
@@ -67,8 +67,8 @@ AUTHORITY: Final = (
     _mutant(
         "packets on a copy give no authority",
         "conntrack/flow_removals",
-        "self._traffic.observe_entry(flow, entry)\n            if not",
-        "if not",
+        "self._traffic.observe_entry(flow, entry)\n            if state",
+        "if state",
         f"{_SIMULATED}first_packet_gives_authority_however_new_the_copy_is",
     ),
     _mutant(

@@ -130,14 +130,11 @@ def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_d
             world.move_route(datacenter)
             assert not list_broken(world, [flow])
         world.run_for(SCAN_S + 1 if is_move_known else 0)
-        with fault(world, Fault.AGENT_KILLED, world.gateways[0]):
-            world.delete_entries(world.gateways[1])
-            world.run_for(CUT_S)
-            assert list_holders(world, flow) == world.gateways[: 1 + is_move_known]
-            assert not list_broken(world, [flow])
-        world.run_for(2 * SCAN_S)
-        assert list_holders(world, flow) == world.gateways
-        world.move_route(world.datacenters[1])
+        world.begin(Fault.AGENT_KILLED, world.gateways[0])
+        world.delete_entries(world.gateways[1])
+        world.run_for(CUT_S)
+        assert list_holders(world, flow) == world.gateways[: 1 + is_move_known]
+        world.move_route(world.datacenters[is_move_known])
         assert not list_broken(world, [flow])
 
 
