@@ -109,7 +109,8 @@ class Copies:
         if flow.is_in_flight or (self._traffic.role.is_standby and flow.written_ms < 0):
             return False
         has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
-        return has_lost_seqadj or counters_differ(inherit_omitted_fields(value, flow.value), value)
+        has_lost_counts = flow.packet_ms != NEVER and counters_differ(inherit_omitted_fields(value, flow.value), value)
+        return has_lost_seqadj or has_lost_counts
 
     # --- timeouts
 

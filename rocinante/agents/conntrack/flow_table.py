@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.entry import ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.flow import ConntrackCounters, LocalFlow
-from rocinante.agents.conntrack.record_conversion import has_nat_helper
+from rocinante.agents.conntrack.record_conversion import has_nat_helper, has_same_nat
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows.value import times_ms
@@ -47,6 +47,10 @@ class FlowTable:
 
     def get_default_timeout_s(self, entry: ConntrackEntry) -> int:
         return self.default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
+
+    def is_same_connection(self, value: bytes, other: bytes) -> bool:
+        """Returns whether no new connection can have reused the tuple. Only a return address's random port shows it."""
+        return bool(self.scope.return_addresses) and has_same_nat(value, other)
 
     def expires_soon(self, value: bytes) -> bool:
         """Returns whether a record expires before the scan after next, allowing a second to rewrite it."""

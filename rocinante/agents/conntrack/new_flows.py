@@ -17,7 +17,6 @@ from rocinante.agents.conntrack.record_conversion import (
     add_base_counters,
     extend_established_deadline,
     has_newer_seqadj,
-    has_same_nat,
     inherit_omitted_fields,
     inherit_policy_timeout,
     is_earlier_connection_stage,
@@ -157,9 +156,8 @@ class NewFlows:
         is_later_stage = is_earlier_connection_stage(remote_value, value)
         if is_standby or table.scope.is_routed_elsewhere(entry):  # a newer record may be that of a new connection
             return is_later_stage and value[STATE_OFFSET] > _ESTABLISHED and updated_ms <= self.last_written_ms
-        # A new connection can have reused the tuple. Only a return address, with its random ports, rules that out.
-        is_same_connection = not is_newer_record or (table.scope.return_addresses and has_same_nat(value, remote_value))
-        if is_tuple_reused(remote_value, value) and not is_same_connection:
+        may_be_reused = is_newer_record and not table.is_same_connection(value, remote_value)
+        if may_be_reused and is_tuple_reused(remote_value, value):
             return False
         is_stage_behind = is_earlier_connection_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
         if state_differs(value, remote_value) and (is_later_stage or not (is_stage_behind or is_newer_record)):

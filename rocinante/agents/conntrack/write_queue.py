@@ -22,7 +22,8 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
-from rocinante.flows.value import times_ms
+from rocinante.flows.record import CLOSED_STATES
+from rocinante.flows.value import STATE_OFFSET, times_ms
 
 
 class WriteQueue:
@@ -137,7 +138,10 @@ class WriteQueue:
     def _is_outdated_end(self, flow: LocalFlow) -> bool:
         """Returns whether another gateway has written a flow since the end that waits to be written here."""
         remote_value = self._remote_flows.get_live(flow.key)
-        return remote_value is not None and times_ms(remote_value)[1] > times_ms(flow.value)[0] + CLOCK_TOLERANCE_MS
+        if remote_value is None or times_ms(remote_value)[1] <= times_ms(flow.value)[0] + CLOCK_TOLERANCE_MS:
+            return False
+        has_closed = flow.value[STATE_OFFSET] in CLOSED_STATES
+        return not (has_closed and self._table.is_same_connection(flow.value, remote_value))
 
     def _has_cluster_record(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster has a record of the flow from any gateway."""
