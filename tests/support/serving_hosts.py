@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass
 
 from rocinante.agents.balancer.fault_file import FaultFile
@@ -9,6 +10,7 @@ from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED
 from rocinante.agents.gateway.announcements import open_route_file
 from rocinante.agents.gateway.announcer import RouteSelector
+from rocinante.agents.gateway.forwarding_check import ForwardingSettings
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
 from rocinante.agents.gateway.return_check import ReturnPathCheck
@@ -26,6 +28,9 @@ from tests.support.ipvs_kernel import set_forwarding
 
 ADDRESSES = ("192.0.2.1", "10.255.0.1", "10.255.0.2")
 LISTEN, OWN, OTHER = map(parse_return_address, ADDRESSES)
+CLIENT = bytes((203, 0, 113, 1))
+REQUESTS = struct.pack("=IB3x", 2, 0)
+"""The kind of an established connection's packets from its client."""
 PLAN = {"db": plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1})}
 
 
@@ -106,6 +111,8 @@ class Gateway(Host):
         self.reported = ADDRESSES[1:]
         self.shared = self.retired = ()
         self.links = []
+        self.drops_requests = False
+        self.settings = ForwardingSettings()
         self.frozen_routes = set()
         self.is_announcer_running = True
         self.bgp = BgpState.ESTABLISHED
@@ -146,6 +153,15 @@ class Gateway(Host):
 
     def list_announced_routes(self):
         return self.frozen_routes
+
+    def read_forwarding_settings(self):
+        return self.settings
+
+    def list_set(self, name):
+        return [REQUESTS + CLIENT] if self.drops_requests and name == "arrived4" else []
+
+    def list_answered_clients(self, _frontends):
+        return {CLIENT}
 
     def has_announcer(self):
         return self.is_announcer_running

@@ -6,6 +6,7 @@ Each address family, which is identified by its IP version, has its own state.
 | State | Fault file | Own return address | Listen addresses |
 | --- | --- | --- | --- |
 | FORWARDING_DISABLED, BACKENDS_UNREACHABLE, PREVIOUS_FAULT | yes | withdrawn | withdrawn |
+| DROPPING | yes | lowest rank | lowest rank |
 | NO_RETURN_PATH | yes | announced | withdrawn |
 | NO_RULES, STARTING | no | withdrawn | withdrawn |
 | TESTING_RETURN_PATH | no | announced | withdrawn |
@@ -81,6 +82,8 @@ class RouteMetric(IntEnum):
     LAST_RESORT = 4
     OUTDATED_MASTER = 5
     """It ranks between the previous two (agents/gateway/announcements.py)."""
+    DROPPING = 6
+    """The gateway drops its clients' packets, so any other is better. If there is none, it keeps what still works."""
 
 
 Routes = Mapping[bytes, RouteMetric]
@@ -94,6 +97,8 @@ class HostFacts(NamedTuple):
     backend_path: Finding
     return_path: Finding = PASSED
     """Whether the backends' responses to the return address arrive."""
+    passage: Finding = PASSED
+    """Whether the clients' packets pass its firewalls and interfaces."""
     is_vrrp_member: bool = False
     is_standby: bool = False
     """Whether another gateway holds this one's virtual addresses."""
@@ -110,6 +115,7 @@ class HostFacts(NamedTuple):
 class ServingState(StrEnum):
     FORWARDING_DISABLED = auto()
     BACKENDS_UNREACHABLE = auto()
+    DROPPING = auto()
     NO_RETURN_PATH = auto()
     PREVIOUS_FAULT = auto()
     """The previous process found a fault, and this one has not finished its tests."""
@@ -123,7 +129,7 @@ class ServingState(StrEnum):
     @property
     def is_fault(self) -> bool:
         """Whether keepalived must give up the address. It tests the rules itself, also while the agent is stopped."""
-        return self in (self.FORWARDING_DISABLED, self.BACKENDS_UNREACHABLE, self.NO_RETURN_PATH, self.PREVIOUS_FAULT)
+        return not self.is_served and self not in (self.NO_RULES, self.STARTING, self.TESTING_RETURN_PATH)
 
     @property
     def can_serve(self) -> bool:
@@ -131,11 +137,11 @@ class ServingState(StrEnum):
 
     @property
     def attracts_clients(self) -> bool:
-        return self in (self.LAST_RESORT, self.STANDBY, self.PREFERRED)
+        return self.is_served or self is ServingState.DROPPING
 
     @property
     def is_served(self) -> bool:
-        return self.attracts_clients and not self.is_fault
+        return self in (self.LAST_RESORT, self.STANDBY, self.PREFERRED)
 
     @property
     def attracts_responses(self) -> bool:
@@ -210,6 +216,7 @@ def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[Se
     findings = {
         ServingState.FORWARDING_DISABLED: facts.forwarding.select(version),
         ServingState.BACKENDS_UNREACHABLE: facts.backend_path.select(version),
+        ServingState.DROPPING: facts.passage.select(version),
         # A VRRP pair shares its return address, so moving the traffic within it would not repair that route.
         ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path.select(version),
     }
@@ -233,6 +240,9 @@ def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[Se
 def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
     if facts.is_standby and facts.copies is FlowCopies.MISSING:  # it would tie with a master that has just booted too
         return {}
+    if state is ServingState.DROPPING:  # a standby would tie with a master that has the same fault
+        addresses = () if facts.is_standby else facts.listen_addresses | facts.own_return_addresses
+        return dict.fromkeys(addresses, RouteMetric.DROPPING)
     own = RouteMetric.STANDBY if facts.is_standby else RouteMetric.PREFERRED
     routes: dict[bytes, RouteMetric] = {}
     if state.attracts_responses:

@@ -10,6 +10,7 @@
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
 | upkeep, upkeep_thread | maintaining those; its thread |
 | stalls, unanswered_flows | when a TCP connection is reset without a command; when a UDP flow leaves a dead backend |
+| forwarding_check | whether the host drops its clients' packets |
 | host | the gateway's facts for `agents/balancer/serving.py` |
 | announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |
 | routes, routing_daemons | the host's routes; whether its BGP and VRRP daemons run |

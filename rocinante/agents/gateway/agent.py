@@ -64,7 +64,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             virtual_addresses=frozenset(options.scope.virtual),
             zone=options.scope.zone,
         )
-        self._queries = SystemQueries(lambda: self._cluster.client)
+        self._queries = SystemQueries(lambda: self._cluster.client, table)
         self._upkeep = GatewayUpkeep(
             self.gateway, self._host, self._plane, KnownReturnAddresses(own, storage), self._return_check, self._queries
         )
@@ -127,7 +127,9 @@ class BalancingGatewayAgent(ConntrackAgent):
         problems = [self._upkeep.problem, STALE_ROUTES if self._host.has_stale_routes else ""]
         if self._scope.return_addresses:
             problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
-            problems.append(self._return_check.problem)
+            # With a fault, the test has either found it, or fails because the return address is withdrawn.
+            if not any(family.state.is_fault for family in self._host.serving.families.values()):
+                problems.append(self._return_check.problem)
         self._problem = self._host.path_problem = next(filter(None, problems), "")
         messages = [*missing, *filter(None, problems)]
         for message in messages:

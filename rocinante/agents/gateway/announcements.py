@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from rocinante.agents.balancer.serving import FlowCopies, RouteMetric, Routes, Serving, ServingState, get_ip_version
 from rocinante.agents.gateway.constants import AGENT_ABSENCE_S
@@ -18,6 +18,7 @@ from rocinante.flows import format_address
 
 InstalledRoutes = set[tuple[str, int]]
 """Addresses with their metrics."""
+_UNREACHABLE_OFFSET: Final = RouteMetric.OUTDATED_MASTER - RouteMetric.BACKUP
 
 
 class RouteType(IntEnum):
@@ -26,15 +27,15 @@ class RouteType(IntEnum):
 
 
 def encode_metric(metric: int) -> tuple[RouteType, int]:
-    """Returns the type and the metric of a route in the kernel. No number lies between BACKUP and LAST_RESORT, so the
-    type marks that rank. A routing daemon that ignores it still prefers a master to its standby."""
-    if metric == RouteMetric.OUTDATED_MASTER:
-        return RouteType.UNREACHABLE, RouteMetric.BACKUP.value
+    """Returns the type and the metric of a route in the kernel. The type marks the ranks just below BACKUP and
+    LAST_RESORT, which routing daemons have no number for. One that ignores it still prefers a master to its standby."""
+    if metric > RouteMetric.LAST_RESORT:
+        return RouteType.UNREACHABLE, metric - _UNREACHABLE_OFFSET
     return RouteType.BLACKHOLE, metric
 
 
 def decode_metric(route_type: int, metric: int) -> int:
-    return RouteMetric.OUTDATED_MASTER.value if route_type == RouteType.UNREACHABLE else metric
+    return metric + _UNREACHABLE_OFFSET if route_type == RouteType.UNREACHABLE else metric
 
 
 def open_route_file(control: Path) -> JsonStateFile:
@@ -84,7 +85,8 @@ class Announcements:
         if not metrics:
             return previous
         if previous.state.is_fault:
-            return previous._replace(state=ServingState.NO_RETURN_PATH)
+            is_dropping = RouteMetric.DROPPING in metrics
+            return previous._replace(state=ServingState.DROPPING if is_dropping else ServingState.NO_RETURN_PATH)
         return previous._replace(state=ServingState.PREFERRED) if self._saved.get("gets_responses") else previous
 
     def write(self, serving: Serving, unattended: Serving, copies: FlowCopies, observed_s: float) -> None:

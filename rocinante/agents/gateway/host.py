@@ -11,6 +11,7 @@ from rocinante.agents.balancer.forwarding import check_forwarding
 from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts
 from rocinante.agents.balancer.serving import (
     AFTER_BOOT,
+    PASSED,
     UNKNOWN,
     Finding,
     FlowCopies,
@@ -91,6 +92,7 @@ class GatewayHost:
         self.down_interface = ""
         self.is_vrrp_member = bool(virtual_addresses)
         self._had_bgp_session = False
+        self.passage = PASSED
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
         self.has_stale_routes = self.has_vrrp_daemon = False
@@ -122,6 +124,7 @@ class GatewayHost:
             forwarding=self._forwarding,
             backend_path=backend_path,
             return_path=self._return_check.finding,
+            passage=self.passage,
             is_standby=self._gateway.is_standby,
             copies=self._copies,
             listen_addresses=self._list_listen_addresses(paths),

@@ -38,6 +38,8 @@ class NftablesTable:
         self._ruleset: Ruleset | None = None
         """The content of the table, or None if it is unknown."""
         self._holds_hooks = False
+        self.transactions = 0
+        """The number of this object's updates, each of which has incremented the kernel's generation."""
 
     def exists(self) -> bool:
         return self._socket.has_table(TABLE_NAME)
@@ -64,6 +66,7 @@ class NftablesTable:
         unfilled = {} if previous or self.exists() else ruleset.maps
         self._close_events()
         self._run_nft(render_changes(ruleset, previous) if previous else render_table(ruleset, fills_maps=not unfilled))
+        self.transactions += 1 + len(unfilled)
         for name, buckets in unfilled.items():
             self._socket.fill_map(TABLE_NAME, name, buckets.encode_values())
         try:

@@ -1,4 +1,4 @@
-"""Looks up routes over rtnetlink, without sending a packet."""
+"""Looks up routes over rtnetlink, and the switches for forwarding, without sending a packet."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from rocinante.agents.conntrack import netlink
@@ -13,6 +15,7 @@ from rocinante.agents.conntrack.constants import DATAGRAM_BYTES
 from rocinante.agents.gateway.announcements import decode_metric
 from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_PROTOCOL, ANNOUNCED_ROUTES_TABLE
 
+_SYSCTLS: Final = Path("/proc/sys/net")
 _NEW_ROUTE: Final = 24
 _GET_ROUTE: Final = 26
 _FIB_MATCH: Final = 0x2000
@@ -54,6 +57,16 @@ def list_announced_routes() -> set[tuple[bytes, int]]:
                 route_type = message.data[netlink.HEADER_BYTES + _TYPE_OFFSET]
                 metric = int.from_bytes(found.get(1, b""), sys.byteorder)
                 routes.add((found.get(0, b""), decode_metric(route_type, metric)))
+
+
+def list_disabled_forwarding() -> tuple[str, ...]:
+    """Returns the names of the sysctls that are 0. IPv4 has one for each interface, and IPv6 a global one."""
+    names = []
+    for path in (*sorted(_SYSCTLS.glob("ipv4/conf/*/forwarding")), _SYSCTLS / "ipv6/conf/all/forwarding"):
+        with suppress(OSError):  # the interface was just removed
+            if path.read_text().strip() == "0" and path.parent.name not in ("default", "lo"):
+                names.append(".".join(part.replace(".", "/") for part in path.parts[3:]))
+    return tuple(names)
 
 
 def _list_interfaces(sock: socket.socket, address: bytes) -> Iterator[int]:

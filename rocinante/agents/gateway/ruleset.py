@@ -11,6 +11,7 @@
 | closes | records the connections that close while no agent runs, because their entries soon expire |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
 | sources, transit, returns, tests | only with a return address (return_rules.py) |
+| arrivals, departures | record whether the host forwards the packets (forwarding_check.py) |
 
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
 respond with a reset. Only the packets of a connection that was cut get a reset."""
@@ -23,6 +24,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.buckets import BUCKETS, HASH_SEED, assign_buckets
+from rocinante.agents.gateway.forwarding_check import FORWARDING_HOOKS, FORWARDING_SETS, build_forwarding_chains
 from rocinante.agents.gateway.nftables_socket import ATTENDED_PRIORITY
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
 from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCES, REPEATED_PROBE_ACKS
@@ -42,6 +44,7 @@ _HOOKS: Final = {
     "transit": "type filter hook prerouting priority raw - 1",
     "tests": "type filter hook output priority raw - 1",
     "returns": "type filter hook prerouting priority dstnat + 1",
+    **FORWARDING_HOOKS,
 }
 _CONNECTION_SETS: Final = {
     "cut": (constants.RESET_RETENTION_S, constants.RESET_CONNECTIONS_MAX),
@@ -129,12 +132,12 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
         "prerouting": tuple(_build_selection_rules(plan)),
         "output": tuple(_build_probe_rules()),
     }
-    return Ruleset(chains | build_return_chains(plan, paths), maps)
+    return Ruleset(chains | build_return_chains(plan, paths) | build_forwarding_chains(plan), maps)
 
 
 def render_table(ruleset: Ruleset, *, fills_maps: bool = True) -> str:
     """Returns the nft script that replaces the table, whether or not it exists."""
-    lines = [f"add table {_TABLE}", f"delete table {_TABLE}", f"table {_TABLE} {{"]
+    lines = [f"add table {_TABLE}", f"delete table {_TABLE}", f"table {_TABLE} {{", *FORWARDING_SETS]
     for family in _FAMILIES.values():
         lines += (
             f"set {name}{family.version} {{ typeof {family.segment if name == 'segments' else family.connection}; "

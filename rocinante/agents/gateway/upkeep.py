@@ -14,6 +14,7 @@ from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
+from rocinante.agents.gateway.forwarding_check import ForwardingCheck, ForwardingQueries
 from rocinante.agents.gateway.host import GatewayHost, ReplicationView, RulesView
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
@@ -37,7 +38,7 @@ class UpkeepPlane(RulesView, Protocol):
     def cut_stalled(self, entries: Iterable[ConntrackEntry]) -> None: ...
 
 
-class UpkeepQueries(Protocol):
+class UpkeepQueries(ForwardingQueries, Protocol):
     """Queries of the cluster, which raise RocinanteError, and of the kernel, which raise DataPlaneError or OSError."""
 
     def read_service(self, name: str) -> Iterable[ServiceStatus]: ...
@@ -80,6 +81,7 @@ class GatewayUpkeep:
         self._addresses = addresses
         self._return_check = return_check
         self._queries = queries
+        self._forwarding_checks = {version: ForwardingCheck(version, queries) for version in (4, 6)}
         self._reported: dict[str, ServiceStatus] = {}
         """The last status of each service. The one whose turn is next comes first."""
         self._listed: set[str] = set()
@@ -96,6 +98,7 @@ class GatewayUpkeep:
         if self._addresses.own or not self._host.is_vrrp_member:  # otherwise BGP does not decide who gets the traffic
             self._return_check.bgp = self._queries.read_bgp_state()
         try:
+            self._check_forwarding(now_s)
             if self._host.is_vrrp_member:
                 self._host.has_vrrp_daemon = self._queries.has_vrrp_daemon()
                 self._host.down_interface = self._queries.find_down_interface(self._host.virtual_addresses)
@@ -116,6 +119,13 @@ class GatewayUpkeep:
         the address of one that has retired. Thread-safe."""
         used = self._addresses.others.intersection(self._plane.used_return_addresses or ())
         return tuple(sorted(map(format_address, used)))
+
+    def _check_forwarding(self, now_s: float) -> None:
+        if (plan := self._plane.plan) is not None:
+            settings = self._queries.read_forwarding_settings()
+            self._host.passage = Finding.combine(
+                {version: check.run_round(plan, settings, now_s) for version, check in self._forwarding_checks.items()}
+            )
 
     def _check_announced_routes(self) -> None:
         """Finds routes that no longer follow the decision. A host without any does not use `announce`."""

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from itertools import islice
 
 from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.forwarding_check import CLIENTS_MAX, ForwardingSettings
+from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
-from rocinante.agents.gateway.routes import find_transit_interfaces, list_announced_routes
+from rocinante.agents.gateway.routes import find_transit_interfaces, list_announced_routes, list_disabled_forwarding
 from rocinante.agents.gateway.routing_daemons import find_down_interface, has_announcer, read_bgp_state
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.agents.held_addresses import has_vrrp_daemon
+from rocinante.backends.settings import Frontend, Protocol
 from rocinante.client import Client
 from rocinante.flows import TcpState
 from rocinante.formats.backends import ServiceStatus
@@ -26,7 +33,8 @@ from rocinante.formats.datacenter_links import LinkView
 class SystemQueries:
     """Implements `UpkeepQueries`."""
 
-    def __init__(self, get_client: Callable[[], Client]) -> None:
+    def __init__(self, get_client: Callable[[], Client], table: NftablesTable) -> None:
+        self._table = table
         self._get_client = get_client
         self._nftables = NftablesSocket()
         self._kernel = CtnetlinkClient()
@@ -56,7 +64,25 @@ class SystemQueries:
         return find_transit_interfaces(return_addresses)
 
     def list_segments(self) -> list[bytes]:
-        return [key for version in (4, 6) for key in self._nftables.list_elements(TABLE_NAME, f"segments{version}")]
+        return [key for version in (4, 6) for key in self.list_set(f"segments{version}")]
+
+    def list_set(self, name: str) -> list[bytes]:
+        return list(self._nftables.list_elements(TABLE_NAME, name))
+
+    def read_forwarding_settings(self) -> ForwardingSettings:
+        generation = self._nftables.read_generation() - self._table.transactions
+        return ForwardingSettings(generation, list_disabled_forwarding())
+
+    def list_answered_clients(self, frontends: Collection[Frontend]) -> set[bytes]:
+        numbers = {Protocol.TCP: socket.IPPROTO_TCP, Protocol.UDP: socket.IPPROTO_UDP}
+        filters = {EntryFilter(numbers[item.protocol], item.address.address, item.address.port) for item in frontends}
+        with closing(FilteredTable()) as table:
+            return {
+                entry.source
+                for entry in islice(table.list_entries(filters), CLIENTS_MAX)
+                if entry.status & ConntrackStatus.SEEN_REPLY
+                and EntryFilter(entry.protocol, entry.destination, entry.destination_port) in filters
+            }
 
     def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
         found = self._kernel.look_up(entries)  # the copy of a lone SYN passes no packet of the open connection

@@ -118,6 +118,8 @@ class BalancingKernel(KernelModel):
 class FakeNftables:
     """Replaces `NftablesTable` and `NftablesSocket`."""
 
+    transactions = 0
+
     def __init__(self, host: RoutedGateway) -> None:
         self._host = host
         self._kernel = host.kernel

@@ -200,6 +200,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "find_down_interface": lambda _addresses: "",
         "read_bgp_state": on_host(lambda host: host.bgp_state),
         "is_forwarding_enabled": lambda _size: True,
+        "list_disabled_forwarding": tuple,
         "list_strict_rp_filters": list,
         "_read_routes": on_host(lambda host, _table: set(host.routes)),
         "_change_routes": on_host(lambda host, _table, _installed, desired: host.set_routes(desired)),

@@ -106,6 +106,43 @@ def test_gateway_without_forwarding_withdraws_its_routes(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("kind", "is_standby", "metrics"),
+    [
+        (Gateway, False, [6, None, None]),
+        (RoutedGateway, False, [6, 6, None]),
+        (RoutedPairMember, False, [6, 6, None]),
+        (RoutedPairMember, True, [None, None, None]),
+    ],
+)
+def test_gateway_that_drops_packets_yields_to_any_other_until_it_is_repaired(tmp_path, kind, is_standby, metrics):
+    host = kind(tmp_path)
+    host.replication.is_standby = is_standby
+    host.run()
+    healthy = host.metrics
+    host.drops_requests = True
+    host.run(3)
+    host.drops_requests = host.gets_responses = False  # another gateway has taken its traffic
+    host.run(60)
+    assert (host.serving.state, host.metrics) == (ServingState.DROPPING, metrics)
+    assert "does not forward the IPv4 requests" in host.fault
+    assert not host.host.may_reset(PASSED)
+    host.settings = host.settings._replace(generation=1)
+    host.gets_responses = True
+    host.run(2)
+    assert (host.metrics, host.fault) == (healthy, None)
+
+
+def test_restart_keeps_the_routes_of_a_gateway_that_drops_packets(tmp_path):
+    host = RoutedGateway(tmp_path)
+    host.drops_requests = True
+    host.run()
+    host.backend_path = UNKNOWN
+    host.start_agent()
+    host.decide()
+    assert host.metrics == [6, 6, None]
+
+
+@pytest.mark.parametrize(
     ("kind", "changes", "replication", "state", "metrics"),
     [
         (RoutedGateway, {}, {}, ServingState.PREFERRED, [1, 1, 3]),

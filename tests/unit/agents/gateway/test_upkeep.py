@@ -128,7 +128,7 @@ def test_copy_of_a_lone_syn_does_not_count_as_a_strays_entry(monkeypatch):
     found = {0: entry(tcp_state=TcpState.SYN_SENT), 1: entry()}
     monkeypatch.setattr(upkeep_thread, "NftablesSocket", object)
     monkeypatch.setattr(upkeep_thread, "CtnetlinkClient", lambda: SimpleNamespace(look_up=lambda _entries: found))
-    assert upkeep_thread.SystemQueries(object).look_up([entry()] * 3) == {1: entry()}
+    assert upkeep_thread.SystemQueries(object, None).look_up([entry()] * 3) == {1: entry()}
 
 
 def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path):
