@@ -87,7 +87,7 @@ def test_udp_flows_leave_a_dead_backend_only_when_it_stops_responding_on_them(la
     assert quiet
 
     def list_remaining():
-        entries = str(lab.gateways[0].list_entries("-p", "udp", "--reply-src", BACKENDS[0]))
+        entries = lab.gateways[0].host.run("conntrack", "-L", "-p", "udp", "--reply-src", BACKENDS[0])
         return [flow for flow in busy + quiet if f"src={flow.source} " in entries]
 
     with closing(Caller(busy)):

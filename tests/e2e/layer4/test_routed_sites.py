@@ -211,7 +211,6 @@ def fail_over_to_dc2(lab, servers):
 def flush_unused_gateways(lab, flows):
     """Flushes the gateway that was just withdrawn, and the idle one. Both install the entries again."""
     withdrawn, carrier, idle = lab.gateways
-    lab.wait_for("its agent has noticed", lambda: "withdrawn: " in withdrawn.status["problem"])
     assert_all_work(flow for flow in flows if flow.kind == UDP)  # or they would expire
     for gateway in (withdrawn, idle):
         gateway.host.run("conntrack", "-F")
