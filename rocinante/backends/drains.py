@@ -63,7 +63,8 @@ def judge_drain(
         if use.reported_ms < expired_ms:
             waiting_for.append("not all balancers have reported since the last session expired")
     is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
-    is_dead = loss is Loss.CONNECTIONS
+    has_packets = use.idle_s is not None and 1000 * use.idle_s < constants.IDLE_NOTE_MS_MIN  # a full one ignores checks
+    is_dead = loss is Loss.CONNECTIONS and not has_packets
     remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
     remaining.sort(key=lambda item: (-item.sessions - item.connections, item.place))
     result = replace(

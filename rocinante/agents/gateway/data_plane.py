@@ -14,10 +14,11 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from itertools import islice
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
@@ -27,7 +28,7 @@ from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.tcp_reset import ResetSender
-from rocinante.agents.gateway.unanswered_flows import ResponseReports, UnansweredFlows
+from rocinante.agents.gateway.unanswered_flows import UnansweredFlows
 from rocinante.backends import settings
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend, ServiceConfig
@@ -50,19 +51,6 @@ def explain_unsupported(config: ServiceConfig) -> str:
     return ""
 
 
-class GatewayView(ResponseReports, Protocol):
-    """The failover state of the gateway. It is read from another thread."""
-
-    @property
-    def is_taking_over(self) -> bool: ...
-
-    def carries_traffic(self, address: bytes) -> bool: ...
-
-    def carries_entry(self, entry: ConntrackEntry) -> bool: ...
-
-    def estimate_idle_s(self, entry: ConntrackEntry) -> float: ...
-
-
 _Served = Mapping[EntryFilter, tuple[str, Frontend]]
 """The frontends whose traffic this gateway may carry, with the names of their services."""
 
@@ -75,7 +63,7 @@ class _Scan(NamedTuple):
 class NftablesDataPlane(LocalBalancer):
     """Implements `DataPlane` for the balancer, and `LocalBalancer` for replication."""
 
-    def __init__(self, gateway: GatewayView, table: NftablesTable, entries: FilteredTable, resets: ResetSender) -> None:
+    def __init__(self, gateway: Gateway, table: NftablesTable, entries: FilteredTable, resets: ResetSender) -> None:
         self._gateway = gateway
         self._table = table
         self._entries = entries
@@ -83,6 +71,8 @@ class NftablesDataPlane(LocalBalancer):
         self._resets = resets
         self._unanswered = UnansweredFlows(gateway)
         self._unattended_closes = table.list_closes()
+        self._early_cuts: list[ConntrackEntry] | None = []
+        """The connections that were cut before the first plan, without which they cannot be reset."""
         self._frontends: frozenset[EntryFilter] = frozenset()
         """The frontends of the last applied plan."""
         self._swept: frozenset[EntryFilter] = frozenset()
@@ -153,6 +143,8 @@ class NftablesDataPlane(LocalBalancer):
         self.ending_routes = frozenset([*(item for item in list_filters(plan) if item.protocol == _TCP), *unbalanced])
         self._dead_routes = frozenset(list_filters(plan, are_dead=True))
         self._frontends = frontends
+        early_cuts, self._early_cuts = self._early_cuts, None
+        self.reset_connections(early_cuts or ())
         self._delete_unbalanced_entries(frontends - self._swept)
         self._swept = frontends
         self._scan = None
@@ -248,6 +240,8 @@ class NftablesDataPlane(LocalBalancer):
             self._resets.submit(stalled)
 
     def reset_connections(self, deleted: Sequence[ConntrackEntry]) -> None:
+        if (early_cuts := self._early_cuts) is not None:
+            early_cuts += deleted
         if entries := self._select_open(filter(self.is_balanced, deleted)):
             self._resets.submit(entries)
 

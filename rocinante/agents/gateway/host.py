@@ -4,7 +4,7 @@ Performs no I/O of its own, and takes the time as an argument."""
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final, Protocol
+from typing import Final
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts
 from rocinante.agents.balancer.forwarding import check_forwarding
@@ -19,49 +19,14 @@ from rocinante.agents.balancer.serving import (
     Serving,
     decide_serving,
 )
+from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway.announcements import Announcements, was_absent
+from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage
-from rocinante.backends.flow_planner import Plan
 
 _FAILED_TEST: Final = "the backends' responses to its return address do not arrive: check its routes"
-
-
-class ReplicationView(Protocol):
-    """The state of the gateway's replication. It is used from several threads."""
-
-    is_withdrawn: bool
-
-    @property
-    def is_standby(self) -> bool: ...
-
-    @property
-    def has_all_flows(self) -> bool: ...
-
-    @property
-    def finished_takeovers(self) -> int: ...
-
-    @property
-    def is_replicated(self) -> bool: ...
-
-    @property
-    def sync_delay_ms(self) -> int: ...
-
-    def find_takeover_problem(self) -> str: ...
-
-
-class RulesView(Protocol):
-    """What this process has applied. It is read from several threads."""
-
-    @property
-    def plan(self) -> Plan | None: ...
-
-    @property
-    def return_paths(self) -> ReturnPaths: ...
-
-    @property
-    def carried_counts(self) -> ConnectionCounts: ...
 
 
 class GatewayHost:
@@ -69,8 +34,8 @@ class GatewayHost:
 
     def __init__(
         self,
-        gateway: ReplicationView,
-        rules: RulesView,
+        gateway: Gateway,
+        rules: NftablesDataPlane,
         return_check: ReturnPathCheck,
         route_file: AgentStateStorage,
         is_forwarding_enabled: Callable[[int], bool],

@@ -11,22 +11,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway import constants
 from rocinante.flows import TcpState
 
 _TCP: Final = 6
 _SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
-
-
-class ResponseReports(Protocol):
-    """The exchange with the other gateways. It is used from another thread."""
-
-    def count_remote_responses(self, entry: ConntrackEntry) -> int: ...
-
-    def report_responses(self, entry: ConntrackEntry) -> None: ...
 
 
 @dataclass(slots=True)
@@ -39,8 +32,8 @@ class _Exchange:
 
 
 class UnansweredFlows:
-    def __init__(self, reports: ResponseReports) -> None:
-        self._reports = reports
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
         self._exchanges: dict[tuple[object, ...], _Exchange] = {}
 
     def select(self, entries: Iterable[ConntrackEntry], own_sources: Set[bytes], now_s: float) -> list[ConntrackEntry]:
@@ -62,20 +55,17 @@ class UnansweredFlows:
         return selected
 
     def _update(self, exchange: _Exchange | None, entry: ConntrackEntry, wait_s: float, now_s: float) -> _Exchange:
-        responses = entry.packets_reply + self._reports.count_remote_responses(entry)
+        responses = entry.packets_reply + self._gateway.count_remote_responses(entry)
         if exchange is None:  # the first datagram of a flow without any response is known to be unanswered
             exchange = _Exchange(entry.packets_original if entry.status & _SEEN_REPLY else 0, responses, wait_s)
         has_request = entry.packets_original > exchange.requests
         if responses > exchange.responses:
             exchange.unanswered_since_s = math.inf
             exchange.wait_s = constants.STALL_S
-            if (
-                entry.packets_reply
-                and not has_request
-                and now_s >= exchange.reported_s + constants.UDP_RESPONSE_REPORT_S
-            ):
+            is_report_due = now_s >= exchange.reported_s + constants.UDP_RESPONSE_REPORT_S
+            if is_report_due and entry.packets_reply and not has_request:
                 exchange.reported_s = now_s
-                self._reports.report_responses(entry)
+                self._gateway.report_responses(entry)
         elif has_request:
             exchange.unanswered_since_s = min(exchange.unanswered_since_s, now_s)
         exchange.requests, exchange.responses = entry.packets_original, responses

@@ -4,18 +4,17 @@ testing its own, and finding stalled connections. Performs no I/O of its own, an
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from rocinante.agents.balancer.constants import COUNT_PAUSE_S_MAX
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
-from rocinante.agents.gateway.forwarding_check import ForwardingCheck, ForwardingQueries
-from rocinante.agents.gateway.host import GatewayHost, ReplicationView, RulesView
+from rocinante.agents.gateway.data_plane import NftablesDataPlane
+from rocinante.agents.gateway.forwarding_check import ForwardingCheck
+from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
@@ -24,43 +23,10 @@ from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
 from rocinante.flows import format_address
 from rocinante.formats.backends import ServiceStatus
-from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.datacenter_links import LinkState
 
-
-class UpkeepPlane(RulesView, Protocol):
-    @property
-    def used_return_addresses(self) -> frozenset[bytes] | None: ...
-
-    def set_return_paths(self, paths: ReturnPaths) -> None: ...
-
-    def reset_connections(self, deleted: list[ConntrackEntry]) -> None: ...
-
-    def cut_stalled(self, entries: Iterable[ConntrackEntry]) -> None: ...
-
-
-class UpkeepQueries(ForwardingQueries, Protocol):
-    """Queries of the cluster, which raise RocinanteError, and of the kernel, which raise DataPlaneError or OSError."""
-
-    def read_service(self, name: str) -> Iterable[ServiceStatus]: ...
-
-    def list_links(self) -> Iterable[LinkView]: ...
-
-    def list_announced_routes(self) -> set[tuple[bytes, int]]: ...
-
-    def has_announcer(self) -> bool: ...
-
-    def find_down_interface(self, virtual_addresses: Iterable[bytes]) -> str: ...
-
-    def has_vrrp_daemon(self) -> bool: ...
-
-    def read_bgp_state(self) -> BgpState: ...
-
-    def find_transit_interfaces(self, return_addresses: Iterable[bytes]) -> frozenset[int]: ...
-
-    def list_segments(self) -> list[bytes]: ...
-
-    def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
-        """Returns the entries that the kernel has by index, unless it has seen only their SYN."""
+if TYPE_CHECKING:
+    from rocinante.agents.gateway.upkeep_thread import SystemQueries
 
 
 class GatewayUpkeep:
@@ -68,12 +34,12 @@ class GatewayUpkeep:
 
     def __init__(
         self,
-        gateway: ReplicationView,
+        gateway: Gateway,
         host: GatewayHost,
-        plane: UpkeepPlane,
+        plane: NftablesDataPlane,
         addresses: KnownReturnAddresses,
         return_check: ReturnPathCheck,
-        queries: UpkeepQueries,
+        queries: SystemQueries,
     ) -> None:
         self._gateway = gateway
         self._host = host

@@ -31,7 +31,7 @@ from rocinante.formats.datacenter_links import LinkView
 
 
 class SystemQueries:
-    """Implements `UpkeepQueries`."""
+    """Queries of the cluster, which raise RocinanteError, and of the kernel, which raise DataPlaneError or OSError."""
 
     def __init__(self, get_client: Callable[[], Client], table: NftablesTable) -> None:
         self._table = table
@@ -85,7 +85,8 @@ class SystemQueries:
             }
 
     def look_up(self, entries: Sequence[ConntrackEntry]) -> Mapping[int, ConntrackEntry]:
-        found = self._kernel.look_up(entries)  # the copy of a lone SYN passes no packet of the open connection
+        """Returns the entries that the kernel has by index. The copy of a lone SYN passes no later packet."""
+        found = self._kernel.look_up(entries)
         return {index: entry for index, entry in found.items() if entry.tcp_state != TcpState.SYN_SENT}
 
     def close(self) -> None:

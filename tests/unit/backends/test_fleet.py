@@ -135,6 +135,12 @@ def test_failed_backend_is_waited_for_unless_its_users_are_lost(fleet, loss, age
     assert fleet.is_safe() == is_safe
 
 
+@pytest.mark.parametrize("idle_s", [0, 29, 30])
+def test_backend_that_ignores_its_checks_is_waited_for_while_its_connections_have_packets(fleet, idle_s):
+    fleet.confirm(1, DEAD._replace(loss=Loss.CONNECTIONS, connections=11, idle_s=idle_s))
+    assert fleet.is_safe() == (idle_s == 30)
+
+
 def test_dead_backend_is_safe_only_once_every_balancer_has_confirmed(fleet):
     dead = DEAD._replace(loss=Loss.CONNECTIONS, connections=11)
     fleet.confirm(1, dead)

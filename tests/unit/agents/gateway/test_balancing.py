@@ -128,6 +128,15 @@ def test_cut_resets_only_the_clients_of_open_connections() -> None:
     assert kernel.resets == [flow(FIRST)]
 
 
+def test_connection_that_is_cut_before_the_first_plan_is_reset_after_it() -> None:
+    kernel = FakeKernel()
+    kernel.plane.reset_connections([flow(FIRST), flow(FIRST, "192.0.2.1:81")])
+    assert not kernel.resets
+    for _ in range(2):
+        kernel.plane.apply(PLAN)
+    assert kernel.resets == [flow(FIRST)]
+
+
 def test_standby_cuts_its_copies_without_resets() -> None:
     kernel = FakeKernel(flow(FIRST))
     kernel.gateway.is_active = False
