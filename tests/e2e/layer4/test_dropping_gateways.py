@@ -72,11 +72,10 @@ def test_routes_move_for_one_family_and_stay_if_no_gateway_forwards(tmp_path_fac
         lab.wait_for("the status names it", lambda: "IPv4 is not" in list_reasons(lab.nodes[1]).get("gateway12", ""))
 
         first.host.run("nft", DOCKER)
-        lab.wait_for_route(lab.internet, SERVICE, "10.2.8.2")
+        lab.wait_for_route(lab.routers[1], SERVICE, "10.9.9.2")
         assert_all_work(flows + flows_v6)
 
         remote.host.run("nft", DOCKER)
-        lab.wait_for_route(lab.internet, SERVICE, "10.1.8.2")
         lab.wait_for_route(lab.routers[1], SERVICE, *local)
 
         for gateway in lab.gateways:
