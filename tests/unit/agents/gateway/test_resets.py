@@ -93,3 +93,9 @@ def test_flood_of_segments_is_forgotten(monkeypatch):
 def test_entry_counts_as_lost_only_after_30_synchronized_seconds():
     found = list_stalls(dict.fromkeys(range(0, 300, 5), 1), lambda now_s: not 29 <= now_s < 100)
     assert min(now_s for now_s, was_synchronized in found if was_synchronized) == 135
+
+
+def test_flood_of_forged_segments_displaces_the_oldest(monkeypatch):
+    monkeypatch.setattr("rocinante.agents.gateway.stalls._SEGMENTS_MAX", 2)
+    assert not list_stalls({0: 1, 10: 2, 20: 3, 50: 1})
+    assert list_stalls({0: 1, 10: 2, 50: 1})

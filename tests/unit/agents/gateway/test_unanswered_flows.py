@@ -61,3 +61,9 @@ def test_gateway_that_sees_only_the_responses_reports_them(requests, reports):
     gateway = FakeGateway()
     assert find_departure_s(requests, ALWAYS, gateway=gateway) is None
     assert gateway.reports == reports
+
+
+def test_gateway_does_not_report_the_responses_of_another():
+    gateway = FakeGateway()
+    assert find_departure_s((), (), ALWAYS, flow=FLOW._replace(packets_reply=0), gateway=gateway) is None
+    assert not gateway.reports
