@@ -30,25 +30,11 @@ AUTHORITY: Final = (
         f"{_SIMULATED}deleted_copy_is_installed_again_at_once",
     ),
     _mutant(
-        "a restart turns copies into originals",
-        "conntrack/traffic",
-        "if counters[0] > (previous or NO_COUNTS)[0]:",
-        "if previous is None or counters[0] > previous[0]:",
-        f"{_SIMULATED}copy_has_no_authority_after_a_restart",
-    ),
-    _mutant(
         "a restart turns originals into copies",
         "conntrack/traffic",
         "UNKNOWN_TIME if flow.base_counters[0] else packet_ms",
         "UNKNOWN_TIME",
         f"{_SIMULATED}counters_keep_the_authority_through_a_restart_unless_the_client_has_moved",
-    ),
-    _mutant(
-        "a late event looks like a packet",
-        "conntrack/traffic",
-        "UNKNOWN_TIME if self.is_input_delayed else ",
-        "",
-        f"{_SIMULATED}late_event_does_not_make_a_copy_look_used",
     ),
     _mutant(
         "a copy that a scan misses is ended",
@@ -72,13 +58,6 @@ AUTHORITY: Final = (
         f"{_SIMULATED}first_packet_gives_authority_however_new_the_copy_is",
     ),
     _mutant(
-        "a withdrawn gateway has authority",
-        "conntrack/traffic",
-        " and not self.is_withdrawn",
-        "",
-        f"{_SIMULATED}withdrawn_gateway_ends_nothing",
-    ),
-    _mutant(
         "a master without packets contests no cut",
         "conntrack/orphans",
         "get_counters(end_record)[0] and ",
@@ -91,13 +70,6 @@ AUTHORITY: Final = (
         "elif (state and state not in HALF_OPEN_STATES) or get_route(entry) in self.balancer.ending_routes:",
         "elif False:",
         f"{_SIMULATED}balancers_cut_ends_a_connection_everywhere_although_it_has_only_a_copy",
-    ),
-    _mutant(
-        "a carrier obeys the end of an open connection",
-        "conntrack/orphans",
-        "if self._traffic.role.is_standby or end_record",
-        "if True or end_record",
-        f"{_SIMULATED}gateway_that_has_counted_a_later_packet_undoes_a_deletion",
     ),
     _mutant(
         "a former carrier revives a closed connection",

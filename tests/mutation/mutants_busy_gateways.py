@@ -19,20 +19,6 @@ def _mutant(name: str, module: str, old: str, new: str, test: str) -> Mutant:
 
 BUSY_GATEWAYS: Final = (
     _mutant(
-        "a renewal has an earlier deadline",
-        "agents/conntrack/local_flows",
-        "max(times_ms(value)[0], times_ms(previous)[0] + 1)",
-        "times_ms(value)[0]",
-        f"{_BUSY}copy_of_a_udp_flow_is_renewed_after_the_scans_have_become_fast_again",
-    ),
-    _mutant(
-        "a long grace time postpones a renewal",
-        "agents/conntrack/local_flows",
-        "if is_old and flow.packet_ms >",
-        "if False and flow.packet_ms >",
-        f"{_BUSY}copy_of_a_udp_flow_is_renewed_after_the_scans_have_become_fast_again",
-    ),
-    _mutant(
         "an outdated part of a dump reopens a connection",
         "agents/conntrack/local_flows",
         "if has_new_state and flow.packet_ms >=",
@@ -227,13 +213,6 @@ BUSY_GATEWAYS: Final = (
         "delay()\n        self._read_conntrack_events()",
         "delay()",
         f"{_DELAY}handover_shares_the_delayed_flows",
-    ),
-    _mutant(
-        "a deleted delayed flow is cut everywhere",
-        "agents/conntrack/write_queue",
-        " or flow.key in self.delayed or",
-        " or",
-        f"{_DELAY}deleted_entry_of_a_delayed_flow_writes_nothing",
     ),
     _mutant(
         "a withdrawn gateway keeps the delay",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import agent_mutant
+from tests.mutation.mutant import agent_mutant, mutant
 
 _TESTS: Final = "tests/unit/agents/conntrack/"
 
@@ -64,7 +64,11 @@ TAKE_OVERS: Final = (
         "conntrack",
         "a restarted agent restores a policy timeout only after its second table scan",
         "found here: an idle call is dropped",
-        ("agents/conntrack/new_flows.py", "if remote_value is not None and needs_write:", "if False:"),
+        (
+            "agents/conntrack/new_flows.py",
+            "value = inherit_policy_timeout(value, remote_value, packet_ms if from_event else 0)",
+            "pass",
+        ),
         (
             "agents/conntrack/record_conversion.py",
             "return inherit_policy_timeout(inherit_omitted_fields(value, remote_value), remote_value)",
@@ -165,5 +169,67 @@ ENDS: Final = (
             "_COUNTERS.unpack_from(value, 24)",
         ),
         script=f"{_TESTS}test_convert.py::test_counters_never_decrease",
+    ),
+    mutant(
+        "routed: a restarted agent takes a closed connection for a new one",
+        "found here",
+        ("agents/conntrack/new_flows.py", "if is_closed and self._traffic", "if False and self._traffic"),
+        script=f"{_TESTS}test_new_flows.py::test_restarted_agent_writes_only_what_the_record_lacks",
+    ),
+    mutant(
+        "busy: a renewal has an earlier deadline",
+        "found here",
+        ("agents/conntrack/local_flows.py", "max(times_ms(value)[0], times_ms(previous)[0] + 1)", "times_ms(value)[0]"),
+        script=f"{_TESTS}test_scan_updates.py::test_renewal_has_a_later_deadline_although_the_grace_time_has_shrunk",
+    ),
+    mutant(
+        "busy: a long grace time postpones a renewal",
+        "found here",
+        ("agents/conntrack/local_flows.py", "if is_old and flow.packet_ms >", "if False and flow.packet_ms >"),
+        script=f"{_TESTS}test_scan_updates.py::test_packet_before_a_pause_is_written_once_the_record_is_old",
+    ),
+    mutant(
+        "busy: a deleted delayed flow is cut everywhere",
+        "found here",
+        ("agents/conntrack/write_queue.py", " or flow.key in self.delayed or", " or"),
+        script=f"{_TESTS}test_flow_removals.py::test_cut_of_a_delayed_flow_writes_nothing",
+    ),
+    mutant(
+        "authority: a restart turns copies into originals",
+        "docs/internals/agents.md",
+        (
+            "agents/conntrack/traffic.py",
+            "if counters[0] > (previous or NO_COUNTS)[0]:",
+            "if previous is None or counters[0] > previous[0]:",
+        ),
+        script=f"{_TESTS}test_traffic.py::test_restarted_agent_carries_no_copy_without_a_request",
+    ),
+    mutant(
+        "authority: a late event looks like a packet",
+        "docs/internals/agents.md",
+        ("agents/conntrack/traffic.py", "UNKNOWN_TIME if self.is_input_delayed else ", ""),
+        script=f"{_TESTS}test_traffic.py::test_late_reading_of_the_counters_does_not_date_a_packet",
+    ),
+    mutant(
+        "authority: a withdrawn gateway has authority",
+        "docs/internals/agents.md",
+        ("agents/conntrack/traffic.py", " and not self.is_withdrawn", ""),
+        script=f"{_TESTS}test_traffic.py::test_packets_from_before_a_withdrawal_or_a_release_prove_nothing",
+    ),
+    mutant(
+        "authority: a carrier obeys the end of an open connection",
+        "docs/internals/agents.md",
+        ("agents/conntrack/orphans.py", "if self._traffic.role.is_standby or end_record", "if True or end_record"),
+        script=f"{_TESTS}test_orphans.py::test_carrier_undoes_another_gateways_end_of_an_open_connection",
+    ),
+    mutant(
+        "routed: a close that arrives in its record's last second is ignored",
+        "found here",
+        (
+            "agents/conntrack/installer.py",
+            "return self._plan_entry_update(key, local_value, None) if value[STATE_OFFSET] in CLOSED_STATES else None",
+            "return None",
+        ),
+        script=f"{_TESTS}test_copies.py::test_close_that_arrives_in_the_last_second_of_its_record_shortens_the_copy",
     ),
 )

@@ -47,13 +47,6 @@ ROUTED_SIMULATION: Final = (
         f"{_UPKEEP}new_gateway_learns_a_retired_address_for_as_long_as_flows_use_it",
     ),
     _mutant(
-        "a restarted agent takes a closed connection for a new one",
-        "conntrack/new_flows",
-        "if is_closed and self._traffic",
-        "if False and self._traffic",
-        "restarted_agent_adopts_a_close_without_reviving_the_connection",
-    ),
-    _mutant(
         "a copy stays although a full sync lacks its record",
         "conntrack/remote_flows",
         "        return removed",
@@ -66,13 +59,6 @@ ROUTED_SIMULATION: Final = (
         "if entry.protocol == _TCP or not self.table.scope.return_addresses:",
         "if True:",
         "udp_flow_that_left_a_paused_agent_keeps_its_new_backend",
-    ),
-    _mutant(
-        "a close that arrives in its record's last second is ignored",
-        "conntrack/installer",
-        "return self._plan_entry_update(key, local_value, None) if value[STATE_OFFSET] in CLOSED_STATES else None",
-        "return None",
-        "close_that_arrives_in_the_last_second_of_its_record_ends_the_copy",
     ),
     _mutant(
         "both hosts of a VRRP pair attract traffic after a boot without the cluster",
@@ -107,7 +93,7 @@ ROUTED_SIMULATION: Final = (
         "conntrack/installer",
         "return key[_PROTOCOL_OFFSET] != _TCP and not has_same_nat(",
         "return False and not has_same_nat(",
-        "udp_flow_that_began_again_during_a_wan_outage_keeps_its_new_backend",
+        "udp_flow_that_moved_to_a_paused_agent_keeps_its_new_backend",
     ),
     _mutant(
         "a UDP flow yields to a newer record with an older packet",
