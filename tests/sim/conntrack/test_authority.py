@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, WATCH_LAG_S_MAX
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
-from rocinante.agents.conntrack.record_conversion import encode_records, replace_extension_fields
+from rocinante.agents.conntrack.record_conversion import encode_records, record_to_entry, replace_extension_fields
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.client import EventKind
@@ -21,7 +21,7 @@ from . import gateway as gateway_module
 from .fake_cluster import FakeFlowCluster, read_deadline_ms, read_updated_ms
 from .gateway import GatewayHost
 from .gateway_pair import FAST_OPTIONS
-from .kernel.packet import ACK, RST, SYN, TCP
+from .kernel.packet import ACK, RST, SYN, TCP, UDP
 from .kernel.table import KernelSettings
 from .kernel.tcp_endpoints import EndpointPair
 from .scenario import SNAT_ADDRESS
@@ -390,3 +390,58 @@ def test_close_that_precedes_the_first_sync_ends_the_record(gateways):
     gateways.wait(40)
     gateways.first.agent.client.set_reachable(True)
     gateways.assert_ended()
+
+
+# --- what an agent leaves for the next one on its host
+
+
+def get_lag_s(host):
+    state = host.state_store.load()
+    return (state.alive_ms - state.known_ms) / 1000
+
+
+def test_only_a_long_standing_master_is_sure_to_have_received_every_write(monkeypatch):
+    gateways = Gateways(monkeypatch, has_vrrp=True, idle_s=20)
+    assert [get_lag_s(host) for host in (gateways.first, gateways.second)] == [0, WATCH_LAG_S_MAX]
+    assert [host.state_store.load().has_all for host in (gateways.first, gateways.second)] == [True, False]
+    gateways.second.set_active(True)
+    gateways.wait(2)
+    assert get_lag_s(gateways.second) == WATCH_LAG_S_MAX
+
+
+def test_gateway_without_virtual_addresses_may_lack_recent_writes_and_all_of_an_outage(monkeypatch):
+    gateways = Gateways(monkeypatch, idle_s=20)
+    assert get_lag_s(gateways.first) == WATCH_LAG_S_MAX
+    gateways.sites[0].set_up(False)
+    gateways.wait(60)
+    assert get_lag_s(gateways.first) > 50
+
+
+def test_agent_that_has_not_scanned_keeps_the_state_of_its_predecessor(monkeypatch):
+    gateways = Gateways(monkeypatch, idle_s=1)
+    host = gateways.first
+    assert host.state_store.load().cuts is None
+    host.agent.stop()
+    state = host.state_store.load()
+    assert state.cuts == frozenset()
+    gateways.sites[0].set_up(False)
+    gateways.start_agent(host)
+    gateways.wait(5)
+    assert host.state_store.load() == state
+
+
+@pytest.mark.parametrize("direction", ["client", "server", "neither"])
+def test_close_without_an_agent_ends_only_the_tcp_connection_with_that_tuple(monkeypatch, direction):
+    gateways = Gateways(monkeypatch, idle_s=5)
+    host, datagrams = gateways.second, EndpointPair(UDP, (CLIENT, 20_000), (SERVER, 80))
+    host.agent.stop()
+    entry = record_to_entry(gateways.key, gateways.sites[0].get(gateways.key), 0)
+    gateways.delete(host)
+    assert gateways.first.netlink.kernel.forward(datagrams.user.send(100, 0))
+    gateways.wait(5)
+    closed = {"client": entry[:4], "server": entry[4:8], "neither": ()}[direction]
+    gateways.balancers[host].take_unattended_closes = lambda: {closed: host.agent._monotonic()}
+    gateways.start_agent(host)
+    gateways.wait(5)
+    assert gateways.has_had_end() is (direction != "neither")
+    assert gateways.sites[0].get(get_flow_key(datagrams))

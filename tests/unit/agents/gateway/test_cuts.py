@@ -11,7 +11,7 @@ from rocinante.agents.gateway.tcp_reset import ProbeQueue
 from rocinante.flows import TcpState
 from tests.support.conntrack_entries import entry
 from tests.support.gateway_plans import plan_service
-from tests.unit.agents.gateway.test_balancing import DEAD_PLAN, FIRST, FRONTEND, PLAN, SECOND, FakeKernel, flow
+from tests.unit.agents.gateway.fakes import DEAD_PLAN, FIRST, FRONTEND, PLAN, SECOND, FakeKernel, flow
 
 
 @pytest.mark.parametrize(
