@@ -111,9 +111,9 @@ class Node:
     def read_health(self, host: str) -> list[str]:
         return [item["health"] for item in self.read_backend(host)]
 
-    def count_connections(self) -> int | None:
-        """Returns the number of records of the echo service's TCP connections."""
-        return self.get(f"flows/count?protocol=tcp&port={PORT}").get("flows")
+    def count_connections(self, *, only_open: bool = False) -> int | None:
+        """Counts the records of the echo service's TCP connections. That of a cut one stays for an hour."""
+        return self.get(f"flows/count?protocol=tcp&port={PORT}{'&state=ESTABLISHED' * only_open}").get("flows")
 
     @property
     def has_live_links(self) -> bool:

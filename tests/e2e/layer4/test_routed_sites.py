@@ -88,7 +88,7 @@ def test_only_clients_of_dead_backends_reconnect(tmp_path_factory):
         assert_reset_after_sending(lab, idle)
         clients.wait_for_new_sessions(before, victims)
         assert {name: len(causes) for name, causes in clients.read_errors().items()} == dict.fromkeys(victims, 1)
-        lab.wait_for("the lost connections have no records", lambda: lab.nodes[2].count_connections() == 0)
+        lab.wait_for("the lost connections have ended", lambda: lab.nodes[2].count_connections(only_open=True) == 0)
 
 
 def move_route(lab, clients, site):
