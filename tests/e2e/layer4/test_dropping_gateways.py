@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.e2e.layer4 import pair_lab
 from tests.e2e.layer4.echo import UDP, Caller, assert_all_work, describe_services, open_flows
+from tests.e2e.layer4.pair_lab import PairLab
 from tests.e2e.layer4.routed_lab import SOURCES, RoutedLab, start_echo_servers, to_ipv6
 from tests.e2e.layer4.sites import SERVICE, SERVICE_V6
-from tests.e2e.layer4.test_vrrp_pair import SOURCES as PAIR_SOURCES
-from tests.e2e.layer4.test_vrrp_pair import PairLab
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.extended]
@@ -30,8 +30,8 @@ def list_reasons(node):
 def test_pair_moves_its_addresses_away_from_a_master_that_does_not_forward(tmp_path_factory):
     with PairLab(tmp_path_factory.mktemp("lab")) as lab:
         first, second = lab.boot_both()
-        flows = open_flows(lab, lab.clients, PAIR_SOURCES)
-        calls = open_flows(lab, lab.clients, PAIR_SOURCES, [UDP])
+        flows = open_flows(lab, lab.clients, pair_lab.SOURCES[:12])
+        calls = open_flows(lab, lab.clients, pair_lab.SOURCES[:12], [UDP])
         keep_sending(lab, calls)
         lab.wait_for_replication()
         switch = "net.ipv4.conf.wan0.forwarding"
