@@ -229,3 +229,26 @@ def test_close_that_arrives_in_the_last_second_of_its_record_shortens_the_copy()
     FlowInstaller(gateway.local_flows, kernel, kernel).apply_remote_changes([flow.key], create=True)
     assert kernel.calls
     assert not gateway.local_flows.table.is_long_lived(flow)
+
+
+def test_concurrent_older_record_contributes_its_counters():
+    gateway = create_gateway()
+    flow = gateway.add_copy(TCP)
+    gateway.wait(5)
+    gateway.local_flows.on_entry(TCP._replace(mark=1))
+    gateway.flush()
+    gateway.local_flows.copies.reconcile_remote_record(flow, make_record(TCP._replace(packets_original=5))[1])
+    assert gateway.flush()
+    assert get_counters(flow.value)[0] == 5
+
+
+def test_udp_flow_keeps_its_translation_against_a_record_whose_entry_has_expired():
+    gateway = create_gateway()
+    _, rival = make_record(UDP._replace(reply_source_port=1), age_s=125)
+    assert gateway.local_flows.copies.defend_nat(gateway.add_original(UDP), UDP, rival)
+
+
+def test_copy_of_a_long_connection_is_extended_after_its_last_packet_here():
+    gateway = create_gateway()
+    gateway.add_copy(TCP).packet_ms = NOW
+    assert list_extensions_s(gateway, TCP._replace(timeout_s=150)) == [432_000]

@@ -113,3 +113,9 @@ def test_carrier_undoes_another_gateways_end_of_an_open_connection():
     gateway.wait(1)
     gateway.receive_value(flow.key, make_end_record(flow.value, NOW + 1_000))
     assert gateway.flush()
+
+
+def test_deleted_record_without_a_local_entry_is_ignored():
+    orphans = create_gateway().local_flows.orphans
+    orphans.handle_deleted_records([make_record(TCP)[0]])
+    assert not orphans.waiting

@@ -148,3 +148,45 @@ def test_late_write_of_a_packet_has_the_deadline_that_the_packet_has_set():
     gateway.wait(30)
     gateway.scan(used._replace(timeout_s=90))
     assert [record.deadline_ms for record in gateway.flush()] == [NOW + 130_000 + GRACE_MS]
+
+
+@pytest.mark.parametrize(("age_s", "is_written"), [(0.5, False), (2, True)])
+def test_scan_shares_a_delayed_flow_once_it_has_had_a_packet_after_the_delay(age_s, is_written):
+    gateway = create_gateway()
+    gateway.local_flows.queue.delay_ms = 1_000
+    gateway.local_flows.on_entry(UDP)
+    gateway.local_flows.queue.delay(*gateway.local_flows.flows())
+    gateway.wait(age_s)
+    gateway.scan(UDP._replace(packets_original=1, mark=not is_written))
+    assert bool(gateway.flush()) is is_written
+
+
+def test_flow_without_counters_is_renewed_a_third_into_its_timeout_only_if_its_deadline_has_advanced():
+    gateway, uncounted = create_gateway(), UDP._replace(has_counters=False)
+    gateway.add_original(UDP)
+    gateway.wait(50)
+    gateway.local_flows.on_stale_event(uncounted._replace(timeout_s=70))
+    assert not gateway.flush()
+    gateway.local_flows.on_stale_event(uncounted)
+    assert [record.deadline_ms for record in gateway.flush()] == [NOW + 170_000 + GRACE_MS]
+
+
+@pytest.mark.parametrize("has_written", [True, False])
+def test_new_master_writes_an_idle_flow_whose_record_is_gone(has_written):
+    gateway = create_gateway(GatewayRole.ACTIVE)
+    flow = (gateway.add_original if has_written else gateway.add_copy)(TCP)
+    gateway.set_role(GatewayRole.STANDBY)
+    gateway.remote_flows.remove(flow.key)
+    if has_written:
+        gateway.local_flows.orphans.handle_deleted_records([flow.key])
+    gateway.set_role(GatewayRole.ACTIVE)
+    gateway.scan(TCP)
+    assert gateway.flush()
+
+
+def test_closing_entry_without_a_new_packet_does_not_extend_its_record():
+    gateway = create_gateway()
+    gateway.add_original(CLOSING)
+    gateway.wait(50)
+    gateway.scan(CLOSING._replace(mark=1))
+    assert [record.deadline_ms for record in gateway.flush()] == [NOW + 120_000 + GRACE_MS]

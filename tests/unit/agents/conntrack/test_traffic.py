@@ -229,3 +229,11 @@ def test_late_reading_of_the_counters_does_not_date_a_packet():
     traffic.is_input_delayed = True
     traffic.observe_entry(flow, TCP._replace(packets_original=1))
     assert find_carrier(gateway) is Carrier.UNKNOWN
+
+
+def test_record_does_not_move_a_flow_whose_counters_are_unknown():
+    gateway = create_gateway()
+    flow = gateway.add_original(TCP)
+    flow.counters = None
+    gateway.local_flows.traffic.observe_record(flow, make_record(TCP._replace(packets_original=1))[1])
+    assert find_carrier(gateway) is Carrier.THIS
