@@ -28,14 +28,14 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "an assured UDP flow waits for a scan",
         "agents/conntrack/sync_delay",
-        " or flow.value[STICKY_FLAGS_OFFSET] & _ASSURED != 0",
+        " or flow.value[STICKY_FLAGS_OFFSET] & ASSURED != 0",
         "",
         f"{_DELAY}udp_stream_is_shared_when_a_longer_delay_ends",
     ),
     _mutant(
         "a drain misses a delayed flow of other rules",
         "agents/conntrack/new_flows",
-        "entry.status & _DST_NAT != 0 and",
+        "entry.status & DST_NAT != 0 and",
         "False and",
         f"{_DELAY}flow_that_other_rules_send_to_a_backend_is_shared_at_once",
     ),
@@ -70,7 +70,7 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a closed connection gets an end record",
         "agents/conntrack/flow_removals",
-        " + (flow.value[STATE_OFFSET] == _TIME_WAIT) * table.grace_ms",
+        " + (flow.value[STATE_OFFSET] == TIME_WAIT) * table.grace_ms",
         "",
         f"{_BUSY}closed_connection_costs_one_record_and_no_scan",
     ),
@@ -252,14 +252,14 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a scan writes a promoted state",
         "agents/conntrack/local_flows",
-        "if entry.tcp_state == _SYN_RECV and not",
+        "if entry.tcp_state == SYN_RECV and not",
         "if False and not",
         f"{_BUSY}copy_of_a_syn_is_not_written_back",
     ),
     _mutant(
         "a response does not advance a promoted copy",
         "agents/conntrack/record_conversion",
-        "elif state == _SYN_SENT and",
+        "elif state == SYN_SENT and",
         "elif False and",
         f"{_BUSY}response_at_the_copy_of_a_syn_is_written",
     ),
@@ -294,8 +294,8 @@ BUSY_GATEWAYS: Final = (
     _mutant(
         "a half-closed connection keeps its window checks",
         "agents/conntrack/local_flows",
-        "range(_ESTABLISHED, _TIME_WAIT)",
-        "(_ESTABLISHED,)",
+        "range(ESTABLISHED, TIME_WAIT)",
+        "(ESTABLISHED,)",
         f"{_BUSY}connection_that_is_first_seen_half_closed_gets_no_window_checks",
     ),
     _mutant(

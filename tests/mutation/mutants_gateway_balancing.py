@@ -63,7 +63,7 @@ GATEWAY_BALANCING: Final = (
     _mutant(
         "the gateway's new rules break the connections of a local server",
         "data_plane",
-        " and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)",
+        " and not (entry.protocol == TCP and entry.status & SEEN_REPLY)",
         "",
         "test_unbalanced_entries_are_deleted_whenever_rules_were_missing",
     ),

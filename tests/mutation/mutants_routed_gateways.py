@@ -157,7 +157,7 @@ ROUTED_GATEWAYS: Final = (
         "an outage of the cluster moves a site's traffic",
         "gateway/host",
         "if was_absent(self._observed_s, now_s):",
-        "if was_absent(self._observed_s, now_s) or not self._gateway.has_all_flows:",
+        "if was_absent(self._observed_s, now_s) or not self._gateway.facts.has_all_flows:",
         "balancer/test_serving.py::test_gateway_that_is_cut_off_from_its_cluster_keeps_its_routes",
     ),
     _mutant(

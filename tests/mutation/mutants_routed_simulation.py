@@ -56,7 +56,7 @@ ROUTED_SIMULATION: Final = (
     _mutant(
         "an event from before a pause counts as a current packet",
         "conntrack/local_flows",
-        "if entry.protocol == _TCP or not self.table.scope.return_addresses:",
+        "if entry.protocol == TCP or not self.table.scope.return_addresses:",
         "if True:",
         "udp_flow_that_left_a_paused_agent_keeps_its_new_backend",
     ),
@@ -91,7 +91,7 @@ ROUTED_SIMULATION: Final = (
     _mutant(
         "a UDP flow's new translation counts as an earlier stage of its old one",
         "conntrack/installer",
-        "return key[_PROTOCOL_OFFSET] != _TCP and not has_same_nat(",
+        "return key[PROTOCOL_OFFSET] != TCP and not has_same_nat(",
         "return False and not has_same_nat(",
         "udp_flow_that_moved_to_a_paused_agent_keeps_its_new_backend",
     ),

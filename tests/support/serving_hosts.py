@@ -95,6 +95,10 @@ class FakeReplication:
     problem: str = ""
     sync_delay_ms: int = 0
 
+    @property
+    def facts(self):
+        return self
+
     def find_takeover_problem(self):
         return self.problem
 

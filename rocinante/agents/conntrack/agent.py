@@ -84,7 +84,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
             "POST /takeover": self._handle_takeover_command,
             "POST /release": self._handle_release_command,
             "POST /share": self._handle_share_command,
-            "GET /replicated": lambda: build_replicated_response(is_replicated=self.gateway.is_replicated),
+            "GET /replicated": lambda: build_replicated_response(is_replicated=self.gateway.facts.is_replicated),
         }
 
     def collect_metrics(self) -> ConntrackMetrics:

@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES
+from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, PROTOCOL_OFFSET
 from rocinante.flows import FlowFlag
 from rocinante.flows.record import BACKEND_V4, CLOSED_STATES, HAS_BACKEND, HAS_REPLY, REPLY_V4
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET
 
 _LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
-_PROTOCOL_OFFSET: Final = 3
 _HAS_DNAT: Final = int(FlowFlag.NAT_DST) | HAS_REPLY
 _RELEVANT_FLAGS: Final = _HAS_DNAT | HAS_BACKEND
 _PORT_BYTES: Final = 2
@@ -36,7 +35,7 @@ def add_backend(key: bytes, value: bytes) -> bytes:
     reply_offset = BACKEND_OFFSET + width + _PORT_BYTES
     port_offset = reply_offset + 2 * width
     # The ports of an ICMP flow hold the identifier of its query.
-    is_icmp = key[_PROTOCOL_OFFSET] in ICMP_ECHO_TYPES
+    is_icmp = key[PROTOCOL_OFFSET] in ICMP_ECHO_TYPES
     port = bytes(_PORT_BYTES) if is_icmp else value[port_offset : port_offset + _PORT_BYTES]
     flags = value[_LOW_FLAGS_OFFSET] | HAS_BACKEND | (BACKEND_V4 if value[FLAGS_OFFSET] & REPLY_V4 >> 8 else 0)
     return _replace_backend(value, flags, value[reply_offset : reply_offset + width] + port)

@@ -7,16 +7,15 @@ policy, so the scans extend it."""
 
 from __future__ import annotations
 
-from typing import Final
+from operator import gt
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import ESTABLISHED, TCP, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import (
     NO_COUNTS,
     add_base_counters,
-    counters_differ,
     entry_to_record,
     extend_established_deadline,
     get_counters,
@@ -28,11 +27,7 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
-from rocinante.flows import TcpState
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
-
-_TCP: Final = 6
-_ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 
 
 class Copies:
@@ -109,15 +104,15 @@ class Copies:
         if flow.is_in_flight or (self._traffic.role.is_standby and flow.written_ms < 0):
             return False
         has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
-        has_lost_counts = flow.packet_ms != NEVER and counters_differ(inherit_omitted_fields(value, flow.value), value)
-        return has_lost_seqadj or has_lost_counts
+        has_lost_counts = any(map(gt, get_counters(flow.value), get_counters(value)))
+        return has_lost_seqadj or (has_lost_counts and flow.packet_ms != NEVER)
 
     # --- timeouts
 
     def get_margin_s(self, entry: ConntrackEntry, value: bytes) -> int:
         """Returns the time by which a copy outlasts its record. A single exchange, as in a flood, needs none."""
         default_s = self._table.get_default_timeout_s(entry)
-        is_open = entry.protocol != _TCP or entry.tcp_state == _ESTABLISHED
+        is_open = entry.protocol != TCP or entry.tcp_state == ESTABLISHED
         is_stream = entry.status & ConntrackStatus.ASSURED or sum(get_counters(value)[::2]) > 2
         return default_s if is_open and is_stream and default_s <= constants.SHORT_TIMEOUT_S else 0
 
@@ -138,7 +133,7 @@ class Copies:
         """Returns whether an established entry lacks the packets that pass another gateway. Without the ACK, it has the
         short timeout for unacknowledged data. A reset leaves an even shorter one."""
         traffic = self._traffic
-        if entry.tcp_state != _ESTABLISHED or flow.value[STATE_OFFSET] != _ESTABLISHED:
+        if entry.tcp_state != ESTABLISHED or flow.value[STATE_OFFSET] != ESTABLISHED:
             return False
         is_first_scan = traffic.role.is_standby or self._table.scan_number <= traffic.takeover_scan + 1
         if is_first_scan and not traffic.has_packets_since_release(flow):

@@ -11,13 +11,18 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.entry import CT_NEW, UNKNOWN_TIMEOUTS, ConntrackEntry, EntryDecoder, locate_fields
-from rocinante.flows import TcpState
+from rocinante.agents.conntrack.entry import (
+    CT_NEW,
+    TIME_WAIT,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    EntryDecoder,
+    locate_fields,
+)
 
 ClosedEntries = Counter[tuple[bytes, bytes, bytes, bytes]]
 """The number of skipped entries by their reply source, reply destination, reply source port and status."""
 _COUNTED_FIELDS: Final = ("reply_source", "reply_destination", "reply_source_port", "status")
-_TIME_WAIT: Final = int(TcpState.TIME_WAIT)
 _HEADER_KEY_BYTES: Final = 8
 """Size of a message's length, type and flags."""
 _STATE_HEADERS_BYTES: Final = 3 * netlink.ATTRIBUTE.size
@@ -66,7 +71,7 @@ class DumpDecoder:
             if (
                 skips_closed
                 and layout is not None
-                and datagram[offset + layout.state_offset] == _TIME_WAIT
+                and datagram[offset + layout.state_offset] == TIME_WAIT
                 and (run := layout.run.match(datagram, offset))
             ):
                 if closed is not None:
@@ -74,7 +79,7 @@ class DumpDecoder:
                 offset = run.end()
                 continue
             entry = self._decode(data := datagram[offset : offset + length])
-            if entry.tcp_state == _TIME_WAIT and header not in self._examined:
+            if entry.tcp_state == TIME_WAIT and header not in self._examined:
                 self._examined.add(header)
                 self._headers[header] = length, _derive_closed_layout(data)
             offset += length

@@ -24,6 +24,9 @@ CT_DELETE: Final = 0x102
 CT_GET: Final = 0x101
 EXPECTATION_NEW: Final = 0x200
 NO_STATE: Final = 0xFF
+TCP: Final = 6
+PROTOCOL_OFFSET: Final = 3
+"""Offset of the IP protocol number in a flow key."""
 ICMP_ECHO_TYPES: Final = {1: 8, 58: 128}
 """ICMP type of an echo request, by IP protocol number (ICMP and ICMPv6)."""
 PORT_PROTOCOLS: Final = frozenset({6, 17, 33, 47, 132, 136})
@@ -42,6 +45,14 @@ class ConntrackStatus(IntFlag):
     SEQ_ADJUST = 0x40
     OFFLOAD = 0x4000
     """The connection is offloaded to a flowtable, so its packets bypass conntrack."""
+
+
+# Plain integers, because the hot paths compare them several times faster than the members of an enum.
+SEEN_REPLY, ASSURED = int(ConntrackStatus.SEEN_REPLY), int(ConntrackStatus.ASSURED)
+DST_NAT, OFFLOAD = int(ConntrackStatus.DST_NAT), int(ConntrackStatus.OFFLOAD)
+SYN_SENT, SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
+ESTABLISHED: Final = int(TcpState.ESTABLISHED)
+TIME_WAIT, CLOSE = int(TcpState.TIME_WAIT), int(TcpState.CLOSE)
 
 
 class ConntrackEntry(NamedTuple):
@@ -129,10 +140,7 @@ _LAYOUTS_MAX: Final = 64
 _PROTOCOL = _FIELD_INDEX["protocol"]
 _STATUS = _FIELD_INDEX["status"]
 _TIMEOUT = _FIELD_INDEX["timeout_s"]
-_ASSURED, _OFFLOAD = int(ConntrackStatus.ASSURED), int(ConntrackStatus.OFFLOAD)
-_TCP: Final = 6
 _UDP: Final = 17
-_ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 _OFFLOAD_TIMEOUT_S: Final = 86_400
 """Timeout assumed for offloaded entries when the kernel's timeout settings are unknown."""
 
@@ -140,7 +148,7 @@ _OFFLOAD_TIMEOUT_S: Final = 86_400
 def default_timeout_index(protocol: int, status: int) -> int:
     """Returns the index of an entry's timeout in the list of the kernel's default timeouts. Assured entries have a
     separate timeout."""
-    return protocol | (status & _ASSURED) << 6
+    return protocol | (status & ASSURED) << 6
 
 
 UNKNOWN_TIMEOUTS: Final = (0xFFFF_FFFF,) * 512
@@ -163,7 +171,7 @@ class EntryDecoder:
             if (values := layout.read(message)) is not None:
                 # Hot path: `default_timeout_index` is inlined, and the entry is constructed without validation.
                 default_s = self._default_timeouts_s[values[_PROTOCOL] | (values[_STATUS] & 4) << 6]
-                if layout.extras_layout is None and values[_TIMEOUT] <= default_s and values[_STATUS] < _OFFLOAD:
+                if layout.extras_layout is None and values[_TIMEOUT] <= default_s and values[_STATUS] < OFFLOAD:
                     return tuple.__new__(ConntrackEntry, values)
                 return self._add_extension_fields(
                     self._complete_offloaded_entry(ConntrackEntry._make(values)), layout.extras_layout, message
@@ -184,12 +192,12 @@ class EntryDecoder:
 
         Offloaded packets bypass conntrack, so a UDP flow with replies never becomes assured. The kernel still gives it
         the timeout of an assured flow when it leaves the flowtable."""
-        if not entry.status & _OFFLOAD:
+        if not entry.status & OFFLOAD:
             return entry
         if entry.protocol == _UDP and entry.status & ConntrackStatus.SEEN_REPLY:
-            entry = entry._replace(status=entry.status | _ASSURED)
+            entry = entry._replace(status=entry.status | ASSURED)
         default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
-        state = _ESTABLISHED if entry.protocol == _TCP else entry.tcp_state
+        state = ESTABLISHED if entry.protocol == TCP else entry.tcp_state
         return entry._replace(
             timeout_s=default_s if default_s != UNKNOWN_TIMEOUTS[0] else _OFFLOAD_TIMEOUT_S, tcp_state=state
         )

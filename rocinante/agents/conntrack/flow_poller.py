@@ -9,17 +9,13 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from math import inf
-from typing import Final
 
 from rocinante.agents.conntrack.constants import INSTALL_BATCH_SIZE, LATE_SCAN_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS, STICKY_FLAGS_OFFSET, record_to_entry
-
-_TCP: Final = 6
-_PROTOCOL_OFFSET: Final = 3
 
 
 class FlowPoller:
@@ -56,7 +52,7 @@ class FlowPoller:
             if now_s < self._due_s or local_flows.traffic.role.is_standby:
                 return
             self._due_s = now_s + self._interval_s
-            flows = [flow for flow in local_flows.flows() if flow.key[_PROTOCOL_OFFSET] != _TCP]
+            flows = [flow for flow in local_flows.flows() if flow.key[PROTOCOL_OFFSET] != TCP]
             self._round = iter(sorted(flows, key=lambda flow: -(flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)))
         batch = list(islice(self._round, INSTALL_BATCH_SIZE))
         if len(batch) < INSTALL_BATCH_SIZE:

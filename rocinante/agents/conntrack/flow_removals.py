@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import ASSURED, CLOSE, ESTABLISHED, NO_STATE, TIME_WAIT, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
@@ -35,7 +35,6 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
-from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, times_ms
@@ -43,9 +42,6 @@ from rocinante.flows.value import STATE_OFFSET, times_ms
 _IMMINENT_EXPIRY_MS = 5_000
 """The end of a closed connection is not written if its record expires within this time anyway. A record in TIME_WAIT
 has told the others long ago, so it may also stay for the grace time."""
-_ASSURED = int(ConntrackStatus.ASSURED)
-_ESTABLISHED = int(TcpState.ESTABLISHED)
-_TIME_WAIT, _CLOSE = int(TcpState.TIME_WAIT), int(TcpState.CLOSE)
 
 
 class FlowRemovals:
@@ -93,10 +89,10 @@ class FlowRemovals:
         if deleter_port:
             self._handle_deleted_entry(flow, value, entry, deleter_port)
         elif was_reset:
-            self._end_flow(flow, with_state(value, _CLOSE))
+            self._end_flow(flow, with_state(value, CLOSE))
         # Before Linux 5.11, destroy events have neither timeout nor state. Established connections rarely expire, so
         # assume an eviction.
-        elif entry.timeout_s or (entry.tcp_state == NO_STATE and value[STATE_OFFSET] == _ESTABLISHED):
+        elif entry.timeout_s or (entry.tcp_state == NO_STATE and value[STATE_OFFSET] == ESTABLISHED):
             self._keep_record(flow)
         else:
             self._handle_expired_entry(flow, value)
@@ -106,7 +102,7 @@ class FlowRemovals:
     def _has_expired_early(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
         """Returns whether an established entry has expired sooner after its last packet than any but a reset allows.
         The kernel keeps the state if it cannot validate the reset, because it has seen only some packets."""
-        if entry.tcp_state != _ESTABLISHED or flow.written_ms == ENDED_REMOTELY or flow.counters is None:
+        if entry.tcp_state != ESTABLISHED or flow.written_ms == ENDED_REMOTELY or flow.counters is None:
             return False
         self._traffic.observe_entry(flow, entry)
         shortest_s = min(self._table.default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX], UNACKNOWLEDGED_TIMEOUT_S)
@@ -119,7 +115,7 @@ class FlowRemovals:
             self._handle_expired_entry(flow, value)
         elif deleter_port != self.balancer.deleter_port or self._traffic.role.is_standby:
             self._traffic.observe_entry(flow, entry)
-            if state == _ESTABLISHED and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
+            if state == ESTABLISHED and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
                 flow.last_scan = self._table.scan_number + 1  # the route may just have moved, so a later scan decides
             elif not self._end_if_carried(flow, value):
                 self.keys_to_restore.append(flow.key)
@@ -157,7 +153,7 @@ class FlowRemovals:
         elif not self._traffic.has_packets_since_release(flow):
             self._keep_record(flow)
         else:
-            horizon_ms = _IMMINENT_EXPIRY_MS + (flow.value[STATE_OFFSET] == _TIME_WAIT) * table.grace_ms
+            horizon_ms = _IMMINENT_EXPIRY_MS + (flow.value[STATE_OFFSET] == TIME_WAIT) * table.grace_ms
             if not is_closed or times_ms(flow.value)[0] > table.now_ms + horizon_ms:  # copies outlast an open record
                 self._end_flow(flow, value)
             else:
@@ -208,7 +204,7 @@ class FlowRemovals:
         """Handles a missing flow whose FIN or RST has passed while no agent was running. A later record may belong to
         a new connection with the same tuple."""
         if times_ms(value)[1] <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
-            self._queue.add_end_record(LocalFlow(key, value, self._table.scan_number), with_state(value, _CLOSE))
+            self._queue.add_end_record(LocalFlow(key, value, self._table.scan_number), with_state(value, CLOSE))
 
     def finish_scan(self, missing: Iterable[LocalFlow]) -> int:
         """Removes the flows that a scan did not find. Returns the number of those that may still be alive."""
@@ -217,7 +213,7 @@ class FlowRemovals:
         for flow in missing:
             has_expired = times_ms(flow.value)[0] - table.grace_ms <= table.now_ms
             is_closed = flow.value[STATE_OFFSET] in CLOSED_STATES
-            if has_expired or is_closed or not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
+            if has_expired or is_closed or not flow.value[STICKY_FLAGS_OFFSET] & ASSURED:
                 self._handle_expired_entry(flow, flow.value)
             elif is_first_scan and not self._traffic.has_packets_since_release(flow):  # a standby has lost it
                 self._keep_record(flow)

@@ -36,11 +36,7 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.role_switch import RoleSwitch
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
-from rocinante.agents.conntrack.saved_state import (
-    ConntrackSavedState,
-    SavedStateStore,
-    collect_cut_record_ids,
-)
+from rocinante.agents.conntrack.saved_state import ConntrackSavedState, SavedStateStore, collect_cut_record_ids
 from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
@@ -372,8 +368,9 @@ class Gateway:
         """Switches this gateway to standby because another gateway carries the traffic."""
         self._roles.release(reason)
 
-    def _collect_facts(self) -> ReplicationFacts:
-        """Thread-safe."""
+    @property
+    def facts(self) -> ReplicationFacts:
+        """All that its readiness depends on. Thread-safe."""
         now, cluster = self._monotonic(), self._cluster
         return ReplicationFacts(
             is_active=self._roles.is_active,
@@ -396,17 +393,6 @@ class Gateway:
             loop_age_s=now - self._last_iteration_at,
         )
 
-    @property
-    def has_all_flows(self) -> bool:
-        return self._collect_facts().has_all_flows
-
-    @property
-    def is_replicated(self) -> bool:
-        return self._collect_facts().is_replicated
-
-    def find_takeover_problem(self) -> str:
-        return self._collect_facts().find_takeover_problem() or ""
-
     def collect_metrics(self) -> ConntrackMetrics:
         """Returns a snapshot of the agent's state and counters."""
         audit_result = self._auditor.result
@@ -415,7 +401,7 @@ class Gateway:
         reply_holder = self._reply_holder
         delayed = len(self._queue.delayed)
         flows = len(self._local_flows) - delayed
-        facts = self._collect_facts()
+        facts = self.facts
         waiting, missing = facts.waiting_count, facts.missing_count
         reason, problem = facts.find_readiness_problem(), facts.find_health_problem()
         covered = audit_result.coverage * max(flows - waiting, 0)

@@ -17,7 +17,7 @@ from typing import Final
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
@@ -37,9 +37,6 @@ from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_ext
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
-_TCP: Final = 6
-_PROTOCOL_OFFSET: Final = 3
-"""Offset of the IP protocol number in a flow key."""
 _UNREPLIED_STATES: Final = frozenset({int(TcpState.SYN_SENT), int(TcpState.SYN_SENT2)})
 """TCP states in which conntrack drops the packets of an established connection."""
 _TABLE_FULL_ERRNOS: Final = frozenset({errno.ENOMEM, errno.ENOSPC})
@@ -108,7 +105,7 @@ class FlowInstaller:
         self._pending_liberal = (
             flow
             for flow in self._local_flows.flows()
-            if flow.key[_PROTOCOL_OFFSET] == _TCP
+            if flow.key[PROTOCOL_OFFSET] == TCP
             and (not flow.is_liberal or flow.value[STATE_OFFSET] in _UNREPLIED_STATES)
         )
 
@@ -418,7 +415,7 @@ class FlowInstaller:
 
 def _is_rival(key: bytes, value: bytes, local_value: bytes) -> bool:
     """Returns whether a record translates a flow without a handshake differently than the local entry."""
-    return key[_PROTOCOL_OFFSET] != _TCP and not has_same_nat(value, local_value) and read_cut_time_ms(value) is None
+    return key[PROTOCOL_OFFSET] != TCP and not has_same_nat(value, local_value) and read_cut_time_ms(value) is None
 
 
 def _is_stale_end_record(value: bytes, local_flow: LocalFlow) -> bool:

@@ -13,10 +13,17 @@ from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.copies import Copies
 from rocinante.agents.conntrack.entry import (
+    ASSURED,
+    ESTABLISHED,
     NO_STATE,
+    OFFLOAD,
+    SEEN_REPLY,
+    SYN_RECV,
+    SYN_SENT,
+    TCP,
+    TIME_WAIT,
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
-    ConntrackStatus,
 )
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
@@ -43,18 +50,11 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
-from rocinante.flows import TcpState
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
-_ASSURED: Final = int(ConntrackStatus.ASSURED)
-_OFFLOAD: Final = int(ConntrackStatus.OFFLOAD)
-_SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
-_SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
-_ESTABLISHED, _TIME_WAIT = int(TcpState.ESTABLISHED), int(TcpState.TIME_WAIT)
-_OPEN_STATES: Final = range(_ESTABLISHED, _TIME_WAIT)
+_OPEN_STATES: Final = range(ESTABLISHED, TIME_WAIT)
 """The states after the handshake in which at least one side can still send."""
-_TCP: Final = 6
 
 
 class LocalFlows:
@@ -128,7 +128,7 @@ class LocalFlows:
         """Handles an event that was queued while this process was paused. Other gateways may have newer records by
         now. With return addresses, a flow without a handshake waits for the next scan, because the event's timeout
         would claim a current packet against a gateway at which the flow has begun again."""
-        if entry.protocol == _TCP or not self.table.scope.return_addresses:
+        if entry.protocol == TCP or not self.table.scope.return_addresses:
             self.on_entry(entry, from_event=False, is_stale=True)
 
     def on_queued_packet(self, entry: ConntrackEntry) -> bytes | None:
@@ -151,8 +151,8 @@ class LocalFlows:
         This is a hot path, so it avoids calls that would have no effect."""
         if (not self._half_open and entry.tcp_state in HALF_OPEN_STATES) or not is_replicable(entry):
             return
-        if entry.tcp_state == _SYN_RECV and not entry.status & _SEEN_REPLY:  # the agent has promoted it
-            entry = entry._replace(tcp_state=_SYN_SENT)
+        if entry.tcp_state == SYN_RECV and not entry.status & SEEN_REPLY:  # the agent has promoted it
+            entry = entry._replace(tcp_state=SYN_SENT)
         table = self.table
         key, value = entry_to_record(entry, table.now_ms, table.grace_ms)
         if key in self.removals.pending_deletes:
@@ -170,17 +170,17 @@ class LocalFlows:
             return
         self.traffic.observe_event(flow)
         self._unreported_closes.discard(key)
-        if entry.status & _ASSURED and not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
+        if entry.status & ASSURED and not flow.value[STICKY_FLAGS_OFFSET] & ASSURED:
             table.counters.unassured -= 1
         self._update_flow(flow, value, entry, has_packets=True)
 
     def _add_flow(self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool) -> None:
         # An event for a half-open connection, such as a mark change, may omit the state.
-        if entry.tcp_state == NO_STATE and entry.protocol == _TCP and not (self._half_open or entry.status & _ASSURED):
+        if entry.tcp_state == NO_STATE and entry.protocol == TCP and not (self._half_open or entry.status & ASSURED):
             return
         if (flow := self.new_flows.add(key, value, entry, from_event=from_event, is_stale=is_stale)) is None:
             return
-        if not from_event and entry.tcp_state == _TIME_WAIT:
+        if not from_event and entry.tcp_state == TIME_WAIT:
             self._unreported_closes.add(key)
         if entry.has_counters and flow.packet_ms == NEVER and self.orphans.lacks_record(flow):
             self.orphans.handle_deleted_records([key])  # a copy whose flow has ended while no agent was running
@@ -193,7 +193,7 @@ class LocalFlows:
         has_new_state = entry.tcp_state not in (NO_STATE, previous[STATE_OFFSET])  # a stale event may lack it
         if has_new_state and flow.packet_ms >= table.scan_started_ms and is_earlier_connection_stage(value, previous):
             return  # an event has overtaken this part of the dump
-        if has_new_state and entry.tcp_state == _TIME_WAIT:
+        if has_new_state and entry.tcp_state == TIME_WAIT:
             self._unreported_closes.add(flow.key)
         had_client = flow.client_packet_ms != NEVER
         has_packets = not is_stale and traffic.observe_entry(flow, entry)
@@ -213,7 +213,7 @@ class LocalFlows:
             if not is_followed_up and (flow.written_ms == ENDED_REMOTELY or not (has_closed or has_seqadj)):
                 return
         if not (has_packets or is_stale):  # the agent may have set the timeout, and copies must not renew each other
-            full_s = table.get_default_timeout_s(entry) if entry.tcp_state in (NO_STATE, _ESTABLISHED) else 0
+            full_s = table.get_default_timeout_s(entry) if entry.tcp_state in (NO_STATE, ESTABLISHED) else 0
             known_ms = max(times_ms(previous)[0], flow.packet_ms and flow.packet_ms + 1000 * full_s + table.grace_ms)
             value = with_deadline(value, min(times_ms(value)[0], known_ms))
         has_moved_here = not had_client and flow.client_packet_ms != NEVER and not traffic.role.is_sole_forwarder
@@ -244,7 +244,7 @@ class LocalFlows:
             value = inherit_policy_timeout(value, previous, packet_ms)
         # After a packet, an established connection has at least several minutes. A mark change does not extend them.
         is_alive = entry.timeout_s > ENDED_FLOW_TIMEOUT_S
-        if value[STATE_OFFSET] == _ESTABLISHED:
+        if value[STATE_OFFSET] == ESTABLISHED:
             value = extend_established_deadline(value, previous, self.table.default_timeouts_s, packet_ms * is_alive)
         if not state_differs(value, previous):
             if (flow.written_ms < 0 or self.orphans.waiting) and self.orphans.lacks_record(flow):
@@ -254,7 +254,7 @@ class LocalFlows:
                 return
             # Only a later deadline renews a copy.
             value = with_deadline(value, max(times_ms(value)[0], times_ms(previous)[0] + 1))
-        if entry.status & _OFFLOAD and flow.written_ms == ENDED_REMOTELY:  # offloading hides the short timeout
+        if entry.status & OFFLOAD and flow.written_ms == ENDED_REMOTELY:  # offloading hides the short timeout
             self.copies.timeouts_to_extend.append((entry, entry.timeout_s))
         flow.value = value
         self.queue.dirty[flow.key] = flow
@@ -298,7 +298,7 @@ class LocalFlows:
         """Returns the flows that the current scan has not found. If it skips the entries in TIME_WAIT, such a flow
         is included only if its record has expired, or if no event has reported its close."""
         now, scan_number = self.table.now_ms.to_bytes(8), self.table.scan_number
-        skipped_state = _TIME_WAIT if self.skips_closed else None
+        skipped_state = TIME_WAIT if self.skips_closed else None
         unreported = self._unreported_closes
         return [
             flow

@@ -18,6 +18,7 @@ from rocinante.agents.conntrack.entry import (
     CT_NEW,
     ICMP_ECHO_TYPES,
     PORT_PROTOCOLS,
+    TCP,
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     ConntrackStatus,
@@ -27,7 +28,6 @@ from rocinante.agents.conntrack.netlink import ATTRIBUTE, AttributeValuePosition
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 
-_TCP: Final = 6
 _REPLICATED_STATUS: Final = int(ConntrackStatus.SEEN_REPLY | ConntrackStatus.ASSURED)
 _CONFIRMED: Final = int(ConntrackStatus.CONFIRMED)
 """The CONFIRMED status bit, which every entry in the table has. The kernel treats a status without it as an attempt to
@@ -127,7 +127,7 @@ def _build_create_layout(width: int, protocol: int, has_zone: bool, has_snat: bo
         _build_tuple_spec(2, width, protocol, reply=True),
         *_SCALAR_SPECS[: 3 + has_zone],
     ]
-    if protocol == _TCP:
+    if protocol == TCP:
         specs.append(_TCP_STATE)
     if has_snat:
         specs.append(_build_nat_spec(6, width, protocol))
@@ -194,7 +194,7 @@ def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     values: tuple[object, ...] = (status & _REPLICATED_STATUS | _CONFIRMED, timeout_s, mark)
     if zone:
         values += (zone,)
-    if protocol == _TCP:
+    if protocol == TCP:
         values += (tcp_state if tcp_state <= _STATE_MAX else 0,)
     has_snat = reply_destination != source or reply_destination_port != source_port
     has_dnat = reply_source != destination or reply_source_port != destination_port
@@ -276,7 +276,7 @@ def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     default_s = default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
     timeout_s = min(entry.timeout_s, _get_max_timeout_s(entry.extras, default_s))
     values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
-    if entry.protocol == _TCP:
+    if entry.protocol == TCP:
         encoded = _UPDATE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)
     else:
         encoded = _UPDATE(entry, sequence, *values)

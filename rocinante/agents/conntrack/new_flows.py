@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import ASSURED, DST_NAT, ESTABLISHED, NO_STATE, TCP, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.flow_table import FlowTable
@@ -27,17 +27,12 @@ from rocinante.agents.conntrack.record_conversion import (
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
-from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
-_ASSURED: Final = int(ConntrackStatus.ASSURED)
-_DST_NAT: Final = int(ConntrackStatus.DST_NAT)
-_ESTABLISHED: Final = int(TcpState.ESTABLISHED)
 _HANDSHAKE_EVENTS: Final = 2
 """The number of events that an untracked connection can cause before it is assured."""
-_TCP: Final = 6
 
 
 class NewFlows:
@@ -67,7 +62,7 @@ class NewFlows:
             self._removals.remove(previous)  # the end of the previous connection with this tuple was not reported
         if not (scope.is_replicated(entry) and scope.matches_filters(key)):
             return None
-        is_assured = entry.status & _ASSURED != 0
+        is_assured = entry.status & ASSURED != 0
         if from_event:
             table.counters.unassured += -_HANDSHAKE_EVENTS if is_assured else 1
         remote_value = table.remote_flows.get(key)
@@ -78,13 +73,13 @@ class NewFlows:
             return None
         if queue.delay_ms:
             # Only its record makes a drain wait for a flow that the operator's own rules have sent to a backend.
-            is_urgent = is_urgent or (entry.status & _DST_NAT != 0 and not self._removals.balancer.is_balanced(entry))
+            is_urgent = is_urgent or (entry.status & DST_NAT != 0 and not self._removals.balancer.is_balanced(entry))
             if entry.tcp_state in CLOSED_STATES and table.remote_flows.is_synced and not is_urgent:
                 return None
         flow = LocalFlow(key, value, table.scan_number, table.now_ms if from_event else 0)
         if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
             # The first event of a new TCP connection always includes its state.
-            may_be_old = not from_event or (entry.tcp_state == NO_STATE and entry.protocol == _TCP)
+            may_be_old = not from_event or (entry.tcp_state == NO_STATE and entry.protocol == TCP)
             if may_be_old and not self._removals.outlives_cut(key, remote_value):
                 self._removals.queue_entry_deletion(key, entry)
                 return None
@@ -125,7 +120,7 @@ class NewFlows:
                 traffic.observe_entry(flow, entry)
                 value = add_base_counters(value, flow.base_counters)
             # An established entry with only seconds left was shortened by an agent because its record was deleted.
-            if remote_value is None and entry.timeout_s <= ENDED_FLOW_TIMEOUT_S and value[STATE_OFFSET] == _ESTABLISHED:
+            if remote_value is None and entry.timeout_s <= ENDED_FLOW_TIMEOUT_S and value[STATE_OFFSET] == ESTABLISHED:
                 flow.value, flow.written_ms = value, ENDED_REMOTELY
                 return False
             needs_write = (is_stale and remote_value is None) or self._is_ahead_of_record(entry, value, remote_value)
@@ -155,7 +150,7 @@ class NewFlows:
         is_newer_record = 0 < self.last_written_ms < updated_ms
         is_later_stage = is_earlier_connection_stage(remote_value, value)
         if is_standby or table.scope.is_routed_elsewhere(entry):  # a newer record may be that of a new connection
-            return is_later_stage and value[STATE_OFFSET] > _ESTABLISHED and updated_ms <= self.last_written_ms
+            return is_later_stage and value[STATE_OFFSET] > ESTABLISHED and updated_ms <= self.last_written_ms
         may_be_reused = is_newer_record and not table.is_same_connection(value, remote_value)
         if may_be_reused and is_tuple_reused(remote_value, value):
             return False

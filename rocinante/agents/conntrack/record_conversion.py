@@ -17,8 +17,15 @@ from typing import Final, Protocol, TypeVar
 
 from rocinante.agents.conntrack.backend_field import add_backend
 from rocinante.agents.conntrack.entry import (
+    ASSURED,
+    ESTABLISHED,
     ICMP_ECHO_TYPES,
     NO_STATE,
+    PROTOCOL_OFFSET,
+    SEEN_REPLY,
+    SYN_RECV,
+    SYN_SENT,
+    TCP,
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     default_timeout_index,
@@ -49,13 +56,9 @@ STICKY_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _NAT_FLAGS: Final = int(FlowFlag.NAT_SRC | FlowFlag.NAT_DST)
 """The NAT flags of a record, which are one bit lower than in the conntrack status."""
 HALF_OPEN_STATES: Final = frozenset(map(int, (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)))
-_NONE, _ESTABLISHED = int(TcpState.NONE), int(TcpState.ESTABLISHED)
-_SYN_SENT, _SYN_RECV = int(TcpState.SYN_SENT), int(TcpState.SYN_RECV)
-_SEEN_REPLY, _ASSURED = int(FlowFlag.SEEN_REPLY), int(FlowFlag.ASSURED)
+_NONE: Final = int(TcpState.NONE)
 ESTABLISHED_TIMEOUT_INDEX: Final = default_timeout_index(6, int(FlowFlag.ASSURED))
 """Index of the timeout for established TCP connections in the kernel's default timeouts (entry.py)."""
-_TCP: Final = 6
-_PROTOCOL_OFFSET: Final = 3
 _UNKNOWN_TIMEOUT_S: Final = UNKNOWN_TIMEOUTS[0]
 _STATE_SLICE: Final = slice(16, 24)
 """Byte range of a record's value that holds the mark, flags and TCP state."""
@@ -137,10 +140,10 @@ def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
     if value[STATE_OFFSET] == NO_STATE:
         state = previous[STATE_OFFSET] if previous else _NONE
         # ASSURED implies an established connection.
-        if value[STICKY_FLAGS_OFFSET] & _ASSURED and (state == _NONE or state in HALF_OPEN_STATES):
-            state = _ESTABLISHED
-        elif state == _SYN_SENT and value[STICKY_FLAGS_OFFSET] & _SEEN_REPLY:  # the SYN-ACK has passed a promoted copy
-            state = _SYN_RECV
+        if value[STICKY_FLAGS_OFFSET] & ASSURED and (state == _NONE or state in HALF_OPEN_STATES):
+            state = ESTABLISHED
+        elif state == SYN_SENT and value[STICKY_FLAGS_OFFSET] & SEEN_REPLY:  # the SYN-ACK has passed a promoted copy
+            state = SYN_RECV
         value = with_state(value, state)
     if not previous or (previous[_COUNTERS_SLICE] == _ZERO_COUNTERS and len(previous) <= WIDE_BYTES):
         return value
@@ -154,7 +157,7 @@ def merge_remote_record(value: bytes, remote_value: bytes) -> bytes:
     Takes the TCP state if no event reported one, higher counters, and extension fields. With a policy timeout, the
     result expires no earlier than `remote_value`. A new connection inherits nothing from a closed one with the same
     tuple."""
-    if remote_value[STATE_OFFSET] in CLOSED_STATES and 0 < value[STATE_OFFSET] <= _ESTABLISHED:
+    if remote_value[STATE_OFFSET] in CLOSED_STATES and 0 < value[STATE_OFFSET] <= ESTABLISHED:
         return value
     if not value[STATE_OFFSET]:
         value = value[:22] + remote_value[22:23] + value[23:]
@@ -177,7 +180,7 @@ def inherit_policy_timeout(value: bytes, previous: bytes, packet_ms: int = 0) ->
     A packet resets the entry to the kernel's default timeout until timeout_refresh.py restores the longer one.
     `packet_ms` is the time of the last packet, or 0 if unknown. The resulting deadline is never earlier than the
     previous one."""
-    if len(previous) <= WIDE_BYTES or value[STATE_OFFSET] not in (_NONE, _ESTABLISHED):
+    if len(previous) <= WIDE_BYTES or value[STATE_OFFSET] not in (_NONE, ESTABLISHED):
         return value
     extras, previous_extras = read_extensions(value), read_extensions(previous)
     if ExtensionKind.TIMEOUT not in previous_extras:
@@ -195,12 +198,12 @@ def extend_established_deadline(
     While data is unacknowledged, the kernel uses a timeout of only a few minutes, and an event may report that timeout.
     `previous` is the last record, `default_timeouts_s` are the kernel's default timeouts (entry.py), and `packet_ms` is
     the time of the last packet, or 0 if unknown."""
-    if value[STATE_OFFSET] != _ESTABLISHED or not value[STICKY_FLAGS_OFFSET] & _SEEN_REPLY:
+    if value[STATE_OFFSET] != ESTABLISHED or not value[STICKY_FLAGS_OFFSET] & SEEN_REPLY:
         return value
     deadline = value[:8]
     if packet_ms and (established_timeout_s := default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]) != _UNKNOWN_TIMEOUT_S:
         deadline = max(deadline, (packet_ms + 1000 * established_timeout_s).to_bytes(8))
-    if previous and previous[STATE_OFFSET] == _ESTABLISHED:
+    if previous and previous[STATE_OFFSET] == ESTABLISHED:
         deadline = max(deadline, previous[:8])
     return value if value.startswith(deadline) else deadline + value[8:]
 
@@ -289,10 +292,6 @@ def _normalize_nat_fields(value: bytes) -> tuple[object, ...]:
     wide fields."""
     fields = (NARROW_LAYOUT if len(value) == NARROW_BYTES else WIDE_LAYOUT).unpack_from(value)
     return tuple(field.rstrip(b"\0") if isinstance(field, bytes) else field for field in fields[10:])
-
-
-def counters_differ(value: bytes, previous: bytes) -> bool:
-    return value[_COUNTERS_SLICE] != previous[_COUNTERS_SLICE]
 
 
 def with_update_time(value: bytes, now_ms: int) -> bytes:
@@ -410,7 +409,7 @@ def is_remote_newer(remote_value: bytes | None, value: bytes, grace_ms: int) -> 
 def is_tuple_reused(value: bytes, previous: bytes) -> bool:
     """Returns whether `value` belongs to a new connection that reuses the tuple of the closed connection in
     `previous`."""
-    return previous[STATE_OFFSET] in CLOSED_STATES and 0 < value[STATE_OFFSET] <= _ESTABLISHED
+    return previous[STATE_OFFSET] in CLOSED_STATES and 0 < value[STATE_OFFSET] <= ESTABLISHED
 
 
 def has_newer_seqadj(value: bytes, other: bytes) -> bool:
@@ -443,7 +442,7 @@ def _is_later_adjustment(adjustment: tuple[int, ...], other: tuple[int, ...]) ->
 def has_nat_helper(key: bytes, value: bytes) -> bool:
     """Returns whether a helper can still change the length of the connection's TCP payloads."""
     return (
-        key[_PROTOCOL_OFFSET] == _TCP
+        key[PROTOCOL_OFFSET] == TCP
         and value[STICKY_FLAGS_OFFSET] & _NAT_FLAGS != 0
         and value[STATE_OFFSET] not in CLOSED_STATES
         and ExtensionKind.HELPER in read_extensions(value)

@@ -7,18 +7,13 @@ any other, and only its first write waits. One that closes in that time is forgo
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import Final
 
+from rocinante.agents.conntrack.entry import ASSURED, PROTOCOL_OFFSET, TCP
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET
-from rocinante.flows import FlowFlag
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import STATE_OFFSET
-
-_TCP: Final = 6
-_PROTOCOL_OFFSET: Final = 3
-_ASSURED: Final = int(FlowFlag.ASSURED)
 
 
 class SyncDelay:
@@ -67,4 +62,4 @@ class SyncDelay:
 
 
 def _is_stream(flow: LocalFlow) -> bool:
-    return flow.key[_PROTOCOL_OFFSET] == _TCP or flow.value[STICKY_FLAGS_OFFSET] & _ASSURED != 0
+    return flow.key[PROTOCOL_OFFSET] == TCP or flow.value[STICKY_FLAGS_OFFSET] & ASSURED != 0

@@ -11,7 +11,7 @@ from typing import Final
 
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry import ASSURED, ConntrackEntry
 from rocinante.agents.conntrack.flow_poller import FlowPoller
 from rocinante.agents.conntrack.local_balancer import ScanObserver
 from rocinante.agents.conntrack.local_flows import LocalFlows
@@ -19,11 +19,10 @@ from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET, re
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
-from rocinante.flows import FlowFlag, TcpState
+from rocinante.flows import TcpState
 from rocinante.flows.value import STATE_OFFSET
 
 _NO_STATE: Final = int(TcpState.NONE)
-_ASSURED: Final = int(FlowFlag.ASSURED)
 
 
 class TableScanner:
@@ -128,4 +127,4 @@ class TableScanner:
 
 def _is_established(value: bytes) -> bool:
     """Returns whether a record has a TCP connection that has completed its handshake."""
-    return value[STATE_OFFSET] != _NO_STATE and value[STICKY_FLAGS_OFFSET] & _ASSURED != 0
+    return value[STATE_OFFSET] != _NO_STATE and value[STICKY_FLAGS_OFFSET] & ASSURED != 0

@@ -16,7 +16,13 @@ from rocinante.agents.conntrack.constants import (
     POLICY_CHECK_INTERVAL_S_MIN,
 )
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.entry import (
+    TCP,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    ConntrackStatus,
+    default_timeout_index,
+)
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.record_conversion import record_to_entry
 from rocinante.flows import TcpState
@@ -27,7 +33,6 @@ _CHECKS_PER_TIMEOUT: Final = 3
 """Number of checks per default timeout, which allows two of them to be late."""
 _TIMEOUT_TOLERANCE_S: Final = 2
 """Tolerance when comparing timeouts, because the kernel reports whole seconds and a check is not instantaneous."""
-_TCP: Final = 6
 
 
 @dataclass(slots=True, eq=False)
@@ -109,7 +114,7 @@ class TimeoutRefresher:
         ):
             return 0  # no packet since the last check
         if entry.status & ConntrackStatus.OFFLOAD or (
-            entry.protocol == _TCP and entry.tcp_state != TcpState.ESTABLISHED
+            entry.protocol == TCP and entry.tcp_state != TcpState.ESTABLISHED
         ):
             return 0
         default_s = self._default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]

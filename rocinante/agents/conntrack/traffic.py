@@ -18,17 +18,13 @@ from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import ESTABLISHED, OFFLOAD, TCP, UNKNOWN_TIMEOUTS, ConntrackEntry
 from rocinante.agents.conntrack.flow import NEVER, UNKNOWN_TIME, LocalFlow, shift_time
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import NO_COUNTS, get_counters, record_to_entry, replace_counters
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.flows import TcpState
 from rocinante.flows.value import times_ms
 
-_TCP: Final = 6
-_ESTABLISHED: Final = int(TcpState.ESTABLISHED)
-_OFFLOAD: Final = int(ConntrackStatus.OFFLOAD)
 _get_counters: Final = attrgetter("packets_original", "bytes_original", "packets_reply", "bytes_reply")
 
 
@@ -110,7 +106,7 @@ class TrafficObserver:
     def observe_entry(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
         """Reads the counters of a dumped, looked up or destroyed entry, and returns whether it has had a packet."""
         previous, counters = flow.counters, _get_counters(entry) if entry.has_counters else None
-        if counters is None or (counters == previous and entry.status & _OFFLOAD):
+        if counters is None or (counters == previous and entry.status & OFFLOAD):
             flow.counters = counters
             return self._observe_deadline(flow, entry)
         if counters == previous:
@@ -133,7 +129,7 @@ class TrafficObserver:
         table = self._table
         # An entry that was installed from a record can last as long as that, and a written one ends earlier.
         known_ms = times_ms(flow.value)[0] - table.grace_ms * (flow.written_ms >= 0) + DEADLINE_TOLERANCE_MS
-        is_hidden = self.is_input_delayed or (self.role.is_standby and entry.status & _OFFLOAD)
+        is_hidden = self.is_input_delayed or (self.role.is_standby and entry.status & OFFLOAD)
         if has_packets := table.now_ms + 1000 * entry.timeout_s > known_ms and not is_hidden:
             flow.packet_ms = max(flow.packet_ms, self.estimate_packet_ms(entry))
         return has_packets
@@ -155,8 +151,8 @@ class TrafficObserver:
         kernel rounds down. It is too late if the full timeout is unknown, or if the agent has set the timeout."""
         now_ms = self._table.now_ms
         full_s = self._table.get_default_timeout_s(entry)
-        if entry.protocol == _TCP:
-            if entry.tcp_state != _ESTABLISHED:
+        if entry.protocol == TCP:
+            if entry.tcp_state != ESTABLISHED:
                 return now_ms
             if entry.timeout_s <= UNACKNOWLEDGED_TIMEOUT_S:
                 full_s = min(full_s, UNACKNOWLEDGED_TIMEOUT_S)

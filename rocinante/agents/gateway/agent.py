@@ -18,10 +18,7 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.entry_filter import FilteredTable
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
-from rocinante.agents.gateway.prerequisites import (
-    list_missing_prerequisites,
-    list_return_problems,
-)
+from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.tcp_reset import ResetSender

@@ -17,28 +17,24 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
-from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
-from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
 from rocinante.agents.gateway.entry_tally import EntryTally, PortUse
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.agents.gateway.unanswered_flows import UnansweredFlows
-from rocinante.backends import settings
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend, ServiceConfig
 from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
 
 T = TypeVar("T")
-_PROTOCOL_NUMBERS: Final = {settings.Protocol.TCP: 6, settings.Protocol.UDP: 17}
-_TCP: Final = 6
-_SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
 _NO_CLIENT_STATES: Final = {TcpState.TIME_WAIT, *HALF_OPEN_STATES}
 """The client has closed, or will repeat its SYN. CLOSE can also be a NAT's response to another gateway's probe."""
 
@@ -103,7 +99,7 @@ class NftablesDataPlane(LocalBalancer):
     @property
     def lacks_resets(self) -> bool:
         """Whether there is a TCP service, but no permission to reset its clients. Thread-safe."""
-        return not self._resets.is_permitted and any(frontend.protocol == _TCP for frontend in self._frontends)
+        return not self._resets.is_permitted and any(frontend.protocol == TCP for frontend in self._frontends)
 
     def explain_unsupported(self, config: ServiceConfig) -> str:
         own = self.return_paths.own
@@ -132,15 +128,15 @@ class NftablesDataPlane(LocalBalancer):
                 self._table.update(build_ruleset(self.plan, paths))
 
     def apply(self, plan: Plan) -> None:
-        frontends = frozenset(_make_filter(item) for service in plan.values() for item in service.config.frontends)
+        frontends = frozenset(make_filter(item) for service in plan.values() for item in service.config.frontends)
         with self._table_lock:
             if self._table.update(build_ruleset(plan, self.return_paths)):
                 self._swept = frozenset()
             self.plan = plan
         # A UDP flow may have begun again elsewhere, so each gateway ends its own. But a copy without a backend would
         # keep its client from getting one.
-        unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != _TCP]
-        self.ending_routes = frozenset([*(item for item in list_filters(plan) if item.protocol == _TCP), *unbalanced])
+        unbalanced = [_make_unbalanced_filter(item) for item in frontends if item.protocol != TCP]
+        self.ending_routes = frozenset([*(item for item in list_filters(plan) if item.protocol == TCP), *unbalanced])
         self._dead_routes = frozenset(list_filters(plan, are_dead=True))
         self._frontends = frontends
         early_cuts, self._early_cuts = self._early_cuts, None
@@ -185,7 +181,7 @@ class NftablesDataPlane(LocalBalancer):
     def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
         return {
-            _make_filter(frontend): (name, frontend)
+            make_filter(frontend): (name, frontend)
             for name, service in plan.items()
             for frontend in service.counted_frontends
             if self._gateway.carries_traffic(frontend.address.address)
@@ -258,7 +254,7 @@ class NftablesDataPlane(LocalBalancer):
 
     def _select_open(self, entries: Iterable[ConntrackEntry]) -> list[ConntrackEntry]:
         """Returns the open TCP connections whose packets may arrive at this gateway."""
-        opened = [entry for entry in entries if entry.protocol == _TCP and entry.tcp_state not in _NO_CLIENT_STATES]
+        opened = [entry for entry in entries if entry.protocol == TCP and entry.tcp_state not in _NO_CLIENT_STATES]
         served = set(filter(self._gateway.carries_traffic, {entry.destination for entry in opened}))
         return [entry for entry in opened if entry.destination in served]
 
@@ -270,7 +266,7 @@ class NftablesDataPlane(LocalBalancer):
         entries = [
             entry
             for entry in self._entries.list_entries(filters)
-            if get_route(entry) in filters and not (entry.protocol == _TCP and entry.status & _SEEN_REPLY)
+            if get_route(entry) in filters and not (entry.protocol == TCP and entry.status & SEEN_REPLY)
         ]
         with self._deletion_lock:
             self._entries.delete(entries)
@@ -306,12 +302,8 @@ def list_filters(plan: Plan, *, are_dead: bool = False) -> Iterator[EntryFilter]
                 target = Backend(backend.address, frontend.address.port) if frontend.is_extra else backend
                 is_same_family = len(target.address) == len(frontend.address.address)
                 if is_same_family and service.identify_backend(frontend, target) in backends:
-                    yield _make_filter(frontend)._replace(target_address=target.address, target_port=target.port)
+                    yield make_filter(frontend)._replace(target_address=target.address, target_port=target.port)
 
 
 def _make_unbalanced_filter(frontend: EntryFilter) -> EntryFilter:
     return frontend._replace(target_address=frontend.address, target_port=frontend.port)
-
-
-def _make_filter(frontend: Frontend) -> EntryFilter:
-    return EntryFilter(_PROTOCOL_NUMBERS[frontend.protocol], frontend.address.address, frontend.address.port)

@@ -21,6 +21,7 @@ from rocinante.agents.conntrack.local_balancer import get_route
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
+from rocinante.backends.settings import Frontend, Protocol
 
 _CTA_FILTER: Final = 25
 _SOURCE_ADDRESS: Final = 0x01
@@ -39,6 +40,11 @@ class EntryFilter(NamedTuple):
     port: int
     target_address: bytes = b""
     target_port: int = 0
+
+
+def make_filter(frontend: Frontend) -> EntryFilter:
+    protocol = socket.IPPROTO_TCP if frontend.protocol is Protocol.TCP else socket.IPPROTO_UDP
+    return EntryFilter(protocol, frontend.address.address, frontend.address.port)
 
 
 class FilteredTable:

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries
-from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import TCP, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.local_balancer import Route, get_route
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
 from rocinante.agents.gateway.entry_filter import EntryFilter
@@ -20,7 +20,6 @@ PortUse = tuple[bytes, int, bytes, int]
 """A translated source address, the protocol, and a backend's address and port."""
 _get_port_use: Final = attrgetter("reply_destination", "protocol", "reply_source", "reply_source_port")
 _get_frontend: Final = attrgetter("protocol", "destination", "destination_port")
-_TCP: Final = 6
 
 
 class EntryTally:
@@ -69,5 +68,5 @@ class EntryTally:
         ports = self._ports.copy()
         for (backend, source, port, status), count in (self.closed or {}).items():
             if int.from_bytes(status) & ConntrackStatus.SRC_NAT:
-                ports[source, _TCP, backend, int.from_bytes(port)] += count
+                ports[source, TCP, backend, int.from_bytes(port)] += count
         return ports

@@ -16,13 +16,15 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from collections.abc import Collection
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rocinante.agents.balancer.serving import PASSED, Finding, get_ip_version
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend
+
+if TYPE_CHECKING:
+    from rocinante.agents.gateway.upkeep_thread import SystemQueries
 
 CLIENTS_MAX: Final = 4_096
 """Maximum number of dropped clients that are remembered, and of entries in which they are looked up."""
@@ -83,20 +85,10 @@ class ForwardingSettings(NamedTuple):
     disabled_sysctls: tuple[str, ...] = ()
 
 
-class ForwardingQueries(Protocol):
-    """Queries of the kernel, which raise DataPlaneError or OSError."""
-
-    def read_forwarding_settings(self) -> ForwardingSettings: ...
-
-    def list_set(self, name: str) -> list[bytes]: ...
-
-    def list_answered_clients(self, frontends: Collection[Frontend]) -> set[bytes]: ...
-
-
 class ForwardingCheck:
     """Watches one address family."""
 
-    def __init__(self, version: int, queries: ForwardingQueries) -> None:
+    def __init__(self, version: int, queries: SystemQueries) -> None:
         self._version = version
         self._queries = queries
         self._clients: dict[bytes, set[bytes]] = {}

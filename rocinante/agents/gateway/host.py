@@ -72,7 +72,7 @@ class GatewayHost:
         takeovers = self._gateway.finished_takeovers
         if was_absent(self._observed_s, now_s):
             self._copies = _outdate(self._copies)
-        elif takeovers != self._takeovers or self._gateway.has_all_flows:
+        elif takeovers != self._takeovers or self._gateway.facts.has_all_flows:
             self._copies = FlowCopies.RECEIVED
             self._takeovers = takeovers
         self._observed_s = now_s
@@ -107,8 +107,9 @@ class GatewayHost:
         """Without a return address, the responses reach only a gateway that shares its other addresses or its site."""
         check = self._return_check
         self._had_bgp_session |= check.bgp is BgpState.ESTABLISHED
+        facts = self._gateway.facts
         return TakeoverFacts(
-            Replication(self._gateway.find_takeover_problem(), self._gateway.is_replicated),
+            Replication(facts.find_takeover_problem() or "", facts.is_replicated),
             self._gateway.is_standby,
             self.path_problem or (_FAILED_TEST if check.has_just_failed else ""),
             check.bgp,
@@ -127,7 +128,7 @@ class GatewayHost:
 
     def may_reset(self, links: Finding) -> bool:
         """Decides again with the facts that can change at any moment, because a reset cannot be undone."""
-        facts = self._facts._replace(links=links, has_all_flows=self._gateway.has_all_flows)
+        facts = self._facts._replace(links=links, has_all_flows=self._gateway.facts.has_all_flows)
         return decide_serving(facts, self.serving).may_reset
 
     def _list_listen_addresses(self, paths: ReturnPaths) -> frozenset[bytes]:

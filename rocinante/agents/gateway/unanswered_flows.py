@@ -11,15 +11,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
-from typing import Final
 
-from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway import constants
 from rocinante.flows import TcpState
-
-_TCP: Final = 6
-_SEEN_REPLY: Final = int(ConntrackStatus.SEEN_REPLY)
 
 
 @dataclass(slots=True)
@@ -42,9 +38,9 @@ class UnansweredFlows:
         previous, self._exchanges = self._exchanges, {}
         selected = []
         for entry in entries:
-            if entry.protocol == _TCP:  # the client repeats its SYN, and so reaches another backend
+            if entry.protocol == TCP:  # the client repeats its SYN, and so reaches another backend
                 is_handshake = entry.tcp_state in (TcpState.SYN_SENT, TcpState.SYN_RECV)
-                is_due = is_handshake and not entry.status & _SEEN_REPLY and entry.packets_original > 0
+                is_due = is_handshake and not entry.status & SEEN_REPLY and entry.packets_original > 0
             else:
                 is_local = not own_sources or entry.reply_destination in own_sources
                 wait_s = constants.UDP_RESPONSE_WAIT_S if is_local else constants.UDP_REMOTE_RESPONSE_WAIT_S
@@ -57,7 +53,7 @@ class UnansweredFlows:
     def _update(self, exchange: _Exchange | None, entry: ConntrackEntry, wait_s: float, now_s: float) -> _Exchange:
         responses = entry.packets_reply + self._gateway.count_remote_responses(entry)
         if exchange is None:  # the first datagram of a flow without any response is known to be unanswered
-            exchange = _Exchange(entry.packets_original if entry.status & _SEEN_REPLY else 0, responses, wait_s)
+            exchange = _Exchange(entry.packets_original if entry.status & SEEN_REPLY else 0, responses, wait_s)
         has_request = entry.packets_original > exchange.requests
         if responses > exchange.responses:
             exchange.unanswered_since_s = math.inf

@@ -145,7 +145,7 @@ class GatewayUpkeep:
     def _check_links(self) -> Finding:
         """Finds the other datacenters that can have entries that are still to arrive."""
         with suppress(RocinanteError):
-            if not self._gateway.find_takeover_problem():  # otherwise the request would probably time out
+            if not self._gateway.facts.find_takeover_problem():  # otherwise the request would probably time out
                 self._host.lagging_links = tuple(
                     link.datacenter
                     for link in self._queries.list_links()

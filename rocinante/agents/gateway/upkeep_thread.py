@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -14,7 +13,7 @@ from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry, ConntrackStatus
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
 from rocinante.agents.gateway.forwarding_check import CLIENTS_MAX, ForwardingSettings
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
@@ -23,7 +22,7 @@ from rocinante.agents.gateway.routing_daemons import find_down_interface, has_an
 from rocinante.agents.gateway.ruleset import TABLE_NAME
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.agents.held_addresses import has_vrrp_daemon
-from rocinante.backends.settings import Frontend, Protocol
+from rocinante.backends.settings import Frontend
 from rocinante.client import Client
 from rocinante.flows import TcpState
 from rocinante.formats.backends import ServiceStatus
@@ -74,8 +73,7 @@ class SystemQueries:
         return ForwardingSettings(generation, list_disabled_forwarding())
 
     def list_answered_clients(self, frontends: Collection[Frontend]) -> set[bytes]:
-        numbers = {Protocol.TCP: socket.IPPROTO_TCP, Protocol.UDP: socket.IPPROTO_UDP}
-        filters = {EntryFilter(numbers[item.protocol], item.address.address, item.address.port) for item in frontends}
+        filters = set(map(make_filter, frontends))
         with closing(FilteredTable()) as table:
             return {
                 entry.source

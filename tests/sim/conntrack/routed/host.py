@@ -111,7 +111,7 @@ class BalancingProcess(AgentProcess):
     @property
     def is_replicated(self) -> bool:
         """Whether `/replicated` succeeds."""
-        return self.is_running and self._scheduler.call_on_host(self, lambda: self._agent.gateway.is_replicated)
+        return self.is_running and self._scheduler.call_on_host(self, lambda: self._agent.gateway.facts.is_replicated)
 
     def stop(self) -> None:
         """Begins a graceful shutdown."""
