@@ -11,7 +11,7 @@ from tests.e2e.layer4 import pair_lab
 from tests.e2e.layer4.echo import TCP, UDP, assert_all_work, describe_services, open_flows_at_all_ends
 from tests.e2e.layer4.own_packets import list_disturbed, record_own_packets
 from tests.e2e.layer4.pair_lab import BACKENDS, PairLab, read_log
-from tests.e2e.layer4.sites import RESET_TIMEOUT_S, SERVICE, TIMEOUT_S
+from tests.e2e.layer4.sites import RESET_TIMEOUT_S, TIMEOUT_S
 from tests.e2e.layer4.surroundings import REALISTIC
 from tests.support.keepalived import count_takeovers, has_script_failed, read_priority
 from tests.support.tools import requires
