@@ -75,12 +75,11 @@ class FlowRemovals:
             self.balancer.reset_connections([entry])
             return
         flow = self._table.flows.get(key)
-        remote_value = None if flow is not None and flow.written_ms >= 0 else self._table.remote_flows.get_live(key)
         early = self._early_removals
         if early is not None and not self._table.remote_flows.is_synced and len(early) < ENDED_FLOWS_MAX:
             early[key] = entry, deleter_port
         if flow is None:
-            is_unexplained = deleter_port or early is not None
+            remote_value, is_unexplained = self._table.remote_flows.get_live(key), deleter_port or early is not None
             if remote_value is None or not (is_unexplained and self._table.scope.is_replicated(entry)):
                 return
             flow = self._table.flows[key] = LocalFlow(key, remote_value, self._table.scan_number)

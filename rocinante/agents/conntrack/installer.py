@@ -18,7 +18,7 @@ from typing import Final
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntry
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS,
@@ -309,6 +309,8 @@ class FlowInstaller:
                 to_create.append(change)
             elif self._is_mere_renewal(local_flow, value):
                 self._copies.mark_installed(key, value, created=False)
+                if local_flow.packet_ms != NEVER:  # its windows have missed the packets at the record's gateway
+                    self._local_flows.flows_to_set_liberal.append(local_flow)
             elif _can_update_in_place(local_flow.value, change):
                 to_update.append(change)
             else:

@@ -37,6 +37,9 @@ _LIBERAL: Final = 0x0A
 _CLOSE_INIT: Final = 0x04
 """IP_CT_TCP_FLAG_CLOSE_INIT. With this flag, a SYN that reuses the tuple of a closed connection starts a new
 connection. Without it, the kernel would keep using the old entry and its sequence number adjustments."""
+_MAXACK_SET: Final = 0x20
+"""IP_CT_TCP_FLAG_MAXACK_SET, which is cleared. With it, a reset closes the entry only if it matches the last tracked
+acknowledgment, and that is outdated once packets have passed another gateway."""
 _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
 """Maps an address length in bytes to AF_INET or AF_INET6."""
@@ -109,7 +112,7 @@ def _build_nat_spec(kind: int, width: int, protocol: int) -> _AttributeSpec:
 def _build_tcp_flags_spec(flags: int) -> list[_AttributeSpec]:
     """Returns the attributes that set TCP flags. Each direction has a flags byte and a mask byte that selects the flags
     to change."""
-    return [(4, bytes((flags, flags))), (5, bytes((flags, flags)))]
+    return [(kind, bytes((flags, flags | _MAXACK_SET))) for kind in (4, 5)]
 
 
 _STATUS: Final = (3, "I")
