@@ -175,6 +175,22 @@ def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> N
         assert not list_holders(world, flow)
 
 
+def test_reset_closes_the_entry_at_once_after_its_client_has_returned() -> None:
+    """The first gateway has missed an acknowledgment, with which its kernel would have validated the reset."""
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        world.move_route(world.datacenters[0])
+        (flow,) = open_flows(world, 1)
+        world.move_route(world.datacenters[1])
+        with fault(world, Fault.BIRD_STOPPED, world.gateways[0]):
+            world.run_for(1)
+            assert not list_broken(world, [flow])
+        world.run_for(SCAN_S + 1)
+        world.move_route(world.datacenters[0])
+        flow.close(resets=True)
+        world.run_for(2)
+        assert not list_holders(world, flow)
+
+
 def test_close_that_arrives_in_the_last_second_of_its_record_ends_the_copy() -> None:
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)

@@ -88,6 +88,9 @@ def test_flows_stay_while_no_backend_of_their_family_is_up():
     host.check("rr", times=2)
     assert host.plan().targets.keys() == {A, B, V6}
     assert not host.plan().dead
+    host.pool.apply_states({A: BackendState.DRAINING})
+    assert host.plan().kept == {A}
+    assert not host.plan().dead
 
 
 def test_removed_backend_ends_until_its_flows_are_gone():

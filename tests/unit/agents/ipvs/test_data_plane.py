@@ -130,8 +130,8 @@ def test_frontend_uses_backends_of_its_family(host: Host) -> None:
 
 @pytest.mark.parametrize(
     ("plan", "difference"),
-    [(DRAINING, "has the weight 3 instead of 0"), (DISABLED, "has not been removed")],
-    ids=["drain", "disable"],
+    [(DRAINING, "has the weight 3 instead of 0"), (DISABLED, "has not been removed"), (DEAD, "has not been removed")],
+    ids=["drain", "disable", "death"],
 )
 def test_plan_fails_until_kernel_shows_it(host: Host, plan: Plan, difference: str) -> None:
     host.plane.apply(SERVING)
