@@ -211,10 +211,10 @@ def fail_over_to_dc2(lab, servers):
 def flush_unused_gateways(lab, flows):
     """Flushes the gateway that was just withdrawn, and the idle one. Both install the entries again."""
     withdrawn, carrier, idle = lab.gateways
-    assert_all_work(flow for flow in flows if flow.kind == UDP)  # or they would expire
-    for gateway in (withdrawn, idle):
-        gateway.host.run("conntrack", "-F")
-    lab.wait_for_replication()
+    with closing(Caller([flow for flow in flows if flow.kind == UDP])):  # or they would expire
+        for gateway in (withdrawn, idle):
+            gateway.host.run("conntrack", "-F")
+        lab.wait_for_replication()
     assert len(carrier.list_flows()) >= len(flows)
     assert_all_work(flows)
 
