@@ -114,7 +114,7 @@ class FlowRemovals:
             self._handle_expired_entry(flow, value)
         elif deleter_port != self.balancer.deleter_port or self._traffic.role.is_standby:
             self._traffic.observe_entry(flow, entry)
-            if state == ESTABLISHED and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
+            if state in (0, ESTABLISHED) and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
                 flow.last_scan = self._table.scan_number + 1  # the route may just have moved, so a later scan decides
             elif not self._end_if_carried(flow, value):
                 self.keys_to_restore.append(flow.key)

@@ -426,10 +426,12 @@ def test_idle_pair_does_not_revive_connections_that_closed_during_a_wan_outage()
 
 @pytest.mark.parametrize("layout", [Layout.SINGLE, Layout.VRRP], ids=["single", "vrrp"])
 @pytest.mark.parametrize("is_withdrawn", [True, False], ids=["BIRD is stopped", "the provider moves the route"])
-def test_flush_just_after_the_route_has_moved_loses_no_idle_connection(layout: Layout, *, is_withdrawn: bool) -> None:
-    with start(TCP, layouts=(layout, Layout.SINGLE)) as world:
+def test_flush_just_after_the_route_has_moved_loses_no_idle_flow(layout: Layout, *, is_withdrawn: bool) -> None:
+    with start(TCP, UDP, layouts=(layout, Layout.SINGLE)) as world:
         world.move_route(world.datacenters[0])
-        flows = open_flows(world, 4)
+        flows = open_flows(world, 3)
+        world.run_for(3)
+        assert not list_broken(world, flows)  # the UDP flows become streams
         for gateway in world.gateways[:-1] if is_withdrawn else ():
             world.begin(Fault.BIRD_STOPPED, gateway)
         world.move_route(world.datacenters[1])
@@ -438,3 +440,15 @@ def test_flush_just_after_the_route_has_moved_loses_no_idle_connection(layout: L
             world.delete_entries(gateway)
         world.run_for(4 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
         assert not list_broken(world, flows)
+
+
+def test_udp_flow_that_begins_again_after_a_flush_gets_its_new_copies_at_once() -> None:
+    with start(UDP, layouts=TWO_GATEWAYS) as world:
+        world.move_route(world.datacenters[0])
+        (flow,) = open_flows(world, 1, BUSY_S)
+        world.run_for(SCAN_S)
+        world.delete_entries(world.gateways[0])
+        flow.send_request()
+        world.run_for(COPY_S + 1)
+        world.move_route(world.datacenters[1])
+        assert not list_broken(world, [flow])

@@ -360,20 +360,14 @@ def test_cut_from_another_gateway_resets_the_client_once_the_entry_is_deleted():
 
 
 @pytest.mark.parametrize("role", [GatewayRole.ACTIVE_ACTIVE, GatewayRole.ACTIVE])
-def test_routed_gateway_ends_a_deleted_connection_only_after_two_scans(role):
-    gateway = create_gateway(role, return_addresses=frozenset([TCP.reply_destination] * role.is_active))
-    gateway.add_original(TCP)
-    gateway.local_flows.on_destroy(TCP, FOREIGN_PORT)
+@pytest.mark.parametrize("flow", [TCP, UDP], ids=["tcp", "udp"])
+def test_routed_gateway_ends_a_deleted_flow_only_after_two_scans(role, flow):
+    gateway = create_gateway(role, return_addresses=frozenset([flow.reply_destination] * role.is_active))
+    gateway.add_original(flow)
+    gateway.local_flows.on_destroy(flow, FOREIGN_PORT)
     gateway.scan()
     assert len(gateway.local_flows) == 1
     gateway.scan()
-    assert get_outcome(gateway) == "end"
-
-
-def test_routed_carrier_ends_a_deleted_udp_flow_at_once():
-    gateway = create_gateway()
-    gateway.add_original(UDP)
-    gateway.local_flows.on_destroy(UDP, FOREIGN_PORT)
     assert get_outcome(gateway) == "end"
 
 
