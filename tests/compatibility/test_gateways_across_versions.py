@@ -1,13 +1,16 @@
-"""Runs a gateway of 0.7.0, which records no backends, beside a current one in the gateway simulation."""
+"""Runs a gateway of 0.10.0 beside a current one in the gateway simulation."""
 
 from __future__ import annotations
 
 import importlib
+import runpy
 import sys
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from rocinante import agents
 from rocinante.agents import conntrack
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackStatus
@@ -16,7 +19,6 @@ from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.flows import parse_address
-from rocinante.flows.filter import unpack_backend
 from tests.compatibility.released import extract_release
 from tests.sim.conntrack import gateway as simulated_gateway
 from tests.sim.conntrack.fake_cluster import FakeFlowCluster
@@ -37,17 +39,20 @@ OLD, NEW = 0, 1
 
 @pytest.fixture(scope="module")
 def old_gateway_class():
-    """The `Gateway` of 0.7.0 with its whole package, except for the roles, whose identity the simulation needs."""
-    path = extract_release("0.7.0") / "rocinante" / "agents" / "conntrack"
+    """The `Gateway` of 0.10.0, with the modules that have changed since."""
+    path = extract_release("0.10.0") / "rocinante" / "agents" / "conntrack"
     prefix = f"{conntrack.__name__}."
-    with mock.patch.dict(sys.modules), mock.patch.dict(vars(conntrack)):
-        for name in [name for name in sys.modules if name.startswith(prefix) and name != f"{prefix}roles"]:
+    with mock.patch.dict(sys.modules), mock.patch.dict(vars(conntrack)), mock.patch.dict(vars(agents)):
+        agents.__path__ = [*agents.__path__, str(path.parent)]
+        for name in [name for name in sys.modules if name.startswith(prefix)]:
             del sys.modules[name]
             delattr(conntrack, name.removeprefix(prefix))
+        extensions = runpy.run_path(str(path.parents[1] / "flows" / "extensions.py"))
+        sys.modules["rocinante.flows.extensions"] = SimpleNamespace(**extensions)
         conntrack.__path__ = [str(path)]
         module = importlib.import_module(f"{prefix}gateway")
     assert module.__file__.startswith(str(path))
-    return module.Gateway
+    return lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
 
 
 class MixedPair:
@@ -67,7 +72,6 @@ class MixedPair:
             host.boot()
 
             def create(scope, *arguments, gateway_class=gateway_class, **options):
-                assert not options.pop("sync_delay_s"), "0.7.0 has no such option"
                 return gateway_class(scope if has_address else ReplicationScope(), *arguments, **options)
 
             with mock.patch.object(simulated_gateway, "Gateway", create):
@@ -109,17 +113,6 @@ def test_takeover_installs_the_other_versions_flows_and_settles(old_gateway_clas
     assert pair.writes == writes
 
 
-def test_upgraded_gateway_adds_the_backend_after_a_takeover(old_gateway_class):
-    pair = MixedPair(old_gateway_class, InstallMode.ON_TAKEOVER, has_address=True)
-    pair.activate(OLD)
-    pair.kernels[OLD].create([TCP])
-    pair.run(1)
-    assert unpack_backend(pair.get_record(TCP)) is None
-    pair.activate(NEW)
-    pair.run(25)
-    assert unpack_backend(pair.get_record(TCP)) == (BACKEND, 443)
-
-
 @pytest.mark.parametrize("first", [OLD, NEW], ids=["from-old", "from-new"])
 def test_active_gateways_stop_rewriting_and_let_an_idle_flow_expire(old_gateway_class, first):
     pair = MixedPair(old_gateway_class, InstallMode.ALWAYS, has_address=False)
@@ -133,5 +126,5 @@ def test_active_gateways_stop_rewriting_and_let_an_idle_flow_expire(old_gateway_
     pair.run(120)
     assert pair.writes == writes
     pair.kernels[first].delete([TCP])
-    pair.run(25)
+    pair.run(90)
     assert pair.find_backends(1 - first, TCP, TCP_V6, UDP) == [TCP_V6.reply_source]

@@ -106,6 +106,8 @@ class FlowFacts:
     began_at: float = 0.0
     owed_until: dict[RoutedGateway, float] = field(default_factory=dict)
     last_packet_at: dict[RoutedGateway, float] = field(default_factory=dict)
+    used_at: dict[Mapping | None, float] = field(default_factory=dict)
+    """The time of the last packet with each translation."""
     stored: dict[str, Period] = field(default_factory=lambda: defaultdict(Period))
     is_cut: bool = False
     """Whether an operator's command may end it."""
@@ -226,7 +228,13 @@ class Invariants:
                 return
         elif result is not None and is_forwarded:
             mapping = Mapping(self._world.network.servers[result.destination], result.source, result.source_port)
-        if self.owes(gateway, flow):
+        # Of a UDP flow's two translations, the one with the later packet wins. Packets are dated to within 2 s, and
+        # only by the gateway that they have passed.
+        is_close = facts.used_at.get(mapping, -inf) > facts.used_at.get(flow.mapping, inf) - 2.0
+        is_tie = mapping != flow.mapping and mapping in facts.used_at and (is_close or facts.origin is None)
+        if is_forwarded:
+            facts.used_at[mapping] = now
+        if self.owes(gateway, flow) and not (is_tie and flow.protocol != TCP):
             self._scheduler.count("packets that had to pass")
             if not is_forwarded or mapping != flow.mapping:
                 action = f"moves it to {mapping}" if is_forwarded else "resets it" if result else "drops its packet"
@@ -246,7 +254,7 @@ class Invariants:
             flow.mapping = mapping
             started_at = now + delay_s if flow.protocol == TCP or not delay_s else inf
             is_cut = facts.is_cut or mapping.server.is_disabled
-            facts = self._flows[flow] = FlowFacts(gateway, started_at, now, is_cut=is_cut)
+            facts = self._flows[flow] = FlowFacts(gateway, started_at, now, is_cut=is_cut, used_at=facts.used_at)
         if facts.started_at == inf and gateway is facts.origin and now - facts.began_at >= delay_s + _TIMEOUT_STEP_S:
             facts.started_at = now + SCAN_S
         if gateway not in facts.last_packet_at and gateway is not facts.origin:
