@@ -183,6 +183,7 @@ def test_failed_check_moves_persistent_clients_and_ends_no_connection(
     lab: GuestLab, datacenters: Datacenters, cli: RunCli, tmp_path: Path
 ) -> None:
     directors = Directors(lab, datacenters, "holding")
+    directors.client.flows.delete_where(origin="*", everything=True)  # other tests' connections would count
     lab.boot_director(NAME, datacenters["dc1"].nodes[1].grpc)
     state = start_agent(directors, lab, "services:" + "".join(BY_METHOD.values()))
     config = "".join(generate(cli, tmp_path, state, f"services:{text}", method) for method, text in BY_METHOD.items())
