@@ -202,7 +202,7 @@ gateways: setup-dev ## Test failover between up to five active gateways, through
 
 ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 10 minutes; ARGS="-k reboot")
 	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest tests/integration/agents/ipvs $(ARGS)
 
 operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only routed")
 	@$(BOOTSTRAP) apt-test
