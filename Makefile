@@ -10,6 +10,8 @@ ARGS ?=
 WORKERS ?= 3
 PARALLEL ?= --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 SCENARIO ?=
+# make mutate BASE=origin/main
+BASE ?= HEAD
 # make simulate SEEDS=50000 (seeds 1 to 50000) or SEEDS=7-9
 SEEDS ?= 500
 # make fuzz SECONDS=600 (per decoder)
@@ -32,7 +34,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -157,10 +159,15 @@ conformance: setup-dev ## Run the Raft core tests and require 100 % branch cover
 	COVERAGE_FILE=.coverage.conformance nice $(PY) -m coverage run --branch --source=rocinante/raft -m pytest -q -p no:cacheprovider tests/unit/raft
 	COVERAGE_FILE=.coverage.conformance $(PY) -m coverage report --show-missing --skip-covered --fail-under=100
 
-mutations: setup-dev ## Run mutation tests (ARGS="--seeds 300 --only vote")
+mutate: setup-dev ## Mutate the lines that differ from a commit, and list the survivors (BASE=HEAD; ARGS selects the tests)
+	@$(BOOTSTRAP) add requirements-mutate.lock
+	nice $(PY) -m tests.mutation.changed_lines $(BASE) $(ARGS)
+
+mutations: setup-dev ## Report what detects each mutant of Raft and the links (ARGS="--seeds 300 --only vote")
 	nice $(PY) -m tests.mutation $(ARGS)
 
-all-mutants: setup-dev ## Check that every mutant is detected
+all-mutants: setup-dev ## Check that every mutant of Raft and the links is detected
+	@$(BOOTSTRAP) add requirements-mutate.lock
 	nice $(PY) -m pytest -p no:cacheprovider -m extended tests/mutation $(ARGS)
 
 chaos: setup-dev ## Kill the leader under load, then compare restarts with etcd (5 minutes)

@@ -1,7 +1,7 @@
 """Runs the mutation tests (`make mutations`).
 
 Injects each mutant and reports what detects it: the golden file or test that covers the behavior, and the first failing
-simulator seed, counting from 1. Multi-datacenter and agent simulations are slow, so they run only for mutants that no
+simulator seed, counting from 1. Multi-datacenter simulations are slow, so they run only for mutants that no
 test detects.
 
 Exits with status 1 if a mutant is not detected by its designated check, or if a recorded seed also fails without a

@@ -32,7 +32,7 @@ _PYTEST_OPTIONS: Final = (
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
 """pytest options that disable the plugins a single test does not need. They would take half of the run time."""
-_PLAIN_TESTS_DIRECTORIES: Final = ("tests/unit/state/", "tests/unit/agents/affinity/", "tests/integration/links/")
+_PLAIN_TESTS_DIRECTORIES: Final = ("tests/unit/state/", "tests/integration/links/")
 _BROKEN_PATCH_ERRORS: Final = (NameError, AttributeError, ImportError, SyntaxError)
 
 

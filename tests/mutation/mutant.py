@@ -37,10 +37,3 @@ def linked_mutant(name: str, source: str, *patches: tuple[str, str, str], script
 def rule_mutant(rule: str, name: str, *patches: tuple[str, str, str], test: str) -> Mutant:
     """Defines a mutant that removes a rule of the link protocol. `test` (`FILE::NAME`) checks that rule directly."""
     return linked_mutant(f"{rule}: {name}", "docs/internals/links.md", *patches, script=test)._replace(rule=rule)
-
-
-def agent_mutant(
-    simulator: str, name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0
-) -> Mutant:
-    """Defines a mutant in an agent. `simulator` names the simulator package that covers the agent."""
-    return mutant(name, source, *patches, script=script, seed=seed)._replace(simulator=simulator)

@@ -1,4 +1,4 @@
-"""Mutants of the node outside the Raft core: persistence, recovery, request handling, sessions and snapshots."""
+"""Mutants of the parts of Raft outside the core: persistence, recovery, request handling, sessions and snapshots."""
 
 from __future__ import annotations
 
@@ -180,17 +180,4 @@ STATE: Final = (
     ),
 )
 
-HISTORY: Final = tuple(
-    mutant(
-        name,
-        "docs/page.md",
-        ("server/monitoring/stats_history.py", "now_ms - self._sampled_ms <= _SAMPLE_INTERVAL_MS_MAX", condition),
-        script="tests/unit/server/monitoring/test_stats_history.py::test_series_has_gaps_only_if_samples_are_missing",
-    )
-    for name, condition in (
-        ("a late sample leaves a gap in the metrics history", "False"),
-        ("the metrics history hides a short outage", "True"),
-    )
-)
-
-NODE: Final = (*DISK, *RECOVERY, *REQUESTS, *STATE, *HISTORY)
+NODE: Final = (*DISK, *RECOVERY, *REQUESTS, *STATE)

@@ -14,10 +14,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from jinja2 import TemplateSyntaxError
-
 import rocinante
-from rocinante.agents.affinity.proxy_config import rendering
 
 ROOT: Final = Path(rocinante.__file__).parent
 _ADDRESS_PATTERN: Final = re.compile(r" at 0x[0-9a-f]+")
@@ -49,36 +46,20 @@ def patch_sources(patches: Sequence[Patch]) -> dict[Path, str]:
         texts[path] = text.replace(patch.old, patch.new)
     for path, text in texts.items():
         try:
-            if path.suffix == ".py":
-                compile(text, str(path), "exec")
-            elif path.suffix == ".j2":
-                rendering.create_environment().parse(text)
+            compile(text, str(path), "exec")
         except SyntaxError as error:
             raise PatchError(f"{path.name}: the patched source is not valid Python: {error}") from error
-        except TemplateSyntaxError as error:
-            raise PatchError(f"{path.name}: the patched source is not a valid template: {error}") from error
     return texts
 
 
 def inject_patches(patches: Sequence[Patch]) -> None:
     """Replaces the functions and constants of the imported modules with their patched versions. Raises PatchError."""
     for path, text in patch_sources(patches).items():
-        if path.suffix != ".py":
-            _replace_proxy_source(path, text)
-            continue
         module = import_module(".".join(("rocinante", *path.relative_to(ROOT).with_suffix("").parts)))
         changed = ModuleType(module.__name__)
         vars(changed).update(__file__=str(path), __package__=module.__package__)
         exec(compile(text, str(path), "exec", dont_inherit=True), vars(changed))
         _update_namespace(vars(module), vars(changed))
-
-
-def _replace_proxy_source(path: Path, text: str) -> None:
-    """Replaces a template or a script of the proxies' configurations."""
-    read_source = rendering.read_source
-    patched = str(path.relative_to(Path(rendering.__file__).parent))
-    rendering.read_source = lambda name: text if name == patched else read_source(name)
-    rendering.create_environment.cache_clear()
 
 
 def _update_namespace(current: Mapping[str, Any], changed: Mapping[str, Any]) -> None:

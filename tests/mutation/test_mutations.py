@@ -6,10 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.released import PREVIOUS_RELEASE, list_changed_files
 from tests.mutation import detectors
 from tests.mutation.jobs import MutationJob, run_jobs
-from tests.mutation.mutant import Mutant
 from tests.mutation.mutants import MUTANTS
 from tests.mutation.patching import Patch, PatchError, patch_sources
 
@@ -25,26 +23,9 @@ def test_every_patch_applies() -> None:
 @pytest.mark.extended
 @pytest.mark.timeout(7200)
 def test_mutants_are_detected() -> None:
-    assert len(MUTANTS) >= MUTANTS_MIN
-    assert_detected(list(MUTANTS.values()))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-def test_mutants_of_changed_files_are_detected() -> None:
-    """Runs the mutants that need only a unit test, if their source or that test has changed since the last release."""
-    changed = list_changed_files(PREVIOUS_RELEASE)
-    selected = []
-    for mutant in MUTANTS.values():
-        test_file, separator, _ = mutant.script.partition("::")
-        is_quick = test_file.startswith("tests/unit/") if separator else bool(mutant.script)
-        if is_quick and changed & {test_file, *(f"rocinante/{patch.file}" for patch in mutant.patches)}:
-            selected.append(mutant)
-    assert_detected(selected)
-
-
-def assert_detected(mutants: list[Mutant]) -> None:
     """The scripts, tests and seeds are not run without a mutant here, because other tests cover that."""
+    mutants = list(MUTANTS.values())
+    assert len(mutants) >= MUTANTS_MIN
     jobs = [
         MutationJob(mutant.name, mutant.script, () if mutant.script else (mutant.seed,), mutant.simulator)
         for mutant in mutants

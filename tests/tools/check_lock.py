@@ -24,6 +24,7 @@ LOCK_FILES: Final[dict[str, tuple[str, ...]]] = {
     "requirements.lock": ("build",),
     "requirements-dev.lock": ("build", "dev"),
     "requirements-docs.lock": ("build", "docs"),
+    "requirements-mutate.lock": ("build", "mutate"),
     "requirements-fuzz.lock": ("build", "fuzz"),
     "requirements-molecule.lock": ("build", "molecule"),
 }

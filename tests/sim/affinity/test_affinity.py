@@ -1,4 +1,4 @@
-"""Runs a few affinity scenarios. `make simulate` runs more, and tests/mutation shows that these find faults."""
+"""Runs a few affinity scenarios. `make simulate` runs more."""
 
 from __future__ import annotations
 
@@ -13,9 +13,7 @@ from tests.sim.runner import RunResult, run_seeds
 
 pytestmark = pytest.mark.slow
 
-MUTANT_SEEDS = (1, 8, 12, 26, 76, 11, 21, 31, 58, 88, 71, 104)
-"""These find each mutant in tests/mutation that names this simulation."""
-SEEDS = (*MUTANT_SEEDS, *range(2, 8), 174)
+SEEDS = (*range(1, 9), 11, 12, 21, 26, 31, 58, 71, 76, 88, 104, 174)
 OUTAGE_SEEDS = (3, 7, 11, 13, 15, 49, 121)
 REGRESSION_SEEDS = {
     "mixed": (

@@ -1,4 +1,4 @@
-"""Runs a few backend scenarios. `make simulate` runs more, and tests/mutation shows that these find faults."""
+"""Runs a few backend scenarios. `make simulate` runs more."""
 
 from __future__ import annotations
 
