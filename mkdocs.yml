@@ -25,12 +25,3 @@ markdown_extensions:
   # A line `--8<-- "PATH"` includes an example. The path is relative to the repository's root.
   - pymdownx.snippets: {check_paths: true, base_path: !relative $config_dir}
   - toc: {permalink: true, toc_depth: 3}
-extra:
-  # Former pages, and the sections that replace them.
-  redirects:
-    cookbook.html: client.html#start-from-an-example
-    demo.html: tutorial.html#watch-a-failover
-    envoy.html: sessions.html#configure-envoy
-    proxy-stickiness.html: sessions.html#when-the-proxy-alone-is-enough
-    reliability.html: concepts.html#guarantees
-    storage.html: operations.html#storage

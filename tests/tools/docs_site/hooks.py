@@ -26,12 +26,6 @@ if (location.protocol === "file:") {
   window.Worker = class extends Worker { constructor() { super(url); } };
 }
 """
-_REDIRECT_TEMPLATE: Final = """\
-<!doctype html>
-<title>Moved</title>
-<script>location.replace("{page}" + (location.hash || "#{anchor}"));</script>
-<a href="{page}#{anchor}">This page has moved.</a>
-"""
 _BACKGROUND_PAGES: Final = (
     "internals/",
     "repository/CHANGELOG.md",
@@ -73,9 +67,6 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     contents = dict(_linked_files.collect())
     contents[_WORKER_LOADER] = _WORKER_LOADER_TEMPLATE % json.dumps(worker.content_string)
     contents[_STYLE] = Path(__file__).with_name("manual.css").read_text()
-    for former_page, target in config.extra["redirects"].items():
-        page, _, anchor = target.partition("#")
-        contents[former_page] = _REDIRECT_TEMPLATE.format(page=page, anchor=anchor)
     for path, content in contents.items():
         if files.get_file_from_path(path) is None:
             files.append(File.generated(config, path, content=content, inclusion=InclusionLevel.NOT_IN_NAV))
