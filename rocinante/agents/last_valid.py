@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from rocinante.errors import ConfigError
+from rocinante.files import write_file_atomically
 from rocinante.limits import MIB
 
 log = logging.getLogger(__name__)
@@ -59,11 +59,7 @@ class LastValidFiles:
         try:
             if not (self._path.exists() and self._path.read_bytes() == data):
                 self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                with self._path.with_suffix(".new").open("wb") as file:
-                    file.write(data)
-                    file.flush()
-                    os.fsync(file.fileno())
-                Path(file.name).replace(self._path)
+                write_file_atomically(self._path, data, sync="content")
         except OSError as error:
             log.warning("cannot keep the last valid configuration in %s: %s", self._path, error.strerror)
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
+
+from rocinante.files import write_file_atomically
 
 
 class AgentStateStorage(Protocol):
@@ -36,9 +39,5 @@ class JsonStateFile:
     def write(self, state: Mapping[str, object]) -> None:
         """Saves the state, ignoring I/O errors. If the file cannot be written, the next agent starts without state, as
         on its first start."""
-        temp_path = self._path.with_suffix(".new")
-        try:
-            temp_path.write_text(json.dumps(state))
-            temp_path.replace(self._path)
-        except OSError:
-            return
+        with suppress(OSError):
+            write_file_atomically(self._path, json.dumps(state).encode(), sync="none")

@@ -5,12 +5,12 @@ Retention deletes only files that are listed here, and a node reads its backup m
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Final
 
 from rocinante.errors import FailedPrecondition
+from rocinante.files import write_file_atomically
 
 MAX_AGE_S: Final = 26 * 3600.0
 """Default age at which a backup is overdue: a daily schedule plus two hours of slack."""
@@ -61,12 +61,4 @@ def read_history(path: Path) -> BackupHistory:
 
 def write_history(path: Path, history: BackupHistory) -> None:
     """Replaces a backup history file atomically. The caller must exclude other writers. Raises OSError."""
-    temporary = path.with_name(f".{path.name}.part")
-    try:
-        with temporary.open("w") as file:
-            json.dump(asdict(history), file, indent=2)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    write_file_atomically(path, json.dumps(asdict(history), indent=2).encode(), sync="content")

@@ -4,7 +4,6 @@ All keys use the P-256 curve. Files are written atomically, and private keys are
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -17,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rocinante.errors import AlreadyExists, InvalidArgument
+from rocinante.files import write_file_atomically
 from rocinante.identity import is_ip
 
 CA_FILE_STEM: Final = "authority"
@@ -140,13 +140,6 @@ def _write_key_pair(directory: Path, name: str, pair: CertificateKeyPair) -> Non
     key = pair.key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    for suffix, content, mode in (
-        ("key", key, 0o600),
-        ("crt", pair.certificate.public_bytes(serialization.Encoding.PEM), 0o644),
-    ):
-        path = directory / f"{name}.{suffix}"
-        temp_path = path.with_suffix(f".{suffix}.new")
-        temp_path.unlink(missing_ok=True)
-        with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:  # noqa: PTH123
-            file.write(content)
-        temp_path.replace(path)
+    certificate = pair.certificate.public_bytes(serialization.Encoding.PEM)
+    write_file_atomically(directory / f"{name}.key", key, sync="none", mode=0o600)
+    write_file_atomically(directory / f"{name}.crt", certificate, sync="none", mode=0o644)

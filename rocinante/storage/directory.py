@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError, StorageError
+from rocinante.files import sync_directory, write_file_atomically
 from rocinante.identity import format_id, parse_id
-from rocinante.storage.snapshots import sync_directory, write_file_atomically
 from rocinante.storage.types import NodeIdentity
 from rocinante.version import DATA_FORMAT, DATA_FORMAT_OLDEST
 

@@ -24,6 +24,7 @@ from tempfile import mkdtemp
 from typing import Final
 
 from rocinante.errors import FailedPrecondition
+from rocinante.files import sync_directory, write_file_atomically
 from rocinante.storage.directory import (
     IDENTITY_FILE,
     LOCK_FILE,
@@ -34,7 +35,6 @@ from rocinante.storage.directory import (
     list_contents,
     lock_exclusive,
 )
-from rocinante.storage.snapshots import sync_directory, write_file_atomically
 
 _STEP_MOVING: Final = "moving the old contents to"
 _STEP_MOVED: Final = "the old contents are in"

@@ -28,11 +28,11 @@ import plyvel
 
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
+from rocinante.files import sync_directory
 from rocinante.native.ordered_store import BulkScanner, Item, OrderedKeyValueStore, T
 from rocinante.storage import constants
 from rocinante.storage.directory import CORRUPTION_ADVICE, format_os_error
 from rocinante.storage.mmap_prefetch import SstablePrefetcher
-from rocinante.storage.snapshots import sync_directory
 from rocinante.storage.types import KeyStoreError
 
 DATABASE_ERRORS: Final = (plyvel.Error, OSError)

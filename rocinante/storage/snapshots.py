@@ -31,6 +31,7 @@ from threading import Lock
 from typing import BinaryIO, Final, NamedTuple
 
 from rocinante.errors import StorageError
+from rocinante.files import sync_directory
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import constants
@@ -50,31 +51,6 @@ _FILE_NAME_PATTERN: Final = re.compile(r"(\d{20})-(\d{20})\.snap")
 _TEMP_PREFIX: Final = ".writing-"
 _O_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
 _OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_DSYNC
-
-
-def sync_directory(directory: Path) -> None:
-    """Syncs a directory so that file creations, renames and deletions in it are durable. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def write_file_atomically(path: Path, content: bytes) -> None:
-    """Atomically and durably creates or replaces a small file. A crash leaves either the old or the new file. Raises
-    OSError."""
-    temporary = path.with_name(f".{path.name}")
-    try:
-        with temporary.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
-        raise
-    sync_directory(path.parent)
 
 
 def get_directory_size(directory: Path) -> int:

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
+from rocinante.files import sync_directory
 from rocinante.storage.directory import LOCK_FILE, MARK_FILE, OLD_CONTENTS_PREFIX, lock_shared
 from rocinante.storage.leveldb_log_format import CorruptionError
-from rocinante.storage.snapshots import get_directory_size, sync_directory
+from rocinante.storage.snapshots import get_directory_size
 
 _UNSUPPORTED_ERRNOS: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}
 """Errors returned by file systems that do not support preallocation."""

@@ -11,7 +11,6 @@ when it started. It reads a missing file as 0, which would enable the server, so
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Final
 
 from rocinante.agents.ipvs.server_plan import ServerSetting, has_holding_service
 from rocinante.agents.ipvs.services import RealServer
+from rocinante.files import write_file_atomically
 from rocinante.flows import format_address
 from rocinante.flows.key import PROTOCOL_TCP
 
@@ -44,7 +44,8 @@ class TrackFiles:
         self.directory = state_directory / SUBDIRECTORY
 
     def list_stems(self) -> set[str]:
-        return {path.name.removesuffix(WEIGHT_SUFFIX) for path in self.directory.glob(f"*{WEIGHT_SUFFIX}")}
+        paths = self.directory.glob(f"[!.]*{WEIGHT_SUFFIX}")  # a killed agent may have left a temporary file
+        return {path.name.removesuffix(WEIGHT_SUFFIX) for path in paths}
 
     def write(self, settings: Mapping[RealServer, ServerSetting]) -> bool:
         """Writes the settings, and returns whether a file has changed.
@@ -71,10 +72,5 @@ class TrackFiles:
         with suppress(FileNotFoundError):
             if path.read_bytes() == content:
                 return False
-        temporary = self.directory / "new"
-        with temporary.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())  # otherwise it can be empty after a power failure
-        temporary.replace(path)
+        write_file_atomically(path, content, sync="content")  # it must not be empty after a power failure
         return True

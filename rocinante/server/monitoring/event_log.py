@@ -20,6 +20,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from rocinante.files import write_file_atomically
 from rocinante.formats.health import ClusterEvent, HealthLevel
 from rocinante.server.monitoring import constants
 
@@ -168,7 +169,7 @@ class EventLog:
         lines, self._line_count = self._line_count, _FORCE_REWRITE  # forces a rewrite if this write fails
         content = b"".join(encode_event_line(event) for event in sorted(events_to_write, key=lambda event: event.at_ms))
         if needs_rewrite:
-            replace_file(file, content)
+            write_file_atomically(file, content, sync="none")
             self._line_count = len(events_to_write)
         else:
             descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -210,13 +211,6 @@ _TIME_MS_MAX: Final = 1 << 48
 
 def encode_event_line(event: ClusterEvent) -> bytes:
     return json.dumps(asdict(event), ensure_ascii=True, separators=(",", ":")).encode() + b"\n"
-
-
-def replace_file(file: Path, content: bytes) -> None:
-    """Replaces the content of a file atomically, without syncing it. Raises OSError."""
-    temporary = file.with_name(f".{file.name}")
-    temporary.write_bytes(content)
-    temporary.replace(file)
 
 
 def read_events(file: Path) -> tuple[list[ClusterEvent], int | None]:
@@ -329,8 +323,7 @@ class StartupEventBuffer:
         if file is None or not was_unwritten:
             return
         if events:
-            replace_file(
-                file, b"".join(encode_event_line(replace(event, at_ms=wall_ms)) for event, wall_ms, _ in events)
-            )
+            lines = (encode_event_line(replace(event, at_ms=wall_ms)) for event, wall_ms, _ in events)
+            write_file_atomically(file, b"".join(lines), sync="none")
         else:
             file.unlink(missing_ok=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from rocinante.files import write_file_atomically
 from rocinante.formats.agents import AgentState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
@@ -41,7 +42,7 @@ from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
 from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge
 from rocinante.server.monitoring.backends import BackendDirectory
-from rocinante.server.monitoring.event_log import EventLog, StartupEventBuffer, deduplicate_events, replace_file
+from rocinante.server.monitoring.event_log import EventLog, StartupEventBuffer, deduplicate_events
 from rocinante.server.monitoring.health_checks import (
     DISK_FAILED,
     AlertTracker,
@@ -504,7 +505,7 @@ class ClusterMonitor:
                 self._events.write()
                 self._early_events.write()
                 if with_history:
-                    replace_file(directory / _HISTORY_FILE, self._history.encode())
+                    write_file_atomically(directory / _HISTORY_FILE, self._history.encode(), sync="none")
             except OSError as error:
                 logger.warning("failed to write events and metrics history: %s", error)
 

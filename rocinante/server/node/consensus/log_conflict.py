@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.error_fragments import Alarm
+from rocinante.files import write_file_atomically
 from rocinante.raft.core import Raft
 from rocinante.server.node.requests.admission import AdmissionControl
-from rocinante.storage.snapshots import write_file_atomically
 
 logger = logging.getLogger(__name__)
 

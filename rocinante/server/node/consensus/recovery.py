@@ -23,10 +23,10 @@ from typing import Final
 
 from rocinante.error_fragments import Alarm
 from rocinante.errors import StorageError
+from rocinante.files import sync_directory, write_file_atomically
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
-from rocinante.storage.snapshots import sync_directory, write_file_atomically
 
 logger = logging.getLogger(__name__)
 

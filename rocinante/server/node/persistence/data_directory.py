@@ -20,12 +20,13 @@ from typing import Final, NamedTuple
 from rocinante import limits
 from rocinante.config import ClusterConfig, NodeConfig, StorageOptions
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError, StorageError
+from rocinante.files import sync_directory, write_file_atomically
 from rocinante.identity import format_id
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node.persistence.snapshot_stream import split_snapshot
 from rocinante.storage import NodeIdentity, check_not_in_use, read_identity
 from rocinante.storage.directory import LOCK_FILE, RESTORE_MARKER, SNAPSHOTS_DIR, list_contents
-from rocinante.storage.snapshots import FileSnapshotStore, sync_directory, write_file_atomically
+from rocinante.storage.snapshots import FileSnapshotStore
 
 logger = logging.getLogger(__name__)
 

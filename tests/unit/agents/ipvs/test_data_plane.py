@@ -219,9 +219,11 @@ def test_new_target_is_written_before_last_one_is_drained(host: Host, monkeypatc
 
 
 def test_unwritable_track_file_is_a_problem(host: Host) -> None:
-    (host.directory / "keepalived/new").mkdir()
+    host.plane.apply(SERVING)
+    for file in list((host.directory / "keepalived").iterdir()):
+        file.with_name(f".{file.name}").mkdir()
     with pytest.raises(DataPlaneError, match=r"cannot write the track files in .*: Is a directory"):
-        host.plane.apply(SERVING)
+        host.plane.apply(DISABLED)
 
 
 def test_ending_servers_reach_the_table_and_their_connections_count_as_cut(host: Host) -> None:
@@ -379,3 +381,11 @@ def test_config_refuses_what_keepalived_would_misread() -> None:
     for path in ("state", "/two words"):
         with pytest.raises(InvalidArgument, match="--state-dir"):
             render_config([WEB], Path(path), ForwardingMethod.NAT)
+
+
+def test_temporary_file_of_killed_agent_is_not_a_server(tmp_path: Path) -> None:
+    files = TrackFiles(tmp_path)
+    files.directory.mkdir()
+    for name in ("a.weight", ".b.weight"):
+        (files.directory / name).touch()
+    assert files.list_stems() == {"a"}

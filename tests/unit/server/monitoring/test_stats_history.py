@@ -11,7 +11,6 @@ import pytest
 from rocinante.errors import InvalidArgument
 from rocinante.formats.health import NODE_METRIC_NAMES
 from rocinante.server.monitoring import constants
-from rocinante.server.monitoring.event_log import replace_file
 from rocinante.server.monitoring.stats_history import COARSE, FINE, MetricsHistory
 
 START_MS = 1_800_000_000_000 // COARSE.step_ms * COARSE.step_ms
@@ -61,7 +60,7 @@ def test_series_is_downsampled_and_omits_samples_outside_time_range() -> None:
 
 def test_history_reloads_and_ignores_truncated_file(tmp_path: Path) -> None:
     file, history = tmp_path / "history", make_history(200)
-    replace_file(file, history.encode())
+    file.write_bytes(history.encode())
     reloaded = MetricsHistory()
     reloaded.load(file)
     query = (300_000, START_MS + 200_000, ["flows"], 100)
@@ -88,7 +87,7 @@ def test_unknown_metric_name_is_rejected() -> None:
 def test_infinite_metric_value_loads_as_nan(tmp_path: Path) -> None:
     """JSON cannot represent infinity, so one such value in a response would break all graphs in the web UI."""
     file, history = tmp_path / "history", make_history(200, flows=math.inf)
-    replace_file(file, history.encode())
+    file.write_bytes(history.encode())
     reloaded = MetricsHistory()
     reloaded.load(file)
     column = reloaded.get_series(300_000, START_MS + 200_000, ["flows", "commit_p99_ms"], 100).values[1]["flows"]
