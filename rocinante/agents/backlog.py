@@ -64,7 +64,7 @@ class WatchBacklog:
             self._samples.append((index, now_s))
 
     def note_change(self, change: FlowChange, now_s: float) -> None:
-        if change.is_early:
+        if change.is_uncommitted:
             return
         samples = self._samples
         if change.kind in (EventKind.RESET, EventKind.SYNCED):  # a restored cluster has other indexes

@@ -91,7 +91,7 @@ class ServiceEvidence:
         followers = {(balancer.report.host, balancer.report.pid) for balancer in balancers}
         updated_ms = {f"{balancer.report.instance:x}": balancer.updated_ms for balancer in balancers}
         for agent in agents:
-            has_successor = updated_ms.get(agent.status_instance, 0) > self._node.now_ms - agent.heard_ms
+            has_successor = updated_ms.get(agent.status_instance, 0) > self._node.now_ms - agent.last_contact_ms
             is_forgotten = agent.state is AgentState.SILENT and agent.status_instance and agent.ready
             if not ((agent.host, _identify(agent)[0]) in followers or has_successor or is_forgotten):
                 yield agent

@@ -374,20 +374,17 @@ class OfflineCliCommand(CliCommand):
 
 StaleOption = Annotated[
     bool,
-    option(
-        "--stale --serializable", "Read from the first node contacted instead of the leader. The result may be stale."
-    ),
+    option("--stale", "Read from the first node contacted instead of the leader. The result may be stale."),
 ]
 
 
 def limit_option(
     help_text: str = "Maximum number of results to show.",
-    legacy_name: str = "",
     minimum: int = 0,
     maximum: int = COUNT_MAX,
 ) -> Any:
-    """Declares the `--limit` option. `legacy_name` is an alias under which the option was released earlier."""
-    return option(f"--limit {legacy_name} -n N", help_text, parser=integer_parser(minimum, maximum))
+    """Declares the `--limit` option."""
+    return option("--limit -n N", help_text, parser=integer_parser(minimum, maximum))
 
 
 YesOption = Annotated[bool, option("--yes", "Do not prompt for confirmation.")]

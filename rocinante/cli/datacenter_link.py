@@ -257,9 +257,9 @@ def _run_link_control_command(ctx: typer.Context, datacenter: str, action: LinkA
     cli_settings = get_settings(ctx)
 
     def print_link_command_progress(progress: LinkActionResult) -> None:
-        if progress.left:
+        if progress.remaining:
             message = result_template.format(flows=_format_flow_count(progress.flows))
-            typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.left} remaining", err=True)
+            typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.remaining} remaining", err=True)
 
     with cli_settings.connect() as client:
         result = client.control_link(

@@ -95,7 +95,7 @@ def run_dev_cluster(
         ),
     ] = False,
     fresh: Annotated[bool, option("--fresh", "Delete the data of previous runs before starting.")] = False,
-    headless: Annotated[bool, option("--headless --no-tui", "Print plain lines instead of the live table.")] = False,
+    headless: Annotated[bool, option("--headless", "Print plain lines instead of the live table.")] = False,
 ) -> None:
     """Run a local development cluster, with one process per node.
 

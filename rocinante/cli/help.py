@@ -1,8 +1,7 @@
 """Helpers to declare options, arguments, commands and groups, and the plain-text formatter for `--help`.
 
 The help shows a command's description, its examples, and then its own options and subcommands. Global options appear
-only in `rocinante --help`. If an option has several long names, the help shows the first, and the others are legacy
-aliases. `collect_help_sections` provides the same texts for the man pages."""
+only in `rocinante --help`. `collect_help_sections` provides the same texts for the man pages."""
 
 from __future__ import annotations
 
@@ -86,12 +85,6 @@ class _PlainHelpMixin:
     def collect_usage_pieces(self, _ctx: Any) -> list[str]:
         arguments = [_format_metavar(param) for param in self.params if param.param_type_name == "argument"]
         return ["[OPTIONS]", *arguments, *(["COMMAND ..."] if isinstance(self, TyperGroup) else [])]
-
-    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
-        legacy_names = {name for param in self.params for name in _long_option_names(param)[1:]}
-        # Defined by the Typer base class.
-        completions: list[Any] = super().shell_complete(ctx, incomplete)  # type: ignore[misc]
-        return [item for item in completions if item.value not in legacy_names]
 
 
 class CliCommand(_PlainHelpMixin, TyperCommand):
@@ -191,7 +184,7 @@ def _format_parameter_row(parameter: Any) -> tuple[str, str]:
     if parameter.param_type_name == "argument":
         return _format_metavar(parameter), _format_description(parameter)
     short = [name for name in parameter.opts if not name.startswith("--")]
-    names = ", ".join([*short, *_long_option_names(parameter)[:1], *parameter.secondary_opts])
+    names = ", ".join([*short, *_long_option_names(parameter), *parameter.secondary_opts])
     return " ".join(filter(None, ("" if short else "   ", names, _format_metavar(parameter)))), _format_description(
         parameter
     )

@@ -202,7 +202,7 @@ def watch_keys(
     prefix: PrefixOption = False,
     revision: Annotated[int, option("--revision N", "Start at this revision.", parser=integer_parser())] = 0,
     previous: Annotated[bool, option("--previous", "Also show the previous value.")] = False,
-    count: Annotated[int, limit_option("Exit after this many events.", "--count")] = 0,
+    count: Annotated[int, limit_option("Exit after this many events.")] = 0,
 ) -> None:
     """Watch keys and print changes until Ctrl-C.
 

@@ -324,7 +324,7 @@ def _report_usage_error(error: Any) -> int:
         write_stdout(f"{error.message}\n")
         error.message = ""
     if getattr(getattr(error, "param", None), "param_type_name", "") == "option" and not error.param_hint:
-        error.param_hint = f"'{error.param.opts[0]}'"  # omit the legacy aliases
+        error.param_hint = f"'{error.param.opts[0]}'"  # omit the short name
     message = error.format_message().rstrip(".").replace("Value error, ", "") or "missing command"
     if name := getattr(error, "option_name", "") if hasattr(error, "possibilities") else "":
         message = f"unknown option {name!r}{_suggest_option(name, ctx.command.params if ctx is not None else ())}"

@@ -44,7 +44,7 @@ LimitArgument = Annotated[
 KeyArgument = Annotated[
     str, argument("KEY", "Key of the client, as shown by `limit list`.", autocompletion=_complete_keys)
 ]
-CountOption = Annotated[int | None, limit_option(legacy_name="--count", minimum=1, maximum=_COUNT_MAX)]
+CountOption = Annotated[int | None, limit_option(minimum=1, maximum=_COUNT_MAX)]
 
 
 @subcommand(app, "list", "rocinante limit list", "rocinante limit list -o json")

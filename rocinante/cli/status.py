@@ -38,7 +38,7 @@ from rocinante.cli.output import (
 )
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import EXIT_FAILED, EXIT_UNAVAILABLE, RocinanteError
-from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.formats.dataclass_convert import dataclass_to_dict, rename_keys
 from rocinante.formats.health import HealthLevel, event_to_json
 from rocinante.identity import format_id
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, LOG_LINES_MAX
@@ -105,7 +105,7 @@ def show_status(
             return
         first_status, nodes, services, failover = _fetch_overview(client, cli_settings)
     health_source = _select_best_health_status(first_status, nodes)
-    is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
+    is_healthy = health_source.health_summary is not None and health_source.health_summary.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
         if not is_healthy:
             print_health_summary(health_source)
@@ -243,7 +243,7 @@ def _print_status_table(
         )
     for node_status in nodes.values():
         # Older versions report no health summary to include these alarms.
-        if node_status is not None and node_status.headline is None:
+        if node_status is not None and node_status.health_summary is None:
             for alarm in node_status.alarms:
                 print_lines(f"ALARM {node_status.name}: {alarm}")
     print_lines("")
@@ -289,7 +289,9 @@ def _format_node_row(node_status: Status, commit_index: int) -> list[Any]:
 def _format_unresponsive_row(peer: PeerStatus) -> list[Any]:
     connection_text = "seen by peer" if peer.connected else "no response"
     role = (
-        f"{connection_text}, last contact {format_duration(peer.heard_ms)} ago" if peer.heard_ms >= 0 else "no response"
+        f"{connection_text}, last contact {format_duration(peer.last_contact_ms)} ago"
+        if peer.last_contact_ms >= 0
+        else "no response"
     )
     cells = [peer.name, peer.endpoint, role, peer.term, peer.commit, peer.applied, peer.lag]
     return cells + ["-"] * (len(_COLUMNS) - len(cells))
@@ -298,7 +300,7 @@ def _format_unresponsive_row(peer: PeerStatus) -> list[Any]:
 def status_to_json(status: Status) -> dict[str, Any]:
     """Converts a node's status to the JSON format of GET /v1/status, without the node-internal fields (log_bytes,
     snapshot_index)."""
-    document = asdict(status)
+    document = rename_keys(asdict(status), {"health_summary": "headline", "metrics": "figures"})
     del document["backends_denied"]  # describes the caller, not the node
     document["id"] = format_id(status.id)
     document["leader"] = format_id(status.leader) if status.leader else None
@@ -312,23 +314,23 @@ def status_to_json(status: Status) -> dict[str, Any]:
 
 def metrics_to_json(status: Status) -> dict[str, Any]:
     """Returns the metrics of each node, keyed by node ID in hex."""
-    return {format_id(node): dict(values) for node, values in status.figures.items()}
+    return {format_id(node): dict(values) for node, values in status.metrics.items()}
 
 
 def peer_to_json(peer: PeerStatus) -> dict[str, Any]:
-    return asdict(peer) | {"id": format_id(peer.id)}
+    return rename_keys(asdict(peer), {"last_contact_ms": "heard_ms"}) | {"id": format_id(peer.id)}
 
 
 def print_health_summary(status: Status) -> None:
     """Prints the cluster's health summary, followed by its alerts, most severe first, each with a suggested fix."""
-    headline = status.headline
-    if headline is None:
+    summary = status.health_summary
+    if summary is None:
         print_lines(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
         return
-    print_lines(headline.text)
+    print_lines(summary.text)
     docs_url = _build_runbooks_url(status)
     now_ms = status.now_ms or int(time.time() * 1000)
-    for alert in headline.concerns:
+    for alert in summary.concerns:
         print_lines(f"ALARM {alert.subject}: {alert.text}{_format_alert_age(alert, now_ms)}")
         runbook = f" ({docs_url}#{alert.runbook})" if alert.runbook else ""
         if alert.advice:
@@ -379,7 +381,7 @@ def _format_timestamp(at_ms: int) -> str:
 
 
 def health_summary_to_json(status: Status) -> dict[str, Any] | None:
-    return None if status.headline is None else dataclass_to_dict(status.headline)
+    return None if status.health_summary is None else dataclass_to_dict(status.health_summary)
 
 
 _RECENT_INCIDENTS_MAX: Final = 5
@@ -448,7 +450,7 @@ def _print_cluster_load(status: Status, incidents: tuple[Incident, ...]) -> None
         (peer.id, peer.name, peer.role if peer.connected else "no response", peer.version) for peer in status.peers
     ]
     rows = [
-        [name, role, *_format_metric_cells(status.figures.get(node, {})), version]
+        [name, role, *_format_metric_cells(status.metrics.get(node, {})), version]
         for node, name, role, version in sorted(nodes, key=lambda row: (len(row[1]), row[1]))
     ]
     print_table(
@@ -526,7 +528,7 @@ def show_events(
 @subcommand(app, "log", "rocinante log", "rocinante log -n 50 --committed", "rocinante log -c 127.0.0.1:35002 -o json")
 def show_log(
     ctx: typer.Context,
-    last: Annotated[int, limit_option("Maximum number of entries to show.", "--last", 1, LOG_LINES_MAX)] = 20,
+    last: Annotated[int, limit_option("Maximum number of entries to show.", 1, LOG_LINES_MAX)] = 20,
     committed: Annotated[bool, option("--committed", "Show only committed entries.")] = False,
 ) -> None:
     """Show the last entries of a node's Raft log, oldest first.

@@ -107,7 +107,7 @@ def list_sticks(
             "Show only entries whose value in COLUMN exceeds N. For a rate, N is the count per period.",
         ),
     ] = None,
-    count: Annotated[int | None, limit_option(legacy_name="--count", minimum=1, maximum=_COUNT_MAX)] = None,
+    count: Annotated[int | None, limit_option(minimum=1, maximum=_COUNT_MAX)] = None,
     stale: StaleOption = False,
 ) -> None:
     """List the stick tables or the entries of one table.

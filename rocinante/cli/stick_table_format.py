@@ -23,7 +23,7 @@ class DisplayStickEntry(NamedTuple):
     key: bytes
     sources: tuple[str, ...]
     is_sum: bool
-    left_ms: int | None
+    ttl_ms: int | None
     written_ms: int
     values: Mapping[str, Value] | None
     """Values by column name, or None if the data cannot be decoded."""
@@ -44,7 +44,7 @@ def to_display_entry(stick: FoundStick) -> DisplayStickEntry:
         values = None
     sources = (stick.source,)
     return DisplayStickEntry(
-        stick.table, stick.key, sources, False, stick.left_ms, stick.written_ms, values, stick.data, stick.age_ms
+        stick.table, stick.key, sources, False, stick.ttl_ms, stick.written_ms, values, stick.data, stick.age_ms
     )
 
 
@@ -60,7 +60,7 @@ def sum_entries_by_key(sticks: Iterable[FoundStick]) -> Iterator[DisplayStickEnt
             for item in group
             if (entry := to_display_entry(item)).values is not None
         ]
-        remaining_ms = [item.left_ms for item in group]
+        remaining_ms = [item.ttl_ms for item in group]
         yield DisplayStickEntry(
             table,
             key,
@@ -86,7 +86,7 @@ def get_numeric_columns(entry: DisplayStickEntry) -> Sequence[str]:
 def format_entry_row(entry: DisplayStickEntry) -> list[str]:
     """Formats an entry as a table row. A rate is shown as the number of events in its current period."""
     source = str(len(entry.sources)) if entry.is_sum else escape_unprintable(entry.sources[0]) or "-"
-    remaining = "never" if entry.left_ms is None else format_duration(entry.left_ms)
+    remaining = "never" if entry.ttl_ms is None else format_duration(entry.ttl_ms)
     return [escape_unprintable(entry.table.key_text(entry.key)), source, *_format_value_cells(entry), remaining]
 
 
@@ -131,7 +131,7 @@ def display_entry_to_json(entry: DisplayStickEntry) -> dict[str, Any]:
     table = entry.table
     document: dict[str, Any] = {"table": table.name, "key": table.key_text(entry.key)}
     document |= {"sources": list(entry.sources)} if entry.is_sum else {"source": entry.sources[0]}
-    document |= {"left_ms": entry.left_ms, "written_ms": entry.written_ms}
+    document |= {"left_ms": entry.ttl_ms, "written_ms": entry.written_ms}
     if entry.values is None:
         return document | entry_data_to_json(table, entry.data, entry.age_ms)
     return document | {"values": values_to_json(table, entry.values, entry.age_ms)}
@@ -156,7 +156,7 @@ def watch_event_to_json(change: StickChange) -> dict[str, Any]:
     document |= {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.datacenter}
     if change.kind is EventKind.PUT:
         entries = [
-            {"key": table.key_text(entry.key), "left_ms": entry.left_ms} | entry_data_to_json(table, entry.data, 0)
+            {"key": table.key_text(entry.key), "left_ms": entry.ttl_ms} | entry_data_to_json(table, entry.data, 0)
             for entry in change.entries
         ]
         return document | {"entries": entries}

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from rocinante.client.affinity.affinity import FlowAffinity
     from rocinante.client.affinity.assignment import AffinityConflict, AffinityStats, ConflictReason
     from rocinante.client.backends.tracker import BackendTracker
-    from rocinante.client.flow_lookup import FlowLookupResult, FlowsFound
+    from rocinante.client.flow_lookup import FlowLookupResult
     from rocinante.client.flow_messages import FlowSelection
     from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes
     from rocinante.client.key_types import DeleteResult, EventKind, KeyValue, KvEvent, PutResult, RangeResult, TxnResult
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
         KeyWrite,
         LinkAction,
         LinkActionResult,
-        LinkDone,
         LinkState,
         LinkView,
     )
@@ -67,9 +66,9 @@ __all__ = [
     "BalancerStatus", "BatchReport", "Client", "ConflictReason", "CutFlowsResult", "Decision", "DeleteFlowsResult",
     "DeleteProgress", "DeleteResult", "EventKind", "FailoverOutcome", "FailoverScenario", "FailoverStatus",
     "FlowAffinity", "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror",
-    "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FlowsFound", "FoundStick",
+    "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FoundStick",
     "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction",
-    "LinkActionResult", "LinkDone", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow",
+    "LinkActionResult", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow",
     "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "ServiceFailover", "ServiceStatus",
     "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
     "StopConfirmation", "TimeChange", "Txn", "TxnResult", "WriterCounters",
@@ -87,7 +86,7 @@ _LAZY_EXPORTS: Final = {
     "client.backends.tracker": "BackendTracker",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats ConflictReason",
-    "client.flow_lookup": "FlowLookupResult FlowsFound",
+    "client.flow_lookup": "FlowLookupResult",
     "client.flow_messages": "FlowSelection",
     "client.flow_updates": "FlowOutcome FlowOutcomes",
     "client.key_types": "DeleteResult EventKind KeyValue KvEvent PutResult RangeResult TxnResult",
@@ -107,8 +106,7 @@ _LAZY_EXPORTS: Final = {
     ),
     "client.writer.pending": "BatchReport WriterCounters",
     "client.writer.writer": "FlowWriter",
-    "formats.datacenter_links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkActionResult "
-    "LinkDone LinkState LinkView",
+    "formats.datacenter_links": "KeyConflict KeyConflicts KeyWrite LinkAction LinkActionResult LinkState LinkView",
 }
 """The lazily imported names, by module. Flows need numpy and REST needs an HTTP library, and a program that only reads
 a key should not pay for either import."""

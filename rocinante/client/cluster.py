@@ -27,9 +27,9 @@ from rocinante.client.methods import (
 from rocinante.client.retry import AttemptFailed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
-from rocinante.formats.agents import BALANCER_KIND, AgentView, agent_from_message, latest_agent_reports
+from rocinante.formats.agents import BALANCER_KIND, AgentView, agent_from_message, agent_to_fields, latest_agent_reports
 from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkActionResult, LinkView
-from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
+from rocinante.formats.dataclass_convert import message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 
@@ -156,8 +156,6 @@ class ClusterClient:
         Raises Unavailable if no node accepts the report."""
         self._call_all_nodes(REPORT_AGENT, build_agent_report(view, ends=ends), timeout_s)
 
-    tell_agent = report_agent  # alias for compatibility with 0.4.0
-
     def _report_holder(self, view: AgentView, held: cluster_pb2.HeldAddresses, timeout_s: float) -> str:
         """Reports an agent with its host's virtual addresses. Returns the conflict that any node has found, or ""."""
         request = build_agent_report(view)
@@ -185,7 +183,7 @@ class ClusterClient:
 
 
 def build_agent_report(view: AgentView, *, ends: bool = False) -> cluster_pb2.TellAgentRequest:
-    message = dataclass_to_message(cluster_pb2.Agent, view)
+    message = cluster_pb2.Agent(**agent_to_fields(view))
     if view.kind == BALANCER_KIND:
         return cluster_pb2.TellAgentRequest(balancer=message, ends=ends)
     return cluster_pb2.TellAgentRequest(agent=message, ends=ends)
@@ -359,12 +357,12 @@ def control_link(
         try:
             response = call(CONTROL_LINK, request, deadline)
         except (OutcomeUnknown, Unavailable) as error:
-            if not done.left:
+            if not done.remaining:
                 raise
-            progress = f"processed {done.flows} flows, about {done.left} remain: repeat the command to continue"
+            progress = f"processed {done.flows} flows, about {done.remaining} remain: repeat the command to continue"
             raise OutcomeUnknown(f"{progress} ({error.message})") from None
         done = LinkActionResult(response.index, done.flows + response.flows, response.left)
         if on_step is not None:
             on_step(done)
-        if not done.left:
+        if not done.remaining:
             return done

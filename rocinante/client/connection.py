@@ -7,7 +7,7 @@ import logging
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
@@ -27,7 +27,6 @@ from rocinante.client.retry import (
     AttemptParams,
     ClientCallContext,
     Deadline,
-    RetryAction,
     RetryingCall,
     Timeout,
     check_timeout,
@@ -35,7 +34,7 @@ from rocinante.client.retry import (
 from rocinante.client.session import SessionTracker
 from rocinante.client.transport import GrpcClientTransport
 from rocinante.errors import RocinanteError
-from rocinante.identity import format_endpoint as format_endpoint
+from rocinante.identity import format_endpoint
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, CLIENT_TIMEOUT_S
 from rocinante.net.tokens import resolve_client_token
 from rocinante.pb.v1 import cluster_pb2
@@ -157,8 +156,6 @@ class Connection:
         the same permissions."""
         return repr((sorted(self._seeds), self._discover, self._token, self._tls))
 
-    sees = access_key  # alias for compatibility with 0.4.0
-
     def close(self) -> None:
         """Closes the writers, the session on the cluster (waiting at most half a second) and the channels.
 
@@ -186,8 +183,6 @@ class Connection:
         endpoint."""
         return self.router.seeds[0] if endpoint is None else parse_endpoint(endpoint)
 
-    only = resolve_endpoint  # alias for compatibility with 0.4.0
-
     def read(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
         """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
         return self._run_with_retries(
@@ -200,31 +195,6 @@ class Connection:
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run_with_retries(method, request, call)
 
-    def write_unless_rejected(
-        self,
-        method: ClientMethod[Q, R],
-        request: Q,
-        timeout_s: Timeout,
-        rejection: str,
-        before_attempt: Callable[[], None] | None = None,
-    ) -> R:
-        """Makes a call like `write`, but does not retry after an error whose message starts with `rejection`.
-        `before_attempt` can abandon the call by raising an exception. Kept for compatibility with 0.6.0."""
-
-        def send(attempt: AttemptParams) -> R:
-            if before_attempt is not None:
-                before_attempt()
-            try:
-                return self.transport.call(method, request, attempt)
-            except AttemptFailed as failed:
-                if failed.error.message.startswith(rejection):
-                    failed.action = RetryAction.STOP
-                raise
-
-        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
-        self.discover(call.deadline)
-        return call.run(send)
-
     def call_non_idempotent(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
         instead of retrying."""
@@ -233,20 +203,14 @@ class Connection:
             method, request, RetryingCall(self.caller, deadline, is_idempotent=False, timeout_factor=inf)
         )
 
-    change = call_non_idempotent  # alias for compatibility with 0.4.0
-
     def query_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a read-only request to one node, without retries. Raises Unavailable if the node does not respond."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=True)
-
-    ask = query_node  # alias for compatibility with 0.4.0
 
     def command_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a request with side effects to one node, without retries. Raises OutcomeUnknown if the response is
         lost."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=False)
-
-    act = command_node  # alias for compatibility with 0.4.0
 
     def _call_node(
         self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, is_idempotent: bool
@@ -329,8 +293,6 @@ class Connection:
         if leader:
             self.router.record_leader(leader)
 
-    take_members = update_members  # alias for compatibility with 0.4.0
-
     def end_session(self, session: int, deadline: Deadline) -> None:
         """Closes a session on the cluster and waits for the confirmation. Raises Unavailable or OutcomeUnknown."""
         request = cluster_pb2.CloseSessionRequest(session=session)
@@ -345,8 +307,6 @@ class Connection:
             self.transport.call(CLOSE_SESSION, request, AttemptParams(endpoint, CLIENT_CLOSE_TIMEOUT_S, None))
         except AttemptFailed:
             pass
-
-    forget_session = try_close_session  # alias for compatibility with 0.4.0
 
     def open_session(self, deadline: Deadline) -> int:
         """Opens a session on the cluster and returns its ID. Raises Unavailable."""

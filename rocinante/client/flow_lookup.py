@@ -151,9 +151,6 @@ class FlowLookupResult:
             ) from None
 
 
-FlowsFound = FlowLookupResult  # alias for compatibility with 0.4.0
-
-
 def _iter_batch_pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Returns an iterator over the (key, value) pairs of an encoded batch. Raises FlowError."""
     if not batch:

@@ -517,8 +517,6 @@ class FlowTableClient(CommonFlows):
         packed = pack_keys(flows)
         return run_in_background(lambda: self._get_by_binary_keys(packed, timeout_s=timeout_s, is_once=True))
 
-    look_up = lookup  # alias for compatibility with 0.4.0
-
     def get_columns(
         self,
         flows: bytes | FlowColumns | Flow | Iterable[Flow],
@@ -546,7 +544,6 @@ class FlowTableClient(CommonFlows):
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,
         uncommitted: bool = False,
-        early: bool = False,  # alias of `uncommitted`
         when_unavailable: str = "keep",
         fields: Iterable[str] | str | None = None,
     ) -> FlowWriter:
@@ -577,7 +574,7 @@ class FlowTableClient(CommonFlows):
             when_full=when_full,
             timeout_s=timeout_s,
             on_batch=on_batch,
-            early=uncommitted or early,
+            early=uncommitted,
             when_unavailable=when_unavailable,
             fields=fields,
         )
@@ -627,7 +624,6 @@ class FlowTableClient(CommonFlows):
         snapshot: bool = False,
         batches: bool = False,
         uncommitted: bool = False,
-        early: bool = False,  # alias of `uncommitted`
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowWatch:
@@ -651,7 +647,7 @@ class FlowTableClient(CommonFlows):
             history=history,
             snapshot=snapshot,
             batches=batches,
-            early=uncommitted or early,
+            early=uncommitted,
             timeout_s=timeout_s,
         )
 

@@ -85,8 +85,6 @@ class KvWatch(ResumableWatch[KvEvent, rpc_pb2.WatchResponse]):
         Thread-safe."""
         self.stream.send(_PROGRESS_REQUEST)
 
-    ask_progress = request_progress  # alias for compatibility with 0.4.0
-
     def _handle_response(self, response: rpc_pb2.WatchResponse) -> Iterator[KvEvent]:
         if response.canceled:
             self._handle_cancellation(response)

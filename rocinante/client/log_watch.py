@@ -125,8 +125,6 @@ class LogWatch(ResumableWatch[C, R]):
                     raise
                 self._needs_snapshot = True
 
-    answers = iter_responses  # alias for compatibility with 0.4.0
-
     def _handle_response(self, response: R) -> Iterator[C]:
         state = response.state
         if state == _FELL_BEHIND:
@@ -173,8 +171,6 @@ class LogWatch(ResumableWatch[C, R]):
         elif now_s - self._last_move_s >= LEADER_MOVE_INTERVAL_S:
             self._tried_leader, self._last_move_s = leader, now_s
             self.stream.move_to_preferred_node()
-
-    go_to_leader = move_to_leader  # alias for compatibility with 0.4.0
 
     @abstractmethod
     def _create_snapshot_marker(self, kind: EventKind, index: int) -> C:

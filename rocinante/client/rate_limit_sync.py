@@ -47,8 +47,7 @@ from rocinante.ratelimit import (
     make_clear_entry,
 )
 from rocinante.ratelimit.counter_encoding import split_entry_key
-from rocinante.ratelimit.counters import DirtyCounts as Changes
-from rocinante.ratelimit.counters import EncodedCountBatch, PublishedCount
+from rocinante.ratelimit.counters import DirtyCounts, EncodedCountBatch, PublishedCount
 from rocinante.stick_tables import table_bytes
 from rocinante.stick_tables.batch import USE_TABLE_TTL, encode_pairs
 
@@ -402,7 +401,7 @@ class RateLimitCountExchange:
             self._capacity_error = None
         return are_new_written
 
-    def _write_count_batches(self, changed: Changes, seen: int, *, uncommitted: bool) -> bool:
+    def _write_count_batches(self, changed: DirtyCounts, seen: int, *, uncommitted: bool) -> bool:
         batches = self.counts.encode_batches(changed, self.clock.now_ms(), _BATCH_ENTRIES)
         return all(self._write_count_batch(batch, seen, uncommitted=uncommitted) for batch in batches)
 
@@ -475,4 +474,4 @@ def _extract_ttls_ms(change: StickChange) -> Any:
     """Returns the remaining lifetime of each entry in a change, in ms."""
     if change.batch is not None:
         return change.batch.ttl_ms
-    return np.array([USE_TABLE_TTL if entry.left_ms is None else entry.left_ms for entry in change.entries], np.int64)
+    return np.array([USE_TABLE_TTL if entry.ttl_ms is None else entry.ttl_ms for entry in change.entries], np.int64)

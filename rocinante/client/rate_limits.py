@@ -66,7 +66,7 @@ class Decision(NamedTuple):
     proceed."""
 
     allowed: bool
-    left: int
+    remaining: int
     """Units remaining in this window, across all processes."""
     resets_s: float
     """Seconds until the window resets."""
@@ -79,11 +79,6 @@ class Decision(NamedTuple):
 
     def __bool__(self) -> bool:
         return self.allowed
-
-    @property
-    def remaining(self) -> int:
-        """The units that remain in this window. Same as `left`."""
-        return self.left
 
 
 class WindowUsage(NamedTuple):
@@ -178,8 +173,6 @@ class RateLimitClient:
                 "units", f"is {units!r}, must be an integer from 0 to the {taken.units} units that were taken"
             )
         return self.credit(*taken.place, units)[0] if taken.place != _NOT_COUNTED and units else 0
-
-    give_back = refund  # alias for compatibility with 0.4.0
 
     def wait(self, *, timeout_s: float | None = None) -> None:
         """Waits until the current counts of all other processes have been loaded. Without this call, the first

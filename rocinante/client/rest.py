@@ -50,43 +50,7 @@ from rocinante.errors import InvalidArgument, NotFound, ResourceExhausted
 from rocinante.formats.agents import AgentView, agent_from_json
 from rocinante.pb.v1 import cluster_pb2
 
-# isort: off
-# Re-exported for programs written for version 0.3.0.
-from collections import Counter as Counter
-from datetime import timedelta as timedelta
-from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS as CLIENT_LIST_PAGE_RECORDS
-from rocinante.client.flow_messages import AllConditions as AllConditions
-from rocinante.client.flow_messages import entry_from_json as entry_from_json
-from rocinante.client.flow_messages import selected as selected
-from rocinante.client.flows import validate_page_size as checked_limit
-from rocinante.client.types import FlowCount as FlowCount
-from rocinante.client.types import FlowCounts as FlowCounts
-from rocinante.client.types import FlowPage as FlowPage
-from rocinante.flows import Backend as Backend
-from rocinante.flows import TcpState as TcpState
-from rocinante.flows import parse_address as parse_address
-from rocinante.tables.aggregation import ORDERS as ORDERS
-# isort: on
-
-conditions_of = filter_to_query
-query_of = build_query
-keys_of = encode_flow_keys
-Ask = RestRequest
-seconds_of = ttl_to_seconds
-smaller_page = reduce_page_size
-
 __all__ = ["RestClient", "RestFlows", "RestKv"]
-# Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
-__all__ += [
-    "BYTES", "CLIENT_ENDPOINTS_MAX", "CLIENT_LIST_PAGE_RECORDS", "CLIENT_RANGE_PAGE_KEYS", "HTTP", "JSON", "ORDERS",
-    "AgentView", "AllConditions", "Any", "Ask", "Backend", "ClusterClient", "CommonClient", "CommonFlows", "Connection",
-    "Counter", "CutFlowsResult", "DeleteResult", "Flow", "FlowCount", "FlowCounts", "FlowEntry", "FlowPage",
-    "FlowSelection", "InvalidArgument", "Iterable", "Iterator", "KeyValue", "Member", "Members", "NotFound", "Options",
-    "PutResult", "ResourceExhausted", "RestConnection", "RestTransport", "Sequence", "TcpState", "Timeout", "Ttl",
-    "Unpack", "agent_from_json", "annotations", "bytes_from_json", "checked_limit", "conditions_of", "entry_from_json",
-    "key_from_json", "key_path", "keys_of", "parse_address", "query_of", "seconds_of", "selected", "selection_to_pb",
-    "smaller_page", "timedelta", "to_bytes",
-]  # fmt: skip
 
 
 def _parse_base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
@@ -130,8 +94,6 @@ class RestConnection(Connection):
             super(RestConnection, self).endpoint_of(member): self.endpoint_of(member) for member in answer.members
         }
         super().update_members(answer)
-
-    take_members = update_members  # alias for compatibility with 0.4.0
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
         """Returns the base URL of a member, or "" if it has no REST port."""

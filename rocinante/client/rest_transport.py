@@ -412,8 +412,6 @@ class RestTransport:
     def close_other_connections(self, _endpoints: Sequence[str]) -> None:
         """Does nothing, because idle HTTP connections expire on their own."""
 
-    keep_only = close_other_connections  # alias for compatibility with 0.4.0
-
     def http(self) -> httpx.Client:
         with self._lock:
             if self._pool is None:

@@ -86,7 +86,7 @@ class FoundStick(NamedTuple):
     """The key in binary form. `key_text` is its text form."""
     data: bytes
     """The entry's columns in encoded form."""
-    left_ms: int | None
+    ttl_ms: int | None
     """The remaining time to live, or None if the entry never expires."""
     written_ms: int
     """Time of the entry's last write, as Unix time in ms."""
@@ -101,11 +101,6 @@ class FoundStick(NamedTuple):
         """Returns the entry's values by column name. Raises StickError if the data does not match the table
         definition."""
         return decode_data(self.table, self.data)
-
-    @property
-    def ttl_ms(self) -> int | None:
-        """The entry's remaining time to live. Same as `left_ms`."""
-        return self.left_ms
 
 
 class StickPage(NamedTuple):
@@ -144,13 +139,8 @@ class StickChange(NamedTuple):
     stamp: int = 0
     """The highest stamp in this change. A stamp is the approximate time of an entry's write, in microseconds since
     1970. An uncommitted change has no stamp yet, so this is the `seen` value of its writer."""
-    is_early: bool = False
+    is_uncommitted: bool = False
     """Whether the change is not committed yet. It is delivered again if and when it commits."""
-
-    @property
-    def is_uncommitted(self) -> bool:
-        """Whether the change was delivered before its commit. Same as `is_early`."""
-        return self.is_early
 
 
 @lru_cache(maxsize=_CACHED_DEFINITIONS_MAX)
@@ -185,7 +175,7 @@ def decode_entries(response: stick_pb2.ListSticksResponse) -> Iterator[FoundStic
         for entry in decode_stick_batch(message.batch).entries():
             written_ms = entry.written_ms(table, response.now_ms)
             age_ms = max(0, response.now_ms - written_ms)
-            yield FoundStick(table, message.source, entry.key, entry.data, entry.left_ms, written_ms, age_ms)
+            yield FoundStick(table, message.source, entry.key, entry.data, entry.ttl_ms, written_ms, age_ms)
 
 
 def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
@@ -199,7 +189,7 @@ def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: 
         writer=message.writer,
         datacenter=message.datacenter,
         stamp=message.stamp,
-        is_early=message.early,
+        is_uncommitted=message.early,
     )
     if not message.batch:
         yield change
@@ -216,12 +206,12 @@ def decode_stick_changes(message: stick_pb2.StickBatch, index: int, *, batches: 
     else:
         cleared_by_stamp: dict[int, list[bytes]] = {}
         for entry in entries:
-            if entry.is_gone:
+            if entry.is_deleted:
                 cleared_by_stamp.setdefault(entry.stamp, []).append(entry.key)
         for stamp, keys in cleared_by_stamp.items():
             yield change._replace(keys=tuple(keys), stamp=stamp)
         if cleared_by_stamp:
-            entries = tuple([entry for entry in entries if not entry.is_gone])
+            entries = tuple([entry for entry in entries if not entry.is_deleted])
     if entries:
         yield change._replace(kind=EventKind.PUT, entries=entries)
 
@@ -281,7 +271,6 @@ class StickTableClient:
         writer: str = "",
         seen: int = 0,
         uncommitted: bool = False,
-        early: bool = False,  # alias of `uncommitted`
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> PutSticksResult:
@@ -311,7 +300,6 @@ class StickTableClient:
             definition = table_bytes(table)
         except UnicodeEncodeError:
             raise InvalidArgument("table", f"has a name that cannot be encoded as UTF-8: {table.name!r:.80}") from None
-        uncommitted = uncommitted or early
         written = index = 0
         for batch in (entries,) if isinstance(entries, bytes) else _encode_batches(entries):
             request = stick_pb2.PutSticksRequest(
@@ -453,7 +441,6 @@ class StickTableClient:
         batches: bool = False,
         cleared: bool = False,
         uncommitted: bool = False,
-        early: bool = False,  # alias of `uncommitted`
         timeout_s: float | None = None,
     ) -> StickWatch:
         """Watches the tables with this name ("" for all tables) for writes after the log index `from_index`, or from
@@ -478,7 +465,7 @@ class StickTableClient:
             snapshot=snapshot,
             batches=batches,
             cleared=cleared,
-            early=uncommitted or early,
+            early=uncommitted,
             timeout_s=timeout_s,
         )
 

@@ -355,8 +355,6 @@ class ResumableWatch(ABC, Generic[C, R]):
         finally:
             self.stream.restart()
 
-    answers = iter_responses  # alias for compatibility with 0.4.0
-
     def _iter_changes(self) -> Iterator[C]:
         for changes in self.iter_responses():
             yield from changes

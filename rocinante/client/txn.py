@@ -33,13 +33,6 @@ __all__ = [
     "Condition", "Operation", "Txn", "create_revision", "delete", "get", "mod_revision", "nested", "put", "value",
     "version",
 ]  # fmt: skip
-# Not public, but kept for compatibility with `import *` in versions up to 0.4.0.
-__all__ += [
-    "KV_END_LEASE", "KV_GRANT_LEASE", "KV_TXN", "Connection", "DeleteResult", "Final", "InvalidArgument", "Iterable",
-    "Iterator", "PutResult", "RangeResult", "RocinanteError", "Self", "Ttl", "TxnResult", "annotations", "dataclass",
-    "key_range", "put_request", "seconds_of", "suppress", "to_bytes",
-]  # fmt: skip
-seconds_of = ttl_to_seconds
 
 Operation = rpc_pb2.RequestOp
 Condition = rpc_pb2.Compare

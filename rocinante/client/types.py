@@ -15,7 +15,6 @@ from rocinante.client.key_types import (
     PutResult,
     RangeResult,
     TxnResult,
-    to_bytes,
 )
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ __all__ = [
     "CompactResult", "CutFlowsResult", "DeleteFlowsResult", "DeleteProgress", "DeleteResult", "EventKind", "FlowChange",
     "FlowCount", "FlowCounts", "FlowEntry", "FlowPage", "KeyValue", "KvEvent", "LogEntry", "Member", "Members",
     "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "SnapshotResult", "StateDigest", "Status", "TimeChange",
-    "TxnResult", "to_bytes",
+    "TxnResult",
 ]  # fmt: skip
 
 
@@ -99,7 +98,7 @@ class FlowChange:
     """The encoded batch of a PUT if the watch uses `batches`. Decode it with `rocinante.flows`."""
     keys: tuple[bytes, ...] = ()
     """The packed keys of the flows that a DELETE or EXPIRE removed."""
-    is_early: bool = False
+    is_uncommitted: bool = False
     """Whether this PUT is not committed yet, which occurs only if the watch uses `uncommitted`. It is delivered again
     if and when it commits."""
     is_expired: bool = False
@@ -114,17 +113,10 @@ class FlowChange:
 
         return tuple(map(unpack_key, self.keys))
 
-    gone = deleted  # alias for compatibility with 0.4.0
-
     def __str__(self) -> str:
         flows = [entry.record.original for entry in self.flows] or self.deleted
         description = ", ".join(map(str, flows)) or (f"a batch of {len(self.batch)} bytes" if self.batch else "")
         return f"{self.kind.name} at {self.index}: {description}".removesuffix(": ")
-
-    @property
-    def is_uncommitted(self) -> bool:
-        """Whether the change was delivered before Raft committed its log entry. Same as `is_early`."""
-        return self.is_early
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,13 +159,8 @@ class DeleteProgress:
     the current number of rows (`places`)."""
 
     deleted: int
-    looked_at: int
+    scanned: int
     places: int
-
-    @property
-    def scanned(self) -> int:
-        """The number of rows scanned so far. Same as `looked_at`."""
-        return self.looked_at
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +215,7 @@ class PeerStatus:
     lag: int
     """Number of entries by which the peer trails the leader's log or, on other nodes, their commit index."""
     connected: bool
-    heard_ms: int
+    last_contact_ms: int
     """Time since the peer's last message, or -1 if none was received."""
     term: int
     """The Raft term that the peer last reported; 0 before its first report."""
@@ -243,10 +230,10 @@ class PeerStatus:
     learner: bool
     """Whether it receives the log without voting."""
 
-    @property
-    def last_contact_ms(self) -> int:
-        """The time since the last contact with the peer. Same as `heard_ms`."""
-        return self.heard_ms
+    @classmethod
+    def from_pb(cls, peer: cluster_pb2.PeerStatus) -> PeerStatus:
+        values = {name: getattr(peer, name) for name in cls.__dataclass_fields__ if name != "last_contact_ms"}
+        return cls(**values, last_contact_ms=peer.heard_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +268,7 @@ class Status:
     storage: str
     """The storage engine: leveldb or memory."""
     version: str
-    """The node's release, such as 0.6.0."""
+    """The node's release, such as 0.11.0."""
     protocol_version: int
     """The version of the protocol between nodes."""
     cluster: str
@@ -300,51 +287,36 @@ class Status:
     rules: int = 1
     """The cluster version, which determines how log entries are applied. It is upgraded once all members support a
     newer one."""
-    headline: HealthSummary | None = None
+    health_summary: HealthSummary | None = None
     """The health summary of the whole cluster with all alerts, or None if the node's version does not report it."""
-    figures: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
+    metrics: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
     """Metrics of this node and its peers, by node ID and metric name (see `NODE_METRICS` in formats/health.py). A value
     that is None or missing is unknown."""
     now_ms: int = 0
-    """The cluster time as Unix time in ms, or 0 if the node's version does not report it."""
+    """The cluster time as Unix time in ms."""
     upgrade_held: bool = False
     """Whether the cluster version is held until `finalize_upgrade`, so that the nodes can still be rolled back."""
     upgrade_pending: bool = False
-    """Whether the node supports a newer cluster version than `rules`. Nodes up to 0.7.0 do not report it."""
+    """Whether the node supports a newer cluster version than `rules`."""
     upgrade_holders: tuple[str, ...] = ()
     """The names of the members that are known to hold the pending upgrade."""
     backends_denied: bool = False
     """Whether the node reports that this client lacks the permission for `backends.list`."""
     open_access: bool = False
-    """Whether other hosts can reach the node, and it accepts callers without a token. Nodes up to 0.9.0 do not report
-    it."""
+    """Whether other hosts can reach the node, and it accepts callers without a token."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:
-        converted_fields = ("alarms", "peers", "headline", "figures")
+        converted_fields = ("alarms", "peers", "health_summary", "metrics")
         values = {name: getattr(status, name) for name in cls.__dataclass_fields__ if name not in converted_fields}
-        peers = tuple(
-            PeerStatus(**{name: getattr(peer, name) for name in PeerStatus.__dataclass_fields__})
-            for peer in status.peers
-        )
-        values["rules"] = max(1, status.rules)  # the first release does not send this field
+        peers = tuple(map(PeerStatus.from_pb, status.peers))
         values["upgrade_holders"] = tuple(status.upgrade_holders)
         from rocinante.formats.dataclass_convert import message_to_dataclass
         from rocinante.formats.health import HealthSummary, metrics_by_name
 
         health_summary = message_to_dataclass(HealthSummary, status.headline) if status.HasField("headline") else None
         metrics = {item.node: metrics_by_name(item.figures) for item in status.figures}
-        return cls(**values, alarms=tuple(status.alarms), peers=peers, headline=health_summary, figures=metrics)
-
-    @property
-    def health_summary(self) -> HealthSummary | None:
-        """The summary of the cluster's problems, or None if the node reports none. Same as `headline`."""
-        return self.headline
-
-    @property
-    def metrics(self) -> Mapping[int, Mapping[str, float | None]]:
-        """The latest metrics of each node, by node ID. Same as `figures`."""
-        return self.figures
+        return cls(**values, alarms=tuple(status.alarms), peers=peers, health_summary=health_summary, metrics=metrics)
 
 
 @dataclass(frozen=True, slots=True)

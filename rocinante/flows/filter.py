@@ -65,8 +65,6 @@ class NetworkPrefix:
     def contains(self, address: bytes) -> bool:
         return len(address) == self.address_bytes and int.from_bytes(address) & self.mask == self.base
 
-    has = contains  # alias for compatibility with 0.4.0
-
 
 def parse_networks(text: str, field: str) -> tuple[NetworkPrefix, ...]:
     """Parses a CIDR or an address, such as `192.0.2.0/24`, `[2001:db8::1]` or `10.0.0.1/24`. Raises FlowError.

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from rocinante.errors import InvalidArgument
-from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.formats.dataclass_convert import dataclass_to_dict, rename_keys
 
 if TYPE_CHECKING:
     from rocinante.pb.v1 import cluster_pb2
@@ -40,8 +40,8 @@ class AgentState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AgentView:
-    """The last status report of an agent, received `heard_ms` ago. The annotations also serve as field descriptions in
-    the OpenAPI document."""
+    """The last status report of an agent, received `last_contact_ms` ago. The annotations also serve as field
+    descriptions in the OpenAPI document."""
 
     kind: Annotated[str, "balancer, conntrack, haproxy, ipvs, ratelimit or sniff"]
     host: str
@@ -61,13 +61,13 @@ class AgentView:
     up_ms: Annotated[int, "Time since the agent started"] = 0
     version: str = ""
     instance: Annotated[int, "Random ID of the agent process"] = 0
-    heard_ms: Annotated[int, "Time since this report was received"] = 0
+    last_contact_ms: Annotated[int, "Time since this report was received"] = 0
     name: Annotated[str, "For a balancer, the name by which it is grouped"] = ""
     claims: Annotated[int, "For a balancer, the number of its claims"] = 0
     fallbacks: Annotated[int, "For a balancer, the local choices that it used without the cluster's confirmation"] = 0
     conflicts: Annotated[int, "For a balancer, the flows for which it used another backend than the others"] = 0
     recent_conflicts: Annotated[int, "For a balancer, its conflicts in the last five minutes"] = 0
-    pid: Annotated[int, "For a balancer, its process ID; 0 if it runs 0.7.0 or older"] = 0
+    pid: Annotated[int, "For a balancer, its process ID"] = 0
     status_instance: Annotated[
         str, "The ID of the agent's reports on the backends, which a restart keeps; empty if it may write none"
     ] = ""
@@ -75,14 +75,13 @@ class AgentView:
     @property
     def state(self) -> AgentState:
         """`SILENT` after 35 s without a report, otherwise the readiness that the agent reported."""
-        if self.heard_ms > AGENT_SILENT_MS:
+        if self.last_contact_ms > AGENT_SILENT_MS:
             return AgentState.SILENT
         return AgentState.READY if self.ready else AgentState.NOT_READY
 
-    @property
-    def last_contact_ms(self) -> int:
-        """The time since the agent's last report. Same as `heard_ms`."""
-        return self.heard_ms
+
+AGENT_API_NAMES: Final = {name: name for name in AgentView.__slots__} | {"last_contact_ms": "heard_ms"}
+"""The name in JSON and protobuf of each field of `AgentView`."""
 
 
 def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
@@ -91,13 +90,15 @@ def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
     If an agent was killed and restarted, only the new process is included. Two such processes that both keep reporting
     run on different hosts with the same name. Balancers are all included, because a process may have several, and the
     nodes detect their restarts."""
-    views = sorted(views, key=lambda view: -view.heard_ms)
+    views = sorted(views, key=lambda view: -view.last_contact_ms)
     processes = {view.instance: view for view in views}
     latest = {_agent_identity(view): view for view in views}
     current = [
         view
         for view in processes.values()
-        if view.kind == BALANCER_KIND or view is latest[_agent_identity(view)] or view.heard_ms < AGENT_SILENT_MS / 2
+        if view.kind == BALANCER_KIND
+        or view is latest[_agent_identity(view)]
+        or view.last_contact_ms < AGENT_SILENT_MS / 2
     ]
     return tuple(sorted(current, key=lambda view: (_agent_identity(view), view.instance)))
 
@@ -129,21 +130,25 @@ def validate_held_addresses(held: cluster_pb2.HeldAddresses) -> None:
         raise InvalidArgument("held", f"must have at most {HELD_ADDRESSES_MAX} IP addresses")
 
 
+def agent_to_fields(view: AgentView) -> dict[str, Any]:
+    """Returns the fields of an agent's protobuf message."""
+    return rename_keys(dataclass_to_dict(view), AGENT_API_NAMES)
+
+
 def agent_to_json(view: AgentView) -> dict[str, Any]:
     """Converts an agent's status to its REST API representation."""
-    return dataclass_to_dict(view) | {"instance": f"{view.instance:016x}", "state": view.state}
+    return agent_to_fields(view) | {"instance": f"{view.instance:016x}", "state": view.state}
 
 
 def agent_from_json(item: dict[str, Any]) -> AgentView:
-    """Converts an agent's REST API representation, in which older nodes omit the balancers' fields."""
-    return AgentView(
-        **{name: item[name] for name in AgentView.__slots__ if name in item} | {"instance": int(item["instance"], 16)}
-    )
+    """Converts an agent's REST API representation. A field that the node does not send gets its default."""
+    fields = {name: item[key] for name, key in AGENT_API_NAMES.items() if key in item}
+    return AgentView(**fields | {"instance": int(item["instance"], 16)})
 
 
 def agent_from_message(message: cluster_pb2.Agent) -> AgentView:
-    """Converts a report several times faster than `message_to_dataclass`, which matters for a fleet of balancers."""
-    fields = {name: getattr(message, name) for name in AgentView.__slots__}
+    """Converts an agent's protobuf message."""
+    fields = {name: getattr(message, key) for name, key in AGENT_API_NAMES.items()}
     if not message.HasField("coverage"):
         fields["coverage"] = None
     return AgentView(**fields)

@@ -153,16 +153,8 @@ class LinkActionResult(NamedTuple):
     """The log index of the change."""
     flows: int
     """Number of flows that were taken over or deleted."""
-    left: int = 0
+    remaining: int = 0
     """Approximate number of remaining flows. Repeat the call to process them."""
-
-    @property
-    def remaining(self) -> int:
-        """The number of flows that remain to be processed. Same as `left`."""
-        return self.left
-
-
-LinkDone = LinkActionResult  # alias for compatibility with 0.4.0
 
 
 def describe_wrong_datacenter(expected: str, actual: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import cache
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
@@ -22,6 +22,12 @@ def _to_json_value(value: Any) -> Any:
     if isinstance(value, tuple):
         return [_to_json_value(item) for item in value]
     return dataclass_to_dict(value) if is_dataclass(value) else value
+
+
+def rename_keys(values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
+    """Returns `values` in their order, with the keys in `names` replaced. It serves the few fields whose names in JSON
+    and protobuf differ from those in Python."""
+    return {names.get(key, key): value for key, value in values.items()}
 
 
 def dataclass_to_message(message_type: type[M], instance: Any) -> M:

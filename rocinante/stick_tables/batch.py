@@ -41,12 +41,12 @@ class StickEntry(NamedTuple):
     """The key in HAProxy's binary encoding. `StickTable.key` converts a string to it."""
     data: bytes
     """The column values, encoded by `encode_data`. Empty for a cleared entry."""
-    left_ms: int | None = None
+    ttl_ms: int | None = None
     """Remaining TTL of the entry, at most the table's TTL. None means the table's full TTL."""
     stamp: int = 0
     """Approximate write time in microseconds since 1970, set by the cluster. Always greater than the stamp of the
     entry's previous write."""
-    is_gone: bool = False
+    is_deleted: bool = False
     """Whether the entry was cleared."""
 
     def written_ms(self, table: StickTable, now_ms: int) -> int:
@@ -57,17 +57,7 @@ class StickEntry(NamedTuple):
         stamped_ms = self.stamp // 1000
         if not 0 < now_ms < stamped_ms:
             return stamped_ms
-        return now_ms - max(table.expire_ms - (table.expire_ms if self.left_ms is None else self.left_ms), 0)
-
-    @property
-    def ttl_ms(self) -> int | None:
-        """The entry's remaining time to live. Same as `left_ms`."""
-        return self.left_ms
-
-    @property
-    def is_deleted(self) -> bool:
-        """Whether the entry was cleared. Same as `is_gone`."""
-        return self.is_gone
+        return now_ms - max(table.expire_ms - (table.expire_ms if self.ttl_ms is None else self.ttl_ms), 0)
 
 
 class StickEntryColumns(NamedTuple):
@@ -114,15 +104,6 @@ class StickEntryColumns(NamedTuple):
             yield StickEntry(keys[key_offset:key_stop], data[data_offset:data_stop], entry_ttl_ms, stamp, is_deleted)
             key_offset, data_offset = key_stop, data_stop
 
-    @property
-    def left_ms(self) -> NDArray[np.uint32]:
-        """Alias of `ttl_ms`, for compatibility with 0.4.0."""
-        return self.ttl_ms
-
-    def lengths(self) -> NDArray[np.int64]:
-        """Alias of `get_data_lengths`, for compatibility with 0.4.0."""
-        return self.get_data_lengths()
-
 
 class LengthSummary(NamedTuple):
     """The sum and the maximum of the key or data lengths in a batch."""
@@ -151,9 +132,9 @@ def encode_entries(entries: Iterable[StickEntry]) -> bytes:
                 f"entries[{position}]",
                 f"the key ({len(entry.key)} bytes) or the data ({len(entry.data)} bytes) is too long",
             )
-        if entry.left_ms is not None and entry.left_ms < 0:
-            raise StickError(f"entries[{position}].left_ms", f"{entry.left_ms} is negative")
-    return encode_pairs(keys, data, [entry.left_ms for entry in entry_list])
+        if entry.ttl_ms is not None and entry.ttl_ms < 0:
+            raise StickError(f"entries[{position}].left_ms", f"{entry.ttl_ms} is negative")
+    return encode_pairs(keys, data, [entry.ttl_ms for entry in entry_list])
 
 
 def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], ttl_ms: Sequence[int | None] | None = None) -> bytes:

@@ -46,7 +46,6 @@ ALLOWED = {
     "ratelimit": "stick_tables",
     "state": "flows native stick_tables tables",
     "stick_tables": "errors",
-    "sticks": "stick_tables",
     "storage": "native raft",
     "tables": "flows native",
     # The server

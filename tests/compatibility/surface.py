@@ -26,7 +26,6 @@ MODULES: Final = (
     "rocinante.errors",
     "rocinante.flows",
     "rocinante.stick_tables",
-    "rocinante.sticks",
 )
 CLIENT_NAMESPACES: Final = ("kv", "flows", "sticks", "cluster", "admin", "limits")
 PROTO_MODULES: Final = (

@@ -35,12 +35,10 @@ def read_sections(page: str) -> dict[str, str]:
 def test_every_command_and_option_is_in_reference(surface: Surface) -> None:
     sections = read_sections("cli.md")
     sections["rocinante"] = sections["Global options"]
-    sections["rocinante flow delete"] = sections["rocinante flow del"]  # a hidden alias
     assert not surface["commands"].keys() - sections.keys()
     for command, names in surface["commands"].items():
-        aliases = re.findall(rf"^\| `(?:rocinante|{command})` .*", sections["Aliases"], re.M)
         options = re.findall(r"^\| `(.*?)`", sections[command] + sections["Global options"], re.M)
-        documented = set(re.findall(r"-[\w-]+", " ".join([*options, *aliases])))
+        documented = set(re.findall(r"-[\w-]+", " ".join(options)))
         assert not {name for name in names if name.startswith("-")} - documented, command
 
 
@@ -117,7 +115,6 @@ def test_every_grpc_method_and_field_is_in_reference(surface: Surface) -> None:
 def test_every_client_method_is_in_reference(surface: Surface) -> None:
     sections = read_sections("python.md")
     methods = {name.replace("Client.", "client.") for name in surface["client"]}
-    aliases = set(re.findall(r"^\| `(.*?)`", sections["Aliases"], re.M))
     internal = {f"client.limits.{name}" for name in ("after_fork", "credit", "decide", "finish", "now_ms", "refused")}
-    assert methods - sections.keys() - aliases == internal
+    assert methods - sections.keys() == internal
     assert not {"Connection", "RestTransport", "seconds_of"} & sections.keys()

@@ -120,7 +120,7 @@ class ClusterSync:
         """Applies a watch event to the remote flows, and returns the keys of the flows that other gateways changed."""
         if change.kind is EventKind.PUT:
             now_ms = self._local_flows.table.now_ms if self.probe.has_responded else 0
-            if not change.is_early:
+            if not change.is_uncommitted:
                 return self._remote_flows.apply_batch(change.origin, change.batch, now_ms)
             if self._local_flows.traffic.role.is_sole_forwarder:  # no other gateway has new flows
                 return []

@@ -179,19 +179,19 @@ class ClientStickTableCluster:
 
 def _get_age_ms(entry: FoundStick) -> int:
     """Returns the time since HAProxy wrote an entry. If the write was delayed, only its shorter TTL shows that."""
-    if entry.left_ms is None:
+    if entry.ttl_ms is None:
         return entry.age_ms
-    return max((entry.table.expire_ms or constants.FALLBACK_TTL_MS) - entry.left_ms, 0)
+    return max((entry.table.expire_ms or constants.FALLBACK_TTL_MS) - entry.ttl_ms, 0)
 
 
 def _to_table_change(change: StickChange) -> WatchedTableChange:
     result = WatchedTableChange(change.kind, change.table, change.source, change.keys, writer=change.writer)
-    result.stamp, result.is_uncommitted = change.stamp, change.is_early
+    result.stamp, result.is_uncommitted = change.stamp, change.is_uncommitted
     if change.table is None or change.kind is not EventKind.PUT:
         return result
     if change.batch is None:
         ttls_ms = np.array(
-            [USE_TABLE_TTL if entry.left_ms is None else entry.left_ms for entry in change.entries], np.uint32
+            [USE_TABLE_TTL if entry.ttl_ms is None else entry.ttl_ms for entry in change.entries], np.uint32
         )
         result.keys, result.data = [entry.key for entry in change.entries], [entry.data for entry in change.entries]
     else:

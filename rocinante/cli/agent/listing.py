@@ -19,8 +19,8 @@ _COLUMNS: Columns = {
     "COVERED": lambda agent: "-" if agent.coverage is None else f"{agent.coverage:.1%}",
     "WAITING": "waiting",
     "LAG": lambda agent: format_duration(agent.lag_ms),
-    "HEARD": lambda agent: f"{format_duration(agent.heard_ms)} ago",
-    "UP": lambda agent: format_duration(agent.up_ms + agent.heard_ms),
+    "HEARD": lambda agent: f"{format_duration(agent.last_contact_ms)} ago",
+    "UP": lambda agent: format_duration(agent.up_ms + agent.last_contact_ms),
     "VERSION": lambda agent: agent.version or "-",
     "DOES": lambda agent: agent.about or "-",
 }
@@ -77,7 +77,7 @@ def _describe_problem(agent: AgentView) -> str:
     if agent.kind == BALANCER_KIND:
         name = describe_balancer(agent)
     if agent.state is AgentState.SILENT:
-        return f"{name}: no report for {format_duration(agent.heard_ms)}; it may have stopped"
+        return f"{name}: no report for {format_duration(agent.last_contact_ms)}; it may have stopped"
     if agent.recent_conflicts and not agent.problem:
         return f"{name}: conflicts in the last 5 minutes: {agent.recent_conflicts:,}"
     return f"{name}: {agent.problem}" if agent.problem else ""

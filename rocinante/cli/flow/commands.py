@@ -292,7 +292,7 @@ def watch_flows(
     ctx: typer.Context,
     from_index: Annotated[int, option("--from-index N", "Start after this log index.", parser=integer_parser())] = 0,
     snapshot: Annotated[bool, option("--snapshot", "Show the existing flows first.")] = False,
-    count: Annotated[int, limit_option("Exit after this many events.", "--count")] = 0,
+    count: Annotated[int, limit_option("Exit after this many events.")] = 0,
 ) -> None:
     """Watch flows and print changes until Ctrl-C.
 
@@ -328,9 +328,7 @@ def show_top(
     ] = FlowRankingMetric.BYTES,
     count: Annotated[
         int | None,
-        limit_option(
-            "Maximum number of flows to show (default: as many as fit on the screen).", "--count", 1, CLI_TOP_ROWS_MAX
-        ),
+        limit_option("Maximum number of flows to show (default: as many as fit on the screen).", 1, CLI_TOP_ROWS_MAX),
     ] = None,
     interval: Annotated[
         float, option("--interval DURATION", "Refresh interval.", parser=duration_parser(min_s=0.1, max_s=3600))
@@ -442,12 +440,6 @@ def cut_connections(
         if result.cut:
             warn_about_unreached_datacenters(client)
     report_cut_result(ctx, result)
-
-
-subcommand(
-    app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.FlowTargetCommand, hidden=True,
-    help="Delete flows. This is an alias for `rocinante flow del`.",
-)(delete_flows)  # fmt: skip
 
 
 def _print_flows(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:

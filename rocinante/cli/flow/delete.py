@@ -82,9 +82,9 @@ def _report_deleted_flows(
 
 def _print_delete_progress(progress: DeleteProgress) -> None:
     """Prints the progress of a deletion, but only on a terminal and only if it takes more than one step."""
-    if sys.stderr.isatty() and progress.looked_at < progress.places:
+    if sys.stderr.isatty() and progress.scanned < progress.places:
         print(
-            f"deleted {progress.deleted}, scanned {progress.looked_at * 100 // progress.places} % of the table",
+            f"deleted {progress.deleted}, scanned {progress.scanned * 100 // progress.places} % of the table",
             file=sys.stderr,
         )
 

@@ -214,7 +214,6 @@ class FlowWriter(AsyncContextWrapper):
     metrics = wrap_nonblocking(writer.FlowWriter.metrics)
     waiting = wrap_property(writer.FlowWriter.waiting)
     in_flight_count = wrap_property(writer.FlowWriter.in_flight_count)
-    under_way = in_flight_count  # alias for compatibility with 0.4.0
 
     async def submit(self, flows: FlowInput, *, timeout_s: float | None = None) -> asyncio.Future[PutFlowsResult]:
         """Queues records like `put`, and returns a future that is resolved when all of them are committed."""
@@ -370,8 +369,6 @@ class AsyncFlows(AsyncWrapper):
         """Looks up flows like `get_many`, but tries each node at most once."""
         return await run_in_greenlet(lambda: wait_for_result(self._wrapped.lookup(flows, timeout_s=timeout_s)))
 
-    look_up = lookup  # alias for compatibility with 0.4.0
-
 
 class AsyncClusterClient(AsyncWrapper):
     """Asynchronous cluster status and membership API (`client.cluster`)."""
@@ -389,7 +386,6 @@ class AsyncClusterClient(AsyncWrapper):
     events = wrap_blocking(cluster.ClusterClient.events)
     incidents = wrap_blocking(cluster.ClusterClient.incidents)
     report_agent = wrap_blocking(cluster.ClusterClient.report_agent)
-    tell_agent = report_agent  # alias for compatibility with 0.4.0
 
 
 class AsyncBackupStream(AsyncClientIterator[bytes]):
@@ -430,7 +426,6 @@ class AsyncLimits(AsyncWrapper):
     take = wrap_nonblocking(limits.RateLimitClient.take)
     refund = wrap_nonblocking(limits.RateLimitClient.refund)
 
-    give_back = refund  # alias for compatibility with 0.4.0
     wait = wrap_blocking(limits.RateLimitClient.wait)
     limited = wrap_blocking(limits.RateLimitClient.limited)
     clear = wrap_blocking(limits.RateLimitClient.clear)

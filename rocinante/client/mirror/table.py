@@ -39,7 +39,7 @@ from rocinante.flows.matching import filter_batch, match_records
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
-from rocinante.tables.events import FlowChangeKind as RowChange
+from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 from rocinante.tables.flow_rows import FlowRowStore, ParsedFlowBatch, group_by_key_length
 from rocinante.tables.flows import FlowTables
@@ -120,7 +120,7 @@ class LazyBatchChange(FlowChange):
             self.origin = origin
             self.batch = batch
             self.keys = ()
-            self.is_early = self.is_expired = False
+            self.is_uncommitted = self.is_expired = False
             self._flows = None
 
         @property
@@ -311,7 +311,7 @@ class MirrorTable(MirrorReadMixin):
             if not origin_dict:
                 del self._dicts_by_origin[origin]
                 self._rebuild_datacenter_lookups()
-        self._tables.delete_rows(table.origin, store, rows, RowChange.DELETE, [])
+        self._tables.delete_rows(table.origin, store, rows, FlowChangeKind.DELETE, [])
         self._release_empty_stores()
 
     def _update_values(self, values: dict[bytes, bytes], pairs: Iterable[tuple[bytes, bytes]]) -> None:

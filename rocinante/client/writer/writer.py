@@ -414,8 +414,6 @@ class FlowWriter(ClosingContext):
         """Number of records in flight whose outcome is not known yet."""
         return self._pending.in_flight_count
 
-    under_way = in_flight_count  # alias for compatibility with 0.4.0
-
     def metrics(self) -> dict[str, float]:
         """Returns the writer's counters and queue gauges, keyed by Prometheus metric name."""
         gauges = {

@@ -77,7 +77,7 @@ async def _forget_replica(
     await asyncio.wrap_future(node.read(linearizable=True))  # this node may not have applied the takeover yet
     if node.state.imports.get(datacenter, LinkImportState()).taken_over:
         copied = await _copy_replica(node, local_datacenter, datacenter, deadline_s)
-        if copied.left:
+        if copied.remaining:
             return LinkActionResult(copied.index, 0, max(1, _count_flows(node, datacenter)))
     version = node.state.cluster_version
     is_retired = _is_retired(node, datacenter)

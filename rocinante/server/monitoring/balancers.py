@@ -31,10 +31,10 @@ from rocinante.formats.agents import (
     BALANCER_KIND,
     AgentView,
     agent_from_message,
+    agent_to_fields,
     validate_agent_report,
 )
 from rocinante.formats.balancers import COUNTER_NAMES
-from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.monitoring import constants
 
@@ -60,7 +60,7 @@ class _Entry:
         return self.heard_s - self.view.up_ms / 1000
 
     def view_at(self, now_s: float) -> AgentView:
-        return replace(self.view, heard_ms=int(1000 * (now_s - self.heard_s)))
+        return replace(self.view, last_contact_ms=int(1000 * (now_s - self.heard_s)))
 
 
 class _DirectReport(NamedTuple):
@@ -144,7 +144,7 @@ class BalancerRegistry:
         ]
         with self._lock:
             for entry in entries:
-                self._close(entry, dataclass_to_message(pb.Agent, entry.view), now_s)
+                self._close(entry, pb.Agent(**agent_to_fields(entry.view)), now_s)
         return [entry.view for entry in entries]
 
     def _store(self, request: pb.TellAgentRequest, heard_s: float, direct_report: _DirectReport | None = None) -> None:

@@ -303,7 +303,7 @@ def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int]
             if agent.instance in elsewhere:
                 continue
             text = f"agent {name} has stopped reporting"
-            alerts.append(create_alert("agent-silent", name, text, since_ms=now_ms - agent.heard_ms))
+            alerts.append(create_alert("agent-silent", name, text, since_ms=now_ms - agent.last_contact_ms))
         elif agent.state is AgentState.NOT_READY:
             text = f"agent {name} is not ready: {agent.problem or 'no reason reported'}"
             alerts.append(create_alert("agent-not-ready", name, text))

@@ -426,7 +426,7 @@ class ClusterMonitor:
 
     def _check_links_and_agents(self, status: NodeStatus, now_ms: int) -> list[Alert]:
         agents = self._node.agents.list_reports()
-        silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
+        silent = {agent.instance: agent.last_contact_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)
         balancer_alerts = check_balancers(self._node.balancers.list_problems())

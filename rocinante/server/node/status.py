@@ -248,5 +248,5 @@ class AgentRegistry:
         with self._lock:
             reports = list(self._reports.values())
         return latest_agent_reports(
-            replace(view, heard_ms=int(1000 * (now_s - received_at_s))) for view, received_at_s in reports
+            replace(view, last_contact_ms=int(1000 * (now_s - received_at_s))) for view, received_at_s in reports
         )

@@ -63,7 +63,7 @@ class KvLoadPlan:
         bool,
         BenchOption(
             "Read from the contacted node without consulting the leader. The value may be stale.",
-            names="--stale --serializable",
+            names="--stale",
         ),
     ] = False
     warm_up: Annotated[float, duration_option("Warm-up time before each stage is measured.", 0)] = 1.0

@@ -77,7 +77,7 @@ def test_status_shows_alarms_without_health_summary(cluster_cli: RunCli, monkeyp
 
     def fetch_legacy_status(*arguments: Any) -> Any:
         node_status, _ = fetch_status(*arguments)
-        legacy_status = replace(node_status, headline=None, alarms=("the disk is nearly full",))
+        legacy_status = replace(node_status, health_summary=None, alarms=("the disk is nearly full",))
         return legacy_status, {legacy_status.endpoint: legacy_status}
 
     fetch_status = status._fetch_cluster_status

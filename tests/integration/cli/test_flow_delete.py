@@ -120,7 +120,7 @@ def test_flow_cut_reports_connected_gateway_count_over_grpc_and_rest() -> None:
 
 
 def test_connected_gateway_count_excludes_unresponsive_agents() -> None:
-    assert count_connected_gateways([GATEWAY, replace(GATEWAY, heard_ms=AGENT_SILENT_MS + 1)]) == 1
+    assert count_connected_gateways([GATEWAY, replace(GATEWAY, last_contact_ms=AGENT_SILENT_MS + 1)]) == 1
 
 
 @pytest.mark.slow

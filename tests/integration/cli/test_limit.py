@@ -74,7 +74,7 @@ def test_rest_clears_counter() -> None:
             url = f"{cluster.urls[0]}/v1/limits?name=shop.user&key=user%3Dann"
             with urllib.request.urlopen(urllib.request.Request(url, method="DELETE"), timeout=30) as response:
                 assert json.load(response) == {"given_back": 3}
-            wait_until(lambda: client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=0).left == 3)
+            wait_until(lambda: client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=0).remaining == 3)
 
 
 @pytest.mark.slow

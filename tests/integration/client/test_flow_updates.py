@@ -130,7 +130,7 @@ def test_writer_with_field_mask_preserves_other_fields(client):
     kept, created = client.flows.get([make_record(0), make_record(count - 1)])
     assert (kept.backend, kept.record.mark, created.backend, created.record.mark) == (A, 9, B, 9)
     with pytest.raises(InvalidArgument, match="early"):
-        client.flows.writer(fields=["mark"], early=True)
+        client.flows.writer(fields=["mark"], uncommitted=True)
 
 
 @pytest.mark.parametrize(

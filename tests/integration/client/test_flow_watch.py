@@ -98,7 +98,10 @@ def test_uncommitted_flow_watch_follows_leader_without_gaps(
     """The second round's leader is stopped; the others only transfer leadership."""
     monkeypatch.setattr(log_watch, "LEADER_MOVE_INTERVAL_S", 0.0)
     numbers: list[int] = []
-    with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.watch(early=True) as changes:
+    with (
+        Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
+        client.flows.watch(uncommitted=True) as changes,
+    ):
         threading.Thread(target=lambda: numbers.extend(map(flow_number, changes)), daemon=True).start()
         wait_until(lambda: changes.index)
         written = 0
@@ -127,7 +130,7 @@ def test_uncommitted_flow_watch_throttles_reconnects_to_new_leader(
     before = write_to_node(three_nodes, tcp_record(0))
     with (
         Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
-        client.flows.watch(from_index=before, early=True) as changes,
+        client.flows.watch(from_index=before, uncommitted=True) as changes,
     ):
         nodes, number = [], 0
         for node_index in (0, 1, 2, 0, 1, 2):

@@ -37,7 +37,7 @@ def other(single_node: InProcessCluster) -> Iterator[Client]:
 
 
 def remaining_units(client: Client, key: str | bytes = "ann") -> int:
-    return client.limits.take("login", key, limit=100, window_s=DAY_S, units=0).left
+    return client.limits.take("login", key, limit=100, window_s=DAY_S, units=0).remaining
 
 
 @pytest.mark.slow
@@ -46,11 +46,11 @@ def test_limit_is_shared_by_all_processes(client: Client, other: Client) -> None
         peer.limits.wait()
     taken = client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
     assert taken
-    assert (taken.left, taken.limit, taken.units) == (40, 100, 60)
+    assert (taken.remaining, taken.limit, taken.units) == (40, 100, 60)
     assert 0 < taken.resets_s <= DAY_S
     wait_until(lambda: remaining_units(other) == 40)
     assert not other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=41)
-    assert other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40).left == 0
+    assert other.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40).remaining == 0
     wait_until(lambda: remaining_units(client) == 0)
     rejected = client.limits.take("login", "ann", limit=100, window_s=DAY_S)
     assert not rejected
@@ -65,13 +65,13 @@ def test_usage_recorded_after_the_fact_can_exceed_rate_limit(client: Client, oth
     for peer in (client, other):
         peer.limits.wait()
     budget: dict[str, Any] = {"limit": 500, "window_s": DAY_S}
-    assert client.limits.take("tokens", "ann", **budget, units=400, already_used=True).left == 100
+    assert client.limits.take("tokens", "ann", **budget, units=400, already_used=True).remaining == 100
     used = client.limits.take("tokens", "ann", **budget, units=200, already_used=True)
-    assert (used.allowed, used.left) == (False, 0)
+    assert (used.allowed, used.remaining) == (False, 0)
     wait_until(lambda: not other.limits.take("tokens", "ann", **budget, units=0))
     wait_until(lambda: [item.key for item in client.limits.limited()] == ["ann"])
     assert client.limits.refund(used) == 200
-    wait_until(lambda: other.limits.take("tokens", "ann", **budget, units=0).left == 100)
+    wait_until(lambda: other.limits.take("tokens", "ann", **budget, units=0).remaining == 100)
 
 
 @pytest.mark.slow
@@ -144,7 +144,7 @@ def test_limit_keys_are_binary_safe(client: Client, other: Client) -> None:
     for units, key in enumerate(keys, 1):
 
         def counted(key: str | bytes = key) -> int:
-            return 100 - other.limits.take(b"\xff", key, limit=100, window_s=DAY_S, units=0).left
+            return 100 - other.limits.take(b"\xff", key, limit=100, window_s=DAY_S, units=0).remaining
 
         wait_until(lambda units=units, counted=counted: counted() == units)  # type: ignore[misc]  # called immediately
 
@@ -191,7 +191,7 @@ def test_counts_stay_exact_across_node_restarts(three_nodes: InProcessCluster) -
             three_nodes.start_server(node_index)
 
         def used(client: Client) -> int:
-            return 10_000 - client.limits.take("login", "ann", limit=10_000, window_s=DAY_S, units=0).left
+            return 10_000 - client.limits.take("login", "ann", limit=10_000, window_s=DAY_S, units=0).remaining
 
         wait_until(lambda: used(first) == used(other) == 808)
         with Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as third:
@@ -221,7 +221,7 @@ client = Client({single_node.endpoints!r})
 client.limits.front_end = "web"
 child = os.fork()
 taken = client.limits.take("login", "ann", limit=100, window_s={DAY_S}, units=20 if child else 30)
-assert taken and taken.left <= 80, taken
+assert taken and taken.remaining <= 80, taken
 client.close()
 assert not child or os.waitpid(child, 0)[1] == 0
 """
@@ -240,8 +240,8 @@ def test_yearly_rate_limit_counter_is_renewed_before_expiry(client: Client, monk
     client.sticks.put(COUNTS_TABLE, [StickEntry(key, encode_count(60, 0), 3_600_000)])
     monkeypatch.setattr(constants, "RENEWAL_THRESHOLD_MS", 7_200_000)  # the current year may be about to end
     client.limits.wait()
-    assert client.limits.take("login", "ann", limit=100, window_s=YEAR_S, units=0).left == 40
-    wait_until(lambda: (client.sticks.get(COUNTS_TABLE.name, key.hex())[0].left_ms or 0) > 3_600_000)
+    assert client.limits.take("login", "ann", limit=100, window_s=YEAR_S, units=0).remaining == 40
+    wait_until(lambda: (client.sticks.get(COUNTS_TABLE.name, key.hex())[0].ttl_ms or 0) > 3_600_000)
 
 
 @pytest.mark.slow

@@ -83,8 +83,8 @@ def test_client_repeats_link_takeover_until_no_flows_remain(rest: RestClient, re
             links.control_results = [LinkActionResult(1, 5, 7), LinkActionResult(2, 4, 3)]
             steps: list[LinkActionResult] = []
             result = client.control_link("dc2", "takeover", on_step=steps.append)
-            assert (result.flows, result.left) == (12, 0)
-            assert [(step.flows, step.left) for step in steps] == [(5, 7), (9, 3), (12, 0)]
+            assert (result.flows, result.remaining) == (12, 0)
+            assert [(step.flows, step.remaining) for step in steps] == [(5, 7), (9, 3), (12, 0)]
         links.control_results = [LinkActionResult(1, 1, 9)] * 10_000
         with pytest.raises(OutcomeUnknown, match=r"processed \d+ flows, about 9 remain: repeat the command"):
             grpc.control_link("dc2", "takeover", timeout_s=0.3)

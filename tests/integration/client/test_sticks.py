@@ -20,9 +20,9 @@ COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[1
 WEB = StickTable("mypeers/wéb", KeyType.IPV4, 4, 3_600_000, COLUMNS)
 
 
-def make_entry(address: str, server: str, count: int = 1, left_ms: int | None = None) -> StickEntry:
+def make_entry(address: str, server: str, count: int = 1, ttl_ms: int | None = None) -> StickEntry:
     data = encode_data(WEB, {"conn_cnt": count, "http_req_rate": Rate(5, 2, 3), "server_key": server})
-    return StickEntry(WEB.key(address), data, left_ms)
+    return StickEntry(WEB.key(address), data, ttl_ms)
 
 
 def test_stick_entries_round_trip(client: Client) -> None:
@@ -37,8 +37,8 @@ def test_stick_entries_round_trip(client: Client) -> None:
         {"conn_cnt": 7, "http_req_rate": Rate(5, 2, 3), "server_key": "s1"},
     )
     assert (other.source, other.values()["server_key"]) == ("lb1", "s2")
-    assert local.left_ms is not None
-    assert 3_500_000 < local.left_ms <= 3_600_000
+    assert local.ttl_ms is not None
+    assert 3_500_000 < local.ttl_ms <= 3_600_000
     assert 0 <= client.sticks.tables()[0].written_ms - local.written_ms < 60_000
     assert client.sticks.get("mypeers/wéb", "192.0.2.200") == ()
     assert len({stored.key for stored in client.sticks.list("mypeers/wéb", source="", page=10)}) == 99
@@ -110,11 +110,11 @@ def test_stick_watch_reports_changes_and_writer(client: Client) -> None:
         assert [item.key for item in next(changes).entries] == [WEB.key("192.0.2.1")]
         synced = next(changes)
         assert synced.kind is EventKind.SYNCED
-        written = client.sticks.put(WEB, [make_entry("192.0.2.2", "s2", left_ms=1_000)], source="lb1", writer="me")
+        written = client.sticks.put(WEB, [make_entry("192.0.2.2", "s2", ttl_ms=1_000)], source="lb1", writer="me")
         change = next(changes)
         assert (change.kind, change.index, change.table) == (EventKind.PUT, written.index, WEB)
         assert (change.source, change.writer, change.datacenter) == ("lb1", "me", "")
-        assert [item._replace(stamp=0) for item in change.entries] == [make_entry("192.0.2.2", "s2", left_ms=1_000)]
+        assert [item._replace(stamp=0) for item in change.entries] == [make_entry("192.0.2.2", "s2", ttl_ms=1_000)]
         assert client.sticks.clear("mypeers/wéb", "192.0.2.1").cleared == 1
         deletions = [next(changes), next(changes)]  # one for each source
         assert [(change.kind, change.keys) for change in deletions] == [(EventKind.DELETE, (WEB.key("192.0.2.1"),))] * 2
@@ -167,7 +167,7 @@ def test_large_put_is_split_into_batches(client: Client, monkeypatch: pytest.Mon
     entries = [StickEntry(number.to_bytes(4), b"\x01") for number in range(700)]
     assert client.sticks.put(ids, entries).entries == 700
     assert client.sticks.tables("ids")[0].entries == 700
-    assert client.sticks.get("ids", "699")[0].left_ms is None
+    assert client.sticks.get("ids", "699")[0].ttl_ms is None
     assert sum(1 for _ in client.sticks.list("ids", page=100)) == 700
 
 

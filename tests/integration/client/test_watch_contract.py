@@ -133,7 +133,7 @@ CALLS: list[Any] = [
     pytest.param(lambda client: next(client.kv.watch("a", from_revision=2)), id="key watch"),
     pytest.param(lambda client: client.kv.get("a"), id="read"),
     pytest.param(lambda client: client.kv.put("a", "2"), id="write"),
-    pytest.param(lambda client: client.flows.look_up([FLOW]).result(WAIT_TIMEOUT_S), id="lookup"),
+    pytest.param(lambda client: client.flows.lookup([FLOW]).result(WAIT_TIMEOUT_S), id="lookup"),
     pytest.param(write_with_writer, id="writer"),
 ]
 

@@ -184,8 +184,8 @@ def test_stick_entry_ttl_is_reduced_by_age() -> None:
         assert content is not None
         (entry,) = decode_stick_columns(decode_change(content, "dc1").batch).entries()
         assert entry.key == (1).to_bytes(4)
-        assert entry.left_ms is not None
-        assert 800_000 < entry.left_ms <= 900_000
+        assert entry.ttl_ms is not None
+        assert 800_000 < entry.ttl_ms <= 900_000
 
 
 def test_restored_datacenter_receives_own_earlier_entries() -> None:

@@ -59,7 +59,7 @@ def test_forget_keeps_flows_that_were_taken_over(node: LocalNode, origin: str, m
     assert asyncio.run(execute_link_action(node, "dc1", origin, LinkAction.TAKEOVER)).flows == FLOW_COUNT
     monkeypatch.setattr(admin, "ACTION_STEP_S", 0.0)
     monkeypatch.setattr(constants, "FLOW_EXPIRE_ROWS_MAX", 100)
-    while asyncio.run(execute_link_action(node, "dc1", origin, LinkAction.FORGET)).left:
+    while asyncio.run(execute_link_action(node, "dc1", origin, LinkAction.FORGET)).remaining:
         pass
     assert node.state.count_flows_by_origin() == dict.fromkeys({"dc1", "dc2", "dc3"} - {origin}, FLOW_COUNT)
 
@@ -95,9 +95,9 @@ def test_link_action_on_large_table_reports_remaining_flows_per_step(
     assert needs_full_sync == (action is LinkAction.FORGET), (
         "must also hold if the action is aborted here and the link is resumed"
     )
-    while steps[-1].left:
+    while steps[-1].remaining:
         steps.append(asyncio.run(execute_link_action(node, "dc1", "dc2", action)))
-    assert [(step.flows, step.left) for step in steps] == [(100, 200), (100, 100), (100, 0)]
+    assert [(step.flows, step.remaining) for step in steps] == [(100, 200), (100, 100), (100, 0)]
     assert node.state.count_flows_by_origin() == (
         {"dc1": FLOW_COUNT, "dc2": FLOW_COUNT} if action is LinkAction.TAKEOVER else {}
     )

@@ -166,5 +166,5 @@ def test_sync_after_outage_expires_neither_stick_entries_nor_flows() -> None:
         assert node.source_times_ms == [5_000_000] * COMMAND_COUNT + [9_000_000]
         (stick_change,) = node.state.list_stick_entries("web", None, 9, b"", node.now_ms()).changes
         (entry,) = decode_stick_columns(stick_change.batch).entries()
-        assert entry.left_ms is not None
-        assert 1_600_000 < entry.left_ms <= 1_700_000
+        assert entry.ttl_ms is not None
+        assert 1_600_000 < entry.ttl_ms <= 1_700_000

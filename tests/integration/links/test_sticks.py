@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 def remaining_quota(client: Client) -> int:
-    return client.limits.take("login", "ann", limit=100, window_s=86_400, units=0).left
+    return client.limits.take("login", "ann", limit=100, window_s=86_400, units=0).remaining
 
 
 def test_stick_tables_converge_with_last_write_wins(tmp_path: Path) -> None:

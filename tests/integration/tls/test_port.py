@@ -171,8 +171,8 @@ def test_uncommitted_flows_are_delivered_over_tls(serve: Serve, authority: Certi
     with (
         Client(f"127.0.0.1:{server.port}", cacert=cacert, discover=False) as writing_client,
         Client(f"127.0.0.1:{server.port}", cacert=cacert, discover=False) as watching_client,
-        writing_client.flows.writer(early=True) as writer,
-        watching_client.flows.watch(snapshot=True, early=True) as changes,
+        writing_client.flows.writer(uncommitted=True) as writer,
+        watching_client.flows.watch(snapshot=True, uncommitted=True) as changes,
     ):
         flow = FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2")
         writer.put(FlowRecord(flow), until="committed")
@@ -181,7 +181,7 @@ def test_uncommitted_flows_are_delivered_over_tls(serve: Serve, authority: Certi
         for number in range(5):
             node.be_slow()
             written = writer.submit(FlowRecord(flow, mark=number))
-            assert next(changes).is_early
+            assert next(changes).is_uncommitted
             node.be_normal()
             written.result(30.0)
-            assert not next(changes).is_early
+            assert not next(changes).is_uncommitted

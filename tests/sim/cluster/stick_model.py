@@ -42,7 +42,7 @@ class StickModel:
                 command = decode_stick_put(memoryview(body))
                 table = decode_table_definition(command.definition)
                 for entry in decode_stick_columns(command.batch).entries():
-                    ttl_ms = table.expire_ms or _NEVER if entry.left_ms is None else entry.left_ms
+                    ttl_ms = table.expire_ms or _NEVER if entry.ttl_ms is None else entry.ttl_ms
                     ttl_ms = min(ttl_ms, table.expire_ms or _NEVER)
                     change = _EntryVersion(index, entry.data, min(command.now_ms + ttl_ms, _NEVER))
                     self._history.setdefault((table.name, command.source, entry.key), []).append(change)

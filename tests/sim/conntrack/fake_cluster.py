@@ -74,7 +74,7 @@ class FakeFlowCluster:
 
     def forward_uncommitted(self, writer: Subscriber, batch: bytes) -> None:
         """Forwards a batch to the other subscribers before it is committed. It may never be committed."""
-        change = FlowChange(EventKind.PUT, len(self.history), self.name, batch=batch, is_early=True)
+        change = FlowChange(EventKind.PUT, len(self.history), self.name, batch=batch, is_uncommitted=True)
         for each in self.subscribers:
             if each is not writer:
                 each.notify_uncommitted(change)

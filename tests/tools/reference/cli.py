@@ -36,10 +36,10 @@ def render() -> Iterator[str]:
             yield f"{'##' if context.parent is root_context else '###'} `{context.command_path}`"
             yield from _render_command(context, [child for child in contexts if child.parent is context])
     yield "## Aliases"
-    yield "These names also work. Use the preferred ones in new scripts."
+    yield "These subcommand names, familiar from other tools, also work."
     yield table(
-        ("Command", "Alias", "Preferred name"),
-        (row for context in (root_context, *contexts) for row in _list_aliases(context)),
+        ("Command", "Alias", "Subcommand"),
+        (row for context in contexts for row in _list_aliases(context)),
     )
 
 
@@ -62,23 +62,12 @@ def _render_parameters(title: str, rows: list[tuple[str, str]]) -> str:
 
 
 def _list_aliases(context: Any) -> Iterator[tuple[str, str, str]]:
-    """Yields the command, the aliases and the preferred name of each option or subcommand that has several names."""
-    command = context.command
-    if command.hidden:
-        return
-    path = f"`{context.command_path}`"
-    global_names = {name for option in context.find_root().command.params for name in option.opts if context.parent}
-    for parameter in command.params:
-        names = [name for name in parameter.opts if name.startswith("--")]
-        if len(names) > 1 and not global_names.issuperset(names):
-            yield path, code_list(names[1:]), f"`{names[0]}`"
-    if context.parent is None:
-        return
-    visible = [name for name, child in getattr(command, "commands", {}).items() if not child.hidden]
+    """Yields the command, the aliases and the name of each subcommand that has aliases."""
+    visible = [name for name, child in getattr(context.command, "commands", {}).items() if not child.hidden]
     aliases: dict[str, list[str]] = {}
     for alias, candidates in _COMMAND_ALIASES.items():
         preferred = next((name for name in candidates if name in visible), None)
         if preferred and alias not in visible:
             aliases.setdefault(preferred, []).append(alias)
     for preferred, names in aliases.items():
-        yield path, code_list(names), f"`{preferred}`"
+        yield f"`{context.command_path}`", code_list(names), f"`{preferred}`"

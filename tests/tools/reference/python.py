@@ -7,7 +7,6 @@ import inspect
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
-from importlib import import_module
 from typing import Final, get_type_hints
 
 import griffe
@@ -47,15 +46,13 @@ _PROTOCOLS: Final = {
 }
 _INTERNAL_NAMES: Final = re.compile(
     r"""\.(
-        after_fork | finish | iter_responses | answers | move_to_leader | go_to_leader | stream
+        after_fork | finish | iter_responses | move_to_leader | stream
         | RateLimitClient\.(exchange|now_ms|decide|credit|refused) | WriterCounters\.count_batch
         | FlowLookupResult\.decoder | _CompareOperand\.\w+ | errors\.EXIT_\w+
     )$""",
     re.VERBOSE,
 )
 """The paths of definitions that have no leading underscore only because other modules of the package use them."""
-_FIELD_ALIAS: Final = re.compile(r"Same\s+as\s+`(\w+)`\.$")
-"""The end of the docstring of a property that gives a released field its preferred name."""
 
 
 def render() -> Iterator[str]:
@@ -63,7 +60,7 @@ def render() -> Iterator[str]:
 
 
 def list_exports(module: str) -> list[str]:
-    """Returns a module's public names. Names that are appended with `__all__ +=` exist only for compatibility."""
+    """Returns a module's public names."""
     source = load_module(module)
     for statement in ast.parse(source.filepath.read_text()).body:
         if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__":
@@ -99,7 +96,6 @@ class _PageRenderer:
         """The heading of each definition that the page describes, by its path."""
         self._supporting: list[griffe.Object] = []
         """The types that signatures mention, but no public module exports."""
-        self._aliases = {"rocinante.sticks": "rocinante.stick_tables"}
 
     def render(self) -> Iterator[str]:
         client = find_definition(_CLIENT, "Client")
@@ -113,7 +109,7 @@ class _PageRenderer:
         exports = {module: list(self._register_exports(module)) for module in (*_MODULE_SECTIONS.values(), _CLIENT)}
         sections = {"Client objects and results": _CLIENT, **_MODULE_SECTIONS}
         contents = [f"`{self._titles[definition.path]}`" for definition in (client, *namespaces)]
-        contents += [*sections, "asyncio", "Supporting types", "Aliases"]
+        contents += [*sections, "asyncio", "Supporting types"]
 
         yield "# Python API"
         yield prose(read_docstring(client.module))
@@ -135,23 +131,13 @@ class _PageRenderer:
             blocks[self._titles[definition.path]] = list(self._render_definition(definition, "###"))
         for title in sorted(blocks):
             yield from blocks[title]
-        yield "## Aliases"
-        yield (
-            "These names of earlier releases still work, also with asyncio. Use the preferred ones in new code.\n"
-            "The parameter `early` is an alias of `uncommitted`."
-        )
-        yield table(
-            ("Alias", "Preferred name"), ((f"`{old}`", f"`{new}`") for old, new in sorted(self._aliases.items()))
-        )
 
     def _register_exports(self, module: str) -> Iterator[griffe.Object]:
         """Assigns headings to a module's exports, and yields those that had none."""
         for name in list_exports(module):
             definition = find_definition(module, name)
             assert definition is not None, f"{module}.{name} has no definition in the source"
-            if definition.is_attribute and str(definition.value) in getattr(import_module(module), "__all__", ()):
-                self._aliases[name] = str(definition.value)
-            elif definition.path not in self._titles and not _INTERNAL_NAMES.search(definition.path):
+            if definition.path not in self._titles and not _INTERNAL_NAMES.search(definition.path):
                 self._register(definition, name)
                 yield definition
 
@@ -201,7 +187,7 @@ class _PageRenderer:
             yield from self._render_function(constructor, title)
         if protocols := [syntax for method, syntax in _PROTOCOLS.items() if method in all_members]:
             yield f"Supports {code_list(protocols)}."
-        members = self._remove_aliases(title, _list_public_members(definition))
+        members = _list_public_members(definition)
         if issubclass(cls, Exception):
             base = next(base for base in cls.__mro__[1:] if not base.__name__.startswith("_"))
             yield f"Subclass of `{base.__name__}`." + (f" Its `code` is `{cls.code}`." if hasattr(cls, "code") else "")
@@ -215,22 +201,6 @@ class _PageRenderer:
                 yield f"{level}# `{title}.{name}`"
                 is_static = member.labels & {"classmethod", "staticmethod"}
                 yield from self._render_function(member, f"{title}.{name}" if is_static else name)
-
-    def _remove_aliases(self, title: str, members: dict[str, griffe.Object]) -> dict[str, griffe.Object]:
-        """Records the aliases among a class's members. Fields remain, because they determine the constructor."""
-        preferred = {}
-        for name, member in members.items():
-            if (
-                member.is_attribute
-                and "class-attribute" in member.labels
-                and str(member.value) in members.keys() - {name}
-            ):
-                self._aliases[f"{title}.{name}"] = f"{title}.{member.value}"
-                continue
-            if "property" in member.labels and (match := _FIELD_ALIAS.search(read_docstring(member))):
-                self._aliases[f"{title}.{match[1]}"] = f"{title}.{name}"
-            preferred[name] = member
-        return preferred
 
 
 def _is_namespace(member: griffe.Object) -> bool:
@@ -271,8 +241,7 @@ def _render_asyncio() -> Iterator[str]:
         members = list_members(cls)
         groups: dict[str, list[str]] = {"Coroutines": [], "Other methods": [], "Attributes": []}
         for name, member in members.items():
-            is_alias = member.is_attribute and str(member.value) in members.keys() - {name}
-            if name.startswith("_") or is_alias or _INTERNAL_NAMES.search(member.path):
+            if name.startswith("_") or _INTERNAL_NAMES.search(member.path):
                 continue
             value = getattr(cls, name, None)
             if inspect.iscoroutinefunction(value):

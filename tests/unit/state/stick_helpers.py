@@ -79,10 +79,10 @@ def list_entries(machine: StateMachine, now_ms: int = NOW_MS, name: str = "", li
         count = 0
         for change in page.changes:
             for entry in decode_stick_columns(change.batch).entries():
-                assert not entry.is_gone
+                assert not entry.is_deleted
                 entry_id = change.table, change.source, entry.key
                 assert entry_id not in entries
-                entries[entry_id] = entry.data, entry.left_ms
+                entries[entry_id] = entry.data, entry.ttl_ms
                 count += 1
         assert count <= limit
         cursor = page.cursor

@@ -32,7 +32,7 @@ def watched_changes(node: Driver) -> list[tuple[bytes, bytes | None]]:
     assert node.events is not None
     batches = [watched.batch for change in node.events.sticks for watched in change.to_watch_changes()]
     entries = [entry for batch in batches for entry in decode_stick_columns(batch).entries()]
-    return [(entry.key, None if entry.is_gone else entry.data) for entry in entries]
+    return [(entry.key, None if entry.is_deleted else entry.data) for entry in entries]
 
 
 def max_stamp(node: Driver) -> int:
@@ -121,7 +121,7 @@ def test_initial_listing_for_agent_includes_tombstones_of_cleared_entries() -> N
     put(node, TABLE, NEW, seen=cleared, now_ms=late_ms)
     changes = node.machine.list_stick_entries(TABLE.name, None, 10, b"", late_ms, cleared=True).changes
     entries = [entry for change in changes for entry in decode_stick_columns(change.batch).entries()]
-    assert [entry.is_gone for entry in entries] == [True, False]
+    assert [entry.is_deleted for entry in entries] == [True, False]
 
 
 def test_late_remote_clear_still_blocks_stale_write() -> None:

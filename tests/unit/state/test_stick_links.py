@@ -289,7 +289,7 @@ def test_partial_clear_reports_removed_entries_to_watchers() -> None:
     (change,) = local.driver.events.sticks
     (watched,) = change.to_watch_changes()
     deleted = list(decode_stick_columns(watched.batch).entries())
-    assert [(entry.key, entry.is_gone) for entry in deleted] == [(KEYS[0], True), (KEYS[1], True)]
+    assert [(entry.key, entry.is_deleted) for entry in deleted] == [(KEYS[0], True), (KEYS[1], True)]
     assert watched.via == "dc2"
     assert not change.batch, "other datacenters receive a clear of the entire table"
     assert {key for _, _, key in list_entries(local.driver.machine, NOW_MS + 30)} == {KEYS[2], KEYS[3]}

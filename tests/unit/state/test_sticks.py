@@ -39,7 +39,7 @@ class StickTableModel:
 
     def put(self, table: StickTable, source: str, entries: list[StickEntry], now_ms: int) -> None:
         for entry in entries:
-            ttl_ms = entry.left_ms
+            ttl_ms = entry.ttl_ms
             if table.expire_ms:
                 ttl_ms = table.expire_ms if ttl_ms is None else min(ttl_ms, table.expire_ms)
             self.entries[table, source, entry.key] = entry.data, None if ttl_ms is None else now_ms + ttl_ms

@@ -76,7 +76,7 @@
           - sh
           - -exc
           - |
-            test "$(rocinante kv get kept --raw --serializable --cluster "[{{ rocinante_address }}]:7400")" = "2"
+            test "$(rocinante kv get kept --raw --stale --cluster "[{{ rocinante_address }}]:7400")" = "2"
       changed_when: false
       register: lab_attempt
       until: lab_attempt is succeeded
@@ -105,7 +105,7 @@
           - sh
           - -exc
           - |
-            test "$(rocinante kv get kept --raw --serializable --cluster "[{{ rocinante_address }}]:7400")" = "1"
+            test "$(rocinante kv get kept --raw --stale --cluster "[{{ rocinante_address }}]:7400")" = "1"
       changed_when: false
       register: lab_attempt
       until: lab_attempt is succeeded

@@ -86,7 +86,7 @@
           - sh
           - -exc
           - |
-            test "$(rocinante kv get before --raw --serializable --cluster "[{{ rocinante_address }}]:7400")" = "the reboot"
+            test "$(rocinante kv get before --raw --stale --cluster "[{{ rocinante_address }}]:7400")" = "the reboot"
       changed_when: false
       register: lab_attempt
       until: lab_attempt is succeeded

@@ -86,7 +86,7 @@
           - sh
           - -exc
           - |
-            test "$(rocinante kv get kept --raw --serializable --cluster "[{{ rocinante_address }}]:7400")" = "by the one that is left"
+            test "$(rocinante kv get kept --raw --stale --cluster "[{{ rocinante_address }}]:7400")" = "by the one that is left"
       changed_when: false
       register: lab_attempt
       until: lab_attempt is succeeded

@@ -25,7 +25,7 @@
 
     - name: Verify that every node has the earlier write in its local state
       ansible.builtin.command:
-        argv: [rocinante, kv, get, before, --raw, --serializable, --cluster, "{{ facts_node.endpoint }}"]
+        argv: [rocinante, kv, get, before, --raw, --stale, --cluster, "{{ facts_node.endpoint }}"]
       register: members_key
       changed_when: false
       failed_when: members_key.stdout != 'the fourth'

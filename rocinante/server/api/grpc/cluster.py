@@ -13,7 +13,13 @@ from google.protobuf.message import Message
 
 from rocinante import error_fragments, limits
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.formats.agents import BALANCER_KIND, agent_from_message, validate_agent_report, validate_held_addresses
+from rocinante.formats.agents import (
+    BALANCER_KIND,
+    agent_from_message,
+    agent_to_fields,
+    validate_agent_report,
+    validate_held_addresses,
+)
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
 from rocinante.identity import format_endpoint
@@ -130,7 +136,7 @@ class ClusterService(GrpcService):
     async def list_agents(self, ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
         def build_response() -> pb.ListAgentsResponse:
             views = (*agent_reports.list_agents(ctx), *agent_reports.list_balancers(ctx))
-            return pb.ListAgentsResponse(agents=[dataclass_to_message(pb.Agent, view) for view in views])
+            return pb.ListAgentsResponse(agents=[pb.Agent(**agent_to_fields(view)) for view in views])
 
         return await ctx.offload(build_response)  # a fleet would block the event loop
 

@@ -192,7 +192,7 @@ class DatacenterLinkService(GrpcService):
         except (KeyError, ValueError):
             raise InvalidArgument("action", f"unknown value {request.action}") from None
         result = await ctx.wait(self._node.links.control_link(request.datacenter, action))
-        return pb.ControlLinkResponse(index=result.index, flows=result.flows, left=result.left)
+        return pb.ControlLinkResponse(index=result.index, flows=result.flows, left=result.remaining)
 
     async def list_key_conflicts(self, _ctx: GrpcContext, _request: pb.KeyConflictsRequest) -> pb.KeyConflictsResponse:
         report = self._node.links.conflicts()

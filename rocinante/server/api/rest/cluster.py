@@ -367,7 +367,7 @@ def control_link(ctx: RestContext) -> RestResponse:
     result = ctx.run_synchronously(
         ctx.run_node_mutation(partial(ctx.node.links.control_link, ctx[DATACENTER], LinkAction(action)))
     )
-    return json_response(result._asdict(), index=result.index)
+    return json_response({"index": result.index, "flows": result.flows, "left": result.remaining}, index=result.index)
 
 
 # --- cluster health, events, 24-hour metric history and traffic

@@ -451,16 +451,16 @@ def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
         return
     entries = decode_stick_columns(change.batch).entries()
     while chunk := list(islice(entries, constants.REST_EVENT_FLOWS_MAX)):
-        if deleted_keys := [table.key_text(entry.key) for entry in chunk if entry.is_gone]:
+        if deleted_keys := [table.key_text(entry.key) for entry in chunk if entry.is_deleted]:
             yield {"type": "clear"} | base_fields | {"keys": deleted_keys}
         written = [
             {
                 "key": table.key_text(entry.key),
-                "left_ms": table.expire_ms or None if entry.left_ms is None else entry.left_ms,
+                "left_ms": table.expire_ms or None if entry.ttl_ms is None else entry.ttl_ms,
             }
             | entry_data_to_json(table, entry.data, 0)
             for entry in chunk
-            if not entry.is_gone
+            if not entry.is_deleted
         ]
         if written:
             yield {"type": "put"} | base_fields | {"entries": written}

@@ -238,7 +238,7 @@ def _entries_to_json(
                     "table": table.name,
                     "key": table.key_text(entry.key),
                     "source": chunk.source,
-                    "left_ms": entry.left_ms,
+                    "left_ms": entry.ttl_ms,
                     "written_ms": entry.written_ms(table, now_ms),
                 } | entry_data_to_json(table, entry.data, age_ms)
 
@@ -270,7 +270,7 @@ def _summed_entries_to_json(
                 continue
             values = aggregate_entries(table, counted)
             if selection.matches_values(table, values, 0):
-                remaining_ms = [source_entry.left_ms for _, source_entry in source_entries]
+                remaining_ms = [source_entry.ttl_ms for _, source_entry in source_entries]
                 yield {
                     "table": table.name,
                     "key": table.key_text(entry.key),

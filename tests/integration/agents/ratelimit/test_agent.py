@@ -104,7 +104,7 @@ def test_agents_share_limit_and_reload_changed_files(cluster: InProcessCluster, 
             result = client.limits.take("shop/user", "ann", limit=6, window_s=86_400, units=0)
             client.limits.wait()
             result = client.limits.take("shop/user", "ann", limit=6, window_s=86_400, units=0)
-            assert result.left == 0, "the client library shares its counters with the agents"
+            assert result.remaining == 0, "the client library shares its counters with the agents"
     limits.write_text(LIMITS_TEMPLATE % -1)
     with Client(cluster.endpoints) as client, pytest.raises(ConfigError, match="from 0 to"):
         RatelimitAgent(client, RatelimitAgentOptions((limits,)), str)

@@ -162,7 +162,7 @@ def test_summary_includes_link_and_agent_alerts() -> None:
     )
     assert [alert.kind for alert in link_alerts] == ["link-down", "link-paused", "link-behind", "link-out-down"]
     assert link_alerts[0].since_ms == NOW_MS - 85_000
-    silent_agent = AgentView("conntrack", "gateway1", instance=1, heard_ms=AGENT_SILENT_MS + 1)
+    silent_agent = AgentView("conntrack", "gateway1", instance=1, last_contact_ms=AGENT_SILENT_MS + 1)
     agents = [
         silent_agent,
         replace(silent_agent, instance=2, host="gateway2"),

@@ -99,7 +99,7 @@ def test_agent_without_reports_is_marked_unresponsive_then_removed(agents: Agent
     set_time(10)
     agents.record_report(make_agent(2))
     set_time(36)
-    assert [(view.host, view.state, view.heard_ms) for view in agents.list_reports()] == [
+    assert [(view.host, view.state, view.last_contact_ms) for view in agents.list_reports()] == [
         ("a", AgentState.READY, 26_000),
         ("b", AgentState.SILENT, 36_000),
     ]

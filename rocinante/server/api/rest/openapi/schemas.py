@@ -6,10 +6,11 @@ from __future__ import annotations
 from typing import Final
 
 from rocinante.flows import TcpState
-from rocinante.formats.agents import AgentState, AgentView
+from rocinante.formats.agents import AGENT_API_NAMES, AgentState, AgentView
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
+from rocinante.formats.dataclass_convert import rename_keys
 from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
@@ -105,7 +106,7 @@ FLOW_EXAMPLE: Final[Schema] = {
     "packets_original": 10,
     "bytes_original": 5120,
 }
-_AGENT_FIELDS: Final = field_schemas(AgentView)
+_AGENT_FIELDS: Final = rename_keys(field_schemas(AgentView), AGENT_API_NAMES)
 AGENT_FIELDS: Final = _AGENT_FIELDS | {
     "state": with_description(schema_for_type(AgentState), "`silent` after 35 s without a report"),
     "coverage": _AGENT_FIELDS["coverage"] | {"maximum": 1},
