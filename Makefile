@@ -79,7 +79,7 @@ wheel: setup ## Build the Python packages into dist/
 	@$(PY) -m pip --disable-pip-version-check wheel --quiet --no-deps --no-build-isolation --wheel-dir dist packaging/client
 	@ls -l dist/*.tar.gz dist/*.whl
 
-package: setup ## Build the Debian package into dist/ (ARGS="--version 0.2.0")
+package: setup ## Build the Debian package into dist/ (ARGS="--version 0.11.1")
 	@$(BOOTSTRAP) compiler
 	@$(PY) packaging/deb/build.py $(ARGS)
 

@@ -41,9 +41,7 @@ CACERT_OPTION: Final = "--cacert"
 ACCESS_EXPIRED: Final = "expired"
 """UNAUTHENTICATED because a known token has expired. The login page shows only such messages verbatim."""
 ALREADY_VOTER: Final = "is a voter already"
-"""The Ansible role `membership` treats this failure of a promotion as success."""
-LAST_USABLE_BACKEND: Final = " is the last usable backend of "
-"""`backend drain --wait` retries this refusal, for which nodes of 0.7.0 send no reason."""
+"""A promotion has failed because the member votes already."""
 
 # Parts of `not_ready_reason` in a node's status
 
@@ -52,10 +50,6 @@ STARTING: Final = "starting"
 GRPC_DISABLED: Final = "gRPC is switched off"
 REMOVED: Final = "removed from the cluster"
 """The Kubernetes pod supervisor detects the removal of its node by this substring."""
-
-# Part of `problem` in a link's status
-
-OUT_OF_CAPACITY: Final = "out of capacity"
 
 # Prefixes of events
 
@@ -118,8 +112,8 @@ class NotReadyCause(StrEnum):
 def infer_reason(code: str, message: str) -> str:
     """Returns the value of the `errors.Reason` for an error of which only the code and message are known, or "".
 
-    Nodes up to 0.6 send no reasons. Nor do the errors that client sessions store have one, or the rejections that a
-    leader sends to its followers. A new error passes `reason` to its exception instead of adding a pattern here."""
+    The errors that client sessions store have no reason, nor do the rejections that a leader sends to its followers.
+    A new error passes `reason` to its exception instead of adding a pattern here."""
     patterns = _REASON_PATTERNS.get(code, {})
     return next((reason for reason, pattern in patterns.items() if re.search(pattern, message)), "")
 
@@ -143,12 +137,6 @@ _REASON_PATTERNS: Final = {
     "NOT_FOUND": {"UNKNOWN_ROUTE": f"^{NO_SUCH_PATH}"},
     "FAILED_PRECONDITION": {
         "ALREADY_VOTER": f"{ALREADY_VOTER}$",
-        "LAST_USABLE_BACKEND": rf"^\S+{LAST_USABLE_BACKEND}",
         "TLS_REQUIRED": "^this port speaks TLS",
     },
 }
-
-
-def infer_out_of_capacity(problem: str) -> bool:
-    """Returns `out_of_capacity` for the status of a link from a node up to 0.6, which sends only the `problem`."""
-    return OUT_OF_CAPACITY in problem

@@ -19,7 +19,6 @@ from typing import NamedTuple
 import psutil
 
 from rocinante.backends.records import BalancerIdentity
-from rocinante.client import Client
 
 
 class HostFacts(NamedTuple):
@@ -31,7 +30,7 @@ class HostFacts(NamedTuple):
     """What distinguishes the host from a clone with its name."""
 
 
-def derive_identity(client: Client, listeners: Iterable[str]) -> BalancerIdentity:
+def derive_identity(listeners: Iterable[str]) -> BalancerIdentity:
     """Returns the identity of the agent that listens on `listeners`."""
     host = read_host_facts()
     listeners = sorted(listeners)
@@ -41,7 +40,6 @@ def derive_identity(client: Client, listeners: Iterable[str]) -> BalancerIdentit
         started_ms=int(1000 * time.time()),
         host_marks=tuple(_hash([host.name, machine_id, address], 4) for address in host.addresses or [""]),
         listeners=_hash(listeners, 4),
-        former_instance=_hash([host.name, *listeners, *sorted(client._connection.router.seeds), *machine_id], 8),
     )
 
 

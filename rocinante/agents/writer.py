@@ -86,13 +86,19 @@ class ClientFlowCluster:
 
     uses_uncommitted = False
     """Whether flows are published to watches, and received from them, before they are committed."""
+    written_fields: Sequence[str] | None = None
+    """The fields of a partial update, or None to write whole records."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self.timeout_s = client, timeout_s
         # Fail instead of waiting out an outage: the agent requeues failed flows and writes their latest state
         # afterward.
         self._writer = client.flows.writer(
-            timeout_s=timeout_s, linger_s=0, uncommitted=self.uses_uncommitted, when_unavailable="fail"
+            timeout_s=timeout_s,
+            linger_s=0,
+            uncommitted=self.uses_uncommitted,
+            when_unavailable="fail",
+            fields=self.written_fields,
         )
 
     @property

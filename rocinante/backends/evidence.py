@@ -93,7 +93,7 @@ class ServiceEvidence:
         for agent in agents:
             has_successor = updated_ms.get(agent.status_instance, 0) > self._node.now_ms - agent.last_contact_ms
             is_forgotten = agent.state is AgentState.SILENT and agent.status_instance and agent.ready
-            if not ((agent.host, _identify(agent)[0]) in followers or has_successor or is_forgotten):
+            if not ((agent.host, agent.pid) in followers or has_successor or is_forgotten):
                 yield agent
 
     # --- the service
@@ -134,7 +134,7 @@ class ServiceEvidence:
                 yield f"{describe_balancer(agent)}: silent"
             elif agent.status_instance and agent.problem:
                 yield f"{describe_balancer(agent)}: {agent.problem}"
-            elif _identify(agent)[1]:  # it is starting
+            elif agent.status_instance:  # it is starting
                 yield f"{describe_balancer(agent)}: has not confirmed the last change"
             else:
                 yield f"{describe_balancer(agent)}: does not follow drains (version {agent.version})"
@@ -301,16 +301,6 @@ def _identify_connection_source(balancer: Balancer) -> object:
     if report.kind in (CONNTRACK_AGENT, IPVS_AGENT):
         return _REPLICATED_TABLE
     return report.instance if report.kind == PYTHON_BALANCER else (balancer.datacenter, report.host)
-
-
-def _identify(agent: AgentView) -> tuple[int | None, bool]:
-    """Returns a balancer's PID, and whether it follows drains. One of 0.7.0 or older has only the label
-    "[agent, ]pid NUMBER"."""
-    if agent.pid:
-        return agent.pid, bool(agent.status_instance)
-    number = agent.place.rpartition("pid ")[2]
-    follows_drains = agent.place.startswith("agent ") and not agent.version.startswith("0.6.")
-    return int(number) if number.isdecimal() else None, follows_drains
 
 
 def format_age(age_ms: int) -> str:

@@ -117,7 +117,7 @@ def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[
     if not balancer.is_live:
         return BalancerState.SILENT, f"its agent has been silent for {age}"
     if readiness == NOT_REPORTED:
-        return BalancerState.UNKNOWN, "its agent is version 0.9.0 or older"
+        return BalancerState.UNKNOWN, "its agent has not reported its readiness"
     if readiness.state is BalancerState.STANDBY:
         if not (readiness.has_bgp_session or needs.static_addresses.issuperset(report.return_addresses)):
             return BalancerState.WITHDRAWN, "it has no BGP session"

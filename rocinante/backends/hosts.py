@@ -23,12 +23,11 @@ class BalancerProcess(NamedTuple):
     started_ms: int
     host_marks: tuple[int, ...]
     listeners: int
-    former_instance: int
     service_count: int
 
     @classmethod
     def from_report(cls, report: BalancerReport, datacenter: str) -> BalancerProcess:
-        identity = report.instance, report.started_ms, report.host_marks, report.listeners, report.former_instance
+        identity = report.instance, report.started_ms, report.host_marks, report.listeners
         return cls(report.host, datacenter, report.kind, *identity, report.service_count)
 
 

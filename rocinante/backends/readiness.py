@@ -13,7 +13,7 @@ _LAGGING_LINKS_MAX: Final = 3
 
 
 class Readiness(NamedTuple):
-    """The defaults describe an agent of 0.9.0 or older, which reports none of this."""
+    """The defaults describe a balancer that has reported none of this."""
 
     state: BalancerState = BalancerState.UNKNOWN
     reason: str = ""

@@ -11,8 +11,7 @@ Votes are an extract of the report, so that little is sent to every balancer. Bo
 record, each of which is valid alone.
 
 An *enable marker* takes the place of an intent when a backend is enabled. A deletion would not do, because it has no
-effect on an intent that a partitioned datacenter has not sent yet. Its state is empty: 0.7.0 ignores an intent whose
-state it does not know, but closes the backend for any other, even `enabled`."""
+effect on an intent that a partitioned datacenter has not sent yet. Its state is empty."""
 
 from __future__ import annotations
 
@@ -90,8 +89,6 @@ class BalancerIdentity(NamedTuple):
     """Hashes of which at least one is the same after a reboot, and none on a clone."""
     listeners: int = 0
     """Distinguishes the agents of one host."""
-    former_instance: int = 0
-    """The `instance` that it had up to 0.8.0."""
 
 
 class BalancerReport(NamedTuple):
@@ -128,8 +125,7 @@ class BalancerReport(NamedTuple):
     """The silence after which the leader deletes the report. With 0, it expires after `ABSENCE_MS_MAX`."""
     host_marks: tuple[int, ...] = ()
     listeners: int = 0
-    former_instance: int = 0
-    """These three are from `BalancerIdentity`."""
+    """These two are from `BalancerIdentity`."""
     service_count: int = 0
     """The number of services of its process, or 0 if that is not known."""
     used_return_addresses: tuple[str, ...] = ()

@@ -18,8 +18,8 @@ from rocinante.limits import CLOCK_JUMP_MS
 
 
 def plan_datacenter_records(service: ServiceIndex, datacenter: str, now_ms: int) -> list[FlowRecord]:
-    """Returns the records that say that a linked datacenter has the service, if they are missing or old. Its listings,
-    and the reports of agents of 0.7.0, expire within minutes of an outage."""
+    """Returns the records that say that a linked datacenter has the service, if they are missing or old. Its listings
+    expire within minutes of an outage."""
     renewed_ms = now_ms + ABSENCE_MS_MAX - constants.DATACENTER_RECORD_RENEWAL_MS
     return [
         FlowRecord(
@@ -105,14 +105,13 @@ def _is_replaced(hosts: HostIndex, service: str, old: Balancer) -> bool:
 
 
 def _is_clone(new: BalancerProcess, old: BalancerReport) -> bool:
-    """Returns whether two hosts have only their name in common. Agents up to 0.8.0 report nothing else."""
+    """Returns whether two hosts have only their name in common. A Python balancer reports nothing else."""
     has_marks = bool(new.host_marks and old.host_marks)
     return has_marks and new.instance != old.instance and set(new.host_marks).isdisjoint(old.host_marks)
 
 
 def _is_same_agent(new: BalancerProcess, old: BalancerReport) -> bool:
-    is_other_release = old.instance == new.former_instance or new.instance == old.former_instance
-    return is_other_release or 0 < new.listeners == old.listeners
+    return 0 < new.listeners == old.listeners
 
 
 def list_forgettable(

@@ -13,9 +13,8 @@ from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, su
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_error, print_lines
 from rocinante.cli.param_types import duration_parser
-from rocinante.errors import FailedPrecondition, InvalidArgument, Reason, RocinanteError
+from rocinante.errors import FailedPrecondition, Reason, RocinanteError
 from rocinante.formats.backends import (
-    BackendChange,
     BackendChanges,
     BackendHealth,
     BackendState,
@@ -36,7 +35,7 @@ _COLUMNS: Final = (
     "SERVICE", "BACKEND", "STATE", "HEALTH", "SESSIONS", "CONNECTIONS", "DATACENTERS", "OWNER", "DEADLINE", "REASON"
 )  # fmt: skip
 _CSV_COLUMNS: Final = (*_COLUMNS[:5], "DATACENTERS", "REASON", "CONNECTIONS", "OWNER", "DEADLINE")
-"""Starts with the columns of 0.7.0, which a program may read by position."""
+"""The order is stable, because a program may read the columns by position."""
 _RESULT_FIELDS: Final = ("state", "deadline_ms", "health", "safe_to_stop", "cut_sessions", "cut_connections")
 """What the JSON output of `drain --wait` takes from the last status of each backend."""
 _STATUS_LINES_MAX: Final = 10
@@ -170,18 +169,18 @@ def drain_backend(
     request = _Request(address, BackendState.DRAINING, service, reason, owner or "", deadline_s, force)
     with get_settings(ctx).connect() as client:
         if wait_s is None:
-            _print_change(ctx, request, _change(client, request).result)
+            _print_change(ctx, request, _change(client, request))
             return
         wait = Wait(client, wait_s, exclude or ())
         while True:
             try:
-                result, has_old_nodes = _change(client, request, "--exclude" if exclude else "")
+                result = _change(client, request)
                 break
             except FailedPrecondition as error:
                 if error.reason != Reason.LAST_USABLE_BACKEND or wait.has_ended:
                     raise
                 wait.pause(Obstacle(f"another backend: {error.message}"))
-        outcome = wait.until_drained(result.backends, request.owner, has_old_nodes=has_old_nodes)
+        outcome = wait.until_drained(result.backends, request.owner)
     _print_drained(ctx, request, result, outcome)
 
 
@@ -199,7 +198,7 @@ def disable_backend(
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
     request = _Request(address, BackendState.DISABLED, service, reason, owner or "", force=force)
     with get_settings(ctx).connect() as client:
-        result = _change(client, request).result
+        result = _change(client, request)
         _print_change(ctx, request, result)
         _warn_of_absent_balancers(client, result)
 
@@ -238,7 +237,7 @@ def enable_backend(
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
     request = _Request(address, BackendState.ENABLED, service, owner=owner or "")
     with get_settings(ctx).connect() as client:
-        result = _change(client, request, "" if wait_s is None else "enable --wait").result
+        result = _change(client, request)
         if wait_s is not None:
             Wait(client, wait_s).until_serving(result.backends)
     _print_change(ctx, request, result, "" if wait_s is None else ", and gets new sessions")
@@ -272,47 +271,8 @@ class _Request(NamedTuple):
     force: bool = False
 
 
-class _Response(NamedTuple):
-    result: BackendChanges
-    has_old_nodes: bool = False
-
-
-def _change(client: Client, request: _Request, new_option: str = "") -> _Response:
-    """Makes the change, also on nodes of 0.7.0 if they can. `new_option` is one of the command that they cannot."""
-    try:
-        return _Response(client.backends.change_states(**request._asdict()))
-    except FailedPrecondition as error:
-        if error.reason != Reason.UNKNOWN_METHOD:
-            raise
-    if len(request.backends) > 1:
-        new_option = "several backends in one command"
-    elif request.owner or request.deadline_s:
-        new_option = "--owner" if request.owner else "--deadline"
-    if not new_option:
-        try:
-            return _Response(_change_on_old_nodes(client, request), has_old_nodes=True)
-        except InvalidArgument as error:
-            raise InvalidArgument("", f"{error.message} (the nodes run 0.7.0, which takes only IP:PORT)") from None
-    raise FailedPrecondition(
-        f"the nodes run 0.7.0 or older, which does not support {new_option}: upgrade them; nothing was changed",
-        reason=Reason.UPGRADE_INCOMPLETE,
-    )
-
-
-def _change_on_old_nodes(client: Client, request: _Request) -> BackendChanges:
-    from rocinante.backends.records import parse_backend_address  # loads numpy
-
-    address = str(parse_backend_address(request.backends[0], "address"))
-    state = request.state
-    before = {item.name: item.backends[0] for item in client.backends.list(request.service, address, sessions=False)}
-    services = client.backends.set_state(
-        address, state, service=request.service, reason=request.reason, force=request.force
-    )
-    changes = []
-    for name in services:
-        previous = (before[name].state, before[name].reason) if name in before else (BackendState.ENABLED, "")
-        changes.append(BackendChange(name, address, state, previous[0], previous != (state, request.reason)))
-    return BackendChanges(any(change.changed for change in changes), services, tuple(changes))
+def _change(client: Client, request: _Request) -> BackendChanges:
+    return client.backends.change_states(**request._asdict())
 
 
 def _build_document(request: _Request, result: BackendChanges, states: Iterable[BackendState]) -> dict[str, Any]:

@@ -30,7 +30,6 @@ _VOLATILE: Final = re.compile(
     r"(?:for|by|least) \d+ (?:s|min|h)\b|before [-\d :]+$|^(?:at least |the remaining )?[\d,]+ \w+"
 )
 """The ages, times and counts in a cause. A line that differs only in them is repeated after `_REPEAT_INTERVAL_S`."""
-_OLD_NODE_WARNING: Final = "nodes of 0.7.0 do not count open connections: upgrade them, or check the backend itself"
 
 
 class Observation(NamedTuple):
@@ -41,11 +40,6 @@ class Observation(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.backend.address} of {self.service.name}"
-
-    @property
-    def is_cut(self) -> bool:
-        """Whether its deadline has ended the wait. Nodes up to 0.8.0 need every confirmation for that."""
-        return self.backend.deadline_ends_wait or (self.backend.has_passed_deadline and not self.service.unconfirmed)
 
     @property
     def is_given_up(self) -> bool:
@@ -114,10 +108,9 @@ class Wait:
                 self._warnings[warning] = None
                 _print_progress(f"warning: {warning}")
 
-    def until_drained(self, changes: Sequence[BackendChange], owner: str, *, has_old_nodes: bool) -> DrainResult:
+    def until_drained(self, changes: Sequence[BackendChange], owner: str) -> DrainResult:
         """Returns when each backend is safe to stop, or its deadline has ended the wait."""
         has_deadline = any(change.deadline_ms for change in changes)
-        self._warn([_OLD_NODE_WARNING] if has_old_nodes else [])
 
         def find_obstacles(observations: Sequence[Observation]) -> Iterator[Obstacle]:
             _, unmatched = self._match_exclusions(observations)
@@ -126,12 +119,10 @@ class Wait:
                 _check_still_drained(item, owner)
                 self._warn(f"{item.service.name}: {warning}" for warning in item.service.warnings)
                 self._warn([f"{item}: {item.backend.deadline_warning}"] if item.backend.deadline_warning else [])
-                if has_deadline and item.is_cut:
+                if has_deadline and item.backend.deadline_ends_wait:
                     continue
                 if not item.backend.safe_to_stop:
                     yield _describe_drain(item)
-                elif item.backend.connections is None and not (item.is_given_up or item.service.warnings):
-                    self._warn([_OLD_NODE_WARNING])  # during an upgrade, another node may respond to each request
 
         # A balancer may have been storing a session during the first clear result.
         observations = self._poll(changes, find_obstacles, "is not safe to stop", clear_results=2, sessions=True)

@@ -241,11 +241,6 @@ def _print_status_table(
             f"  Inactive until then: {'; '.join(LATEST_VERSION_FEATURES)}",
             *([f"  Held by: {', '.join(holders)}"] if holders else []),
         )
-    for node_status in nodes.values():
-        # Older versions report no health summary to include these alarms.
-        if node_status is not None and node_status.health_summary is None:
-            for alarm in node_status.alarms:
-                print_lines(f"ALARM {node_status.name}: {alarm}")
     print_lines("")
     peers = {peer.endpoint: peer for peer in first_status.peers}
     commit_index = max(node_status.commit for node_status in nodes.values() if node_status is not None)
@@ -328,8 +323,8 @@ def print_health_summary(status: Status) -> None:
         print_lines(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
         return
     print_lines(summary.text)
-    docs_url = _build_runbooks_url(status)
-    now_ms = status.now_ms or int(time.time() * 1000)
+    docs_url = _build_docs_url(status, "alerts.md")
+    now_ms = status.now_ms
     for alert in summary.concerns:
         print_lines(f"ALARM {alert.subject}: {alert.text}{_format_alert_age(alert, now_ms)}")
         runbook = f" ({docs_url}#{alert.runbook})" if alert.runbook else ""
@@ -337,12 +332,6 @@ def print_health_summary(status: Status) -> None:
             print_lines(f"      {alert.advice}{runbook}")
         if alert.command:
             print_lines(f"      $ {alert.command}")
-
-
-def _build_runbooks_url(status: Status) -> str:
-    """Returns the URL of the runbooks in the manual that the node serves. Releases up to 0.5 have no alerts.md."""
-    page = "operations.md" if status.version.startswith(("0.3.", "0.4.", "0.5.")) else "alerts.md"
-    return _build_docs_url(status, page)
 
 
 def _build_docs_url(status: Status, page: str) -> str:
@@ -435,10 +424,7 @@ def show_top(
 
 def _poll_cluster_load(client: Client) -> Callable[[], None]:
     status = client.cluster.status()
-    try:
-        incidents = client.cluster.incidents(limit=_RECENT_INCIDENTS_MAX)
-    except RocinanteError:  # version 0.2.0 nodes do not store events
-        incidents = ()
+    incidents = client.cluster.incidents(limit=_RECENT_INCIDENTS_MAX)
     return lambda: _print_cluster_load(status, incidents)
 
 

@@ -28,7 +28,7 @@ def wait_for_linked_flows(client: Client, zone: int, timeout_s: float) -> None:
 def read_linked_sticks(
     client: Client, table: StickTable, keys: Sequence[bytes], timeout_s: float
 ) -> Iterator[FoundStick]:
-    """Yields the shared entries of these keys, in all definitions of a table. A 0.6.0 node may omit some."""
+    """Yields the shared entries of these keys, in all definitions of a table."""
     for start in range(0, len(keys), _READ_KEYS_MAX):
         chunk = set(keys[start : start + _READ_KEYS_MAX])
         request = stick_pb2.ListSticksRequest(

@@ -30,7 +30,7 @@ from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Un
 from rocinante.formats.agents import BALANCER_KIND, AgentView, agent_from_message, agent_to_fields, latest_agent_reports
 from rocinante.formats.datacenter_links import KeyConflict, KeyConflicts, LinkAction, LinkActionResult, LinkView
 from rocinante.formats.dataclass_convert import message_to_dataclass
-from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
+from rocinante.formats.health import ClusterEvent, Incident
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 
 Q = TypeVar("Q")
@@ -127,7 +127,7 @@ class ClusterClient:
         """Returns the events of all nodes, oldest first.
 
         `since_ms` (Unix time in ms) or `within_s` (the last so many seconds of cluster time) selects the period.
-        `limit` keeps only the newest events. Raises Unimplemented if the node's version does not record events."""
+        `limit` keeps only the newest events."""
         response = self._list_events(since_ms, within_s, limit, timeout_s)
         return tuple(message_to_dataclass(ClusterEvent, message) for message in response.events)
 
@@ -137,13 +137,9 @@ class ClusterClient:
         """Returns the cluster's events grouped into incidents: one per problem, with its start, its end and the number
         of occurrences.
 
-        The arguments are those of `events`. Incidents are ordered by their last change, with ongoing incidents last. A
-        node of version 0.3.0 does not group events, so each of its events is returned as a separate incident."""
+        The arguments are those of `events`. Incidents are ordered by their last change, with ongoing incidents last."""
         response = self._list_events(since_ms, within_s, limit, timeout_s)
-        incidents = tuple(message_to_dataclass(Incident, message) for message in response.incidents)
-        return incidents or tuple(
-            incident_from_event(message_to_dataclass(ClusterEvent, message)) for message in response.events
-        )
+        return tuple(message_to_dataclass(Incident, message) for message in response.incidents)
 
     def _list_events(
         self, since_ms: int, within_s: float, limit: int, timeout_s: float | None

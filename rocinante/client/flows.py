@@ -180,8 +180,7 @@ class CommonFlows:
         atomically and only once. If one fails, the earlier batches remain written. Writing no records does nothing.
 
         Raises InvalidArgument (which identifies the record), OutcomeUnknown, Unavailable or ResourceExhausted. Raises
-        NotApplied if the records were written but `until` could not be confirmed, and FailedPrecondition if a condition
-        or `ttl` is used while any node runs version 0.4.0."""
+        NotApplied if the records were written but `until` could not be confirmed."""
         is_conditional = if_absent or if_backend is not None
         if is_conditional or ttl is not None:
             request = build_update_request(origin=origin, if_absent=if_absent, if_backend=if_backend, ttl=ttl)

@@ -98,7 +98,7 @@ class LogWatch(ResumableWatch[C, R]):
     @property
     def history(self) -> str:
         """Identifies the log that `index` belongs to. Save both to resume later, so that the new watch notices if the
-        cluster was wiped, restored or rolled back. Empty until all nodes run 0.6.0 or later."""
+        cluster was wiped, restored or rolled back."""
         return self._history.hex()
 
     @property

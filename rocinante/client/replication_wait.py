@@ -25,7 +25,7 @@ from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
 from rocinante.client.methods import MEMBERS
 from rocinante.client.retry import AttemptFailed, AttemptParams, Deadline, RetryAction, RetryingCall
 from rocinante.client.types import Member
-from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError, Unavailable
+from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError
 from rocinante.identity import format_id
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 
@@ -116,18 +116,13 @@ def _wait_for_datacenter(connection: Connection, index: int, datacenter: str, me
     def send_attempt(attempt: AttemptParams) -> None:
         request = _build_wait_request(index, attempt.timeout_s, datacenter)
         try:
-            response = connection.transport.call(FLOW_WAIT_APPLIED, request, attempt)
+            connection.transport.call(FLOW_WAIT_APPLIED, request, attempt)
         except AttemptFailed as failed:
             if failed.action is not RetryAction.TRY_OTHER_NODE or failed.outcome_unknown or failed.node_down:
                 raise
             # The node responded. The link may be down only on this node, so try the others unless the deadline is near.
             action = RetryAction.TRY_EACH_NODE_ONCE if deadline.remaining_s() > _RESPONSE_MARGIN_S else RetryAction.STOP
             raise AttemptFailed(failed.error, action) from None
-        if response.datacenter != datacenter:
-            version_error = Unavailable(
-                "the node runs an older version that does not support links between datacenters"
-            )
-            raise AttemptFailed(version_error, RetryAction.TRY_EACH_NODE_ONCE)
 
     try:
         RetryingCall(connection.caller, deadline, timeout_factor=inf).run(send_attempt)

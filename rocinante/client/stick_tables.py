@@ -25,7 +25,6 @@ from rocinante.stick_tables.batch import (
     encode_entries,
 )
 from rocinante.stick_tables.keys import escape_cli_argument
-from rocinante.stick_tables.values import StickEntryFilter
 
 STICK_PUT: Final = ClientMethod("/rocinante.v1.Stick/Put", stick_pb2.PutSticksRequest, stick_pb2.PutSticksResponse)
 STICK_LIST: Final = ClientMethod("/rocinante.v1.Stick/List", stick_pb2.ListSticksRequest, stick_pb2.ListSticksResponse)
@@ -344,11 +343,7 @@ class StickTableClient:
         )
         request.server = escape_cli_argument(server or "")
         response = self._connection.read(STICK_LIST, request, timeout_s)
-        entries = tuple(decode_entries(response))
-        if server is not None:  # an older node ignores `server` and returns all entries
-            selection = StickEntryFilter(server)
-            entries = tuple([entry for entry in entries if selection.matches(entry.table, entry.data, entry.age_ms)])
-        return StickPage(entries, response.cursor, response.index, response.age_ms)
+        return StickPage(tuple(decode_entries(response)), response.cursor, response.index, response.age_ms)
 
     def list(
         self,

@@ -44,7 +44,7 @@ C = TypeVar("C")
 
 RESUMABLE_METADATA: Final = (("rocinante-moves", "true"),)
 """Stream metadata that asks a node to end the stream after it has had no leader for a while, so that the stream resumes
-on another node. Older nodes ignore it."""
+on another node."""
 _HEALTHY_AFTER_S: Final = 1.0
 """Once a stream has lasted this long, its next failure starts with a fresh backoff and deadline."""
 

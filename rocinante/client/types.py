@@ -288,7 +288,7 @@ class Status:
     """The cluster version, which determines how log entries are applied. It is upgraded once all members support a
     newer one."""
     health_summary: HealthSummary | None = None
-    """The health summary of the whole cluster with all alerts, or None if the node's version does not report it."""
+    """The health summary of the whole cluster with all alerts. Every node reports it."""
     metrics: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
     """Metrics of this node and its peers, by node ID and metric name (see `NODE_METRICS` in formats/health.py). A value
     that is None or missing is unknown."""

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, NamedTuple
 
-from rocinante.error_fragments import infer_out_of_capacity
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.key_json import bytes_to_json
 
@@ -110,8 +109,6 @@ class LinkView:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "skipped_services", tuple(self.skipped_services))  # JSON has a list
-        if infer_out_of_capacity(self.problem):
-            object.__setattr__(self, "out_of_capacity", True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ metric labels. There, a secret is replaced with a *placeholder*: `hidden:` follo
 front ends therefore display the same text for a key, and `limit clear` accepts that text.
 
 A value is a secret if its name indicates one (`authorization`, `api_key`) or if it looks like a credential. Writers
-redact before publishing. Readers redact again, because processes up to version 0.4.0 publish keys in plaintext."""
+redact before publishing. Readers redact again, because entries that 0.4.0 stored have keys in plaintext."""
 
 from __future__ import annotations
 

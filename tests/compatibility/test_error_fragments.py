@@ -55,11 +55,9 @@ FRAGMENTS = {
     "CACERT_OPTION": "--cacert",
     "ACCESS_EXPIRED": "expired",
     "ALREADY_VOTER": "is a voter already",
-    "LAST_USABLE_BACKEND": " is the last usable backend of ",
     "STARTING": "starting",
     "GRPC_DISABLED": "gRPC is switched off",
     "REMOVED": "removed from the cluster",
-    "OUT_OF_CAPACITY": "out of capacity",
     "ALARM_OVER": "over: ",
 }
 
@@ -167,7 +165,6 @@ def test_etcd_errors_are_unchanged() -> None:
         ("ansible/roles/roll/vars/main.yml", "is not healthy after"),
         ("ansible/roles/gateway/templates/keepalived.conf.j2", "# Of the role gateway.\n"),
         ("ansible/plugins/module_utils/balancers/ownership.py", r"Of the role gateway\."),
-        ("ansible/roles/membership/tasks/main.yml", "is a voter already"),
         ("www/js/login.js", '"ACCESS_EXPIRED"'),
         ("www/js/session.js", '"not asked"'),
     ],

@@ -205,11 +205,10 @@ def test_stored_error_has_reason_without_storing_it():
     ("fields", "is_full"),
     [
         ({"problem": "reworded", "out_of_capacity": True}, True),
-        ({"problem": "the hub dc3 is out of capacity and is skipping new flows, keys or stick entries"}, True),
         ({"problem": "connection refused"}, False),
     ],
 )
-def test_full_link_is_recognized_in_status_of_any_release(fields, is_full):
+def test_full_link_is_recognized_by_its_field(fields, is_full):
     link = message_to_dataclass(LinkView, link_pb2.LinkStatus(datacenter="b", state="down", out_state="live", **fields))
     assert link.out_of_capacity == is_full
     assert ("correct the reported cause" in check_datacenter_links([link], 0)[0].advice) == is_full

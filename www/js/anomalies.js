@@ -33,7 +33,7 @@ export class Anomalies {
       this.show(await get("/v1/history/changes"));
     } catch (error) {
       byId("anomalies").hidden = true;
-      if ([401, 403, 404].includes(error.status)) waitMs = Infinity; // the user may not read flows, or an older node lacks this route
+      if ([401, 403].includes(error.status)) waitMs = Infinity; // the user may not read flows
     }
     this.nextAt = performance.now() + waitMs;
   }

@@ -12,7 +12,6 @@ export const COLUMNS = [["Backend", "first name"], ["State", "detail"], ["Health
 const HISTORY_POINTS = 60;
 const HEALTH_LEVELS = { up: "good", suspect: "warn", down: "bad" };
 
-/** Nodes of 0.7.0 omit the newer counts, which are then unknown too. */
 const formatKnown = (count) => (Number.isFinite(count) ? formatCount(count) : "unknown");
 const describeCount = (count, noun) => (Number.isFinite(count) ? countOf(count, noun) : `an unknown number of ${noun}s`);
 

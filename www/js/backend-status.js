@@ -41,7 +41,7 @@ export class BackendStatusPanel {
       this.error.hidden = true;
       this.render();
     } catch (error) {
-      this.error.hidden = [403, 404].includes(error.status); // the table below explains these
+      this.error.hidden = error.status === 403; // the table below explains it
       setText(this.error, `Cannot update the status of the backends: ${error.message}`);
     }
   }

@@ -55,7 +55,7 @@ export class BackendsView extends PollingView {
     } catch (error) {
       if (!this.isOpen || kind !== this.kind) return;
       message.hidden = false;
-      setText(message, error.status === 404 ? "This node's version does not aggregate flows. Use “rocinante flow count” instead." : error.message);
+      setText(message, error.message);
     }
     this.scheduleRefresh(REFRESH_MS);
   }

@@ -10,7 +10,7 @@ const WEEK_S = 7 * 86_400;
  */
 const SOURCES = [
   { name: "links", path: "/v1/links", intervalMs: 2000, emptyIntervalMs: 30_000, parse: ({ links }) => links },
-  { name: "fleet", path: "/v1/agents/summary", olderPath: "/v1/agents", intervalMs: 5000, emptyIntervalMs: 30_000, parse: (summary) => ({ ...EMPTY_FLEET, ...summary }), isEmpty: ({ agents, groups }) => !agents.length && !groups.length },
+  { name: "fleet", path: "/v1/agents/summary", intervalMs: 5000, emptyIntervalMs: 30_000, parse: (summary) => summary, isEmpty: ({ agents, groups }) => !agents.length && !groups.length },
   { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, intervalMs: 10_000, emptyIntervalMs: 10_000, parse: parseIncidents },
 ];
 const EMPTY_FLEET = { agents: [], groups: [], balancers: [], matches: 0 };
@@ -128,12 +128,8 @@ export class ClusterStore {
       this[source.name] = items;
       if (source.isEmpty?.(items) ?? !items.length) waitMs = source.emptyIntervalMs;
       if (this.status?.uptime_ms < STARTUP_MS) waitMs = Math.min(waitMs, STATUS_INTERVAL_MS);
-    } catch (error) {
-      if (error.status === 404) { // an older node lacks this route; the status poll detects other failures
-        waitMs = source.olderPath ? 0 : Infinity;
-        source.path = source.olderPath ?? source.path;
-        delete source.olderPath;
-      }
+    } catch {
+      // Ignore the error: the status poll detects failures.
     }
     source.nextAt = Math.min(source.nextAt, performance.now() + waitMs);
   }
@@ -155,7 +151,7 @@ export class ClusterStore {
     const previousAt = this.lastSeenAt;
     this.lastSeenAt = performance.now();
     this.lastSeenEpochMs = Date.now();
-    if (status.now_ms) syncClock(status.now_ms); // older nodes do not send it
+    syncClock(status.now_ms);
     if (this.lastSeenAt - previousAt >= SAMPLE_GAP_MAX_MS) this.backfillRates(status.id, previousAt, this.lastSeenAt);
     const fingerprint = JSON.stringify([status.leader, status.term, status.headline?.concerns.map(({ kind, subject }) => [kind, subject])]);
     if (fingerprint !== this.fingerprint) for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.lastSeenAt + REFRESH_AFTER_CHANGE_MS);
@@ -169,7 +165,7 @@ export class ClusterStore {
   /** Covers the time before the UI was opened, or in which the tab was hidden or the node did not respond. */
   async backfillRates(id, fromAt, toAt) {
     const metricParams = ["entries", "flows", "keys"].map((name) => `figure=${name}_per_second`).join("&");
-    const series = await get(`/v1/history?seconds=60&points=12&${metricParams}`).catch(() => null); // older versions have no history
+    const series = await get(`/v1/history?seconds=60&points=12&${metricParams}`).catch(() => null);
     if (series) this.rates.backfill(series, id, fromAt, toAt);
   }
 

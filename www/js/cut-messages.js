@@ -12,7 +12,7 @@ export async function cutWarning(store) {
   return `${describeGateways(gateways)}. Gateways close the connections permanently, and both endpoints see them drop. New connections from the same client are not blocked.`;
 }
 
-/** Returns the toast() arguments after `count` records were marked. Older nodes do not report `gateways`. */
+/** Returns the toast() arguments after `count` records were marked. */
 export function cutResultToast(count, gateways, successMessage) {
   if (count && gateways === 0) return [`${formatCount(count)} ${count === 1 ? "record" : "records"} marked. No gateway is connected to this cluster, so no connection was closed here.`, "bad"];
   return [count && gateways ? `${successMessage} ${describeGateways(gateways)}.` : successMessage];

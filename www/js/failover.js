@@ -100,8 +100,8 @@ export class FailoverPanel extends PollingView {
   }
 }
 
-/** Whether the user may not read the backends, or the node's version has no failover status. */
-const isUnavailable = (error) => [403, 404].includes(error?.status);
+/** Whether the user may not read the backends. */
+const isUnavailable = (error) => error?.status === 403;
 
 async function fetchData() {
   const failover = await get(`/v1/failover/status${QUERY}`);

@@ -23,26 +23,12 @@ export function healthSummary(store, failoverOutcome) {
     return { level: "bad", suggestPeers: true, text: `Unreachable: ${status.name} has not responded for ${elapsed}. The data shown is stale.`, alerts: [] };
   }
   const suggestPeers = !status.ready || !status.leader;
-  const { concerns: alerts, ...headline } = status.headline ?? legacyHeadline(status);
+  const { concerns: alerts, ...headline } = status.headline;
   const [mostSevere] = alerts;
   if (!mostSevere) return { ...headline, ...FAILOVER_HEADLINES[failoverOutcome]?.(headline), alerts, suggestPeers };
   const label = LEVEL_LABELS[headline.level] ?? headline.level;
   return { ...headline, alerts, oneLine: headline.text, text: [`${label}.`, mostSevere.effect, headline.state].filter(Boolean).join(" "), suggestPeers };
 }
-
-/** Builds a `headline` for an older node, which knows only its own alarms. It never reports the cluster as healthy. */
-function legacyHeadline(status) {
-  const alerts = status.alarms.map((alarm) => createAlert("alarm", "warn", status.name, alarm));
-  if (!status.ready) alerts.unshift(createAlert("not-ready", "bad", status.name, `${status.name} is not ready (${status.not_ready_reason || "starting"})`));
-  else if (!status.leader) alerts.unshift(createAlert("no-leader", "bad", status.name, `no leader in term ${status.term}`));
-  for (const peer of status.peers) if (!peer.connected) alerts.push(createAlert("member-silent", "warn", peer.name, `${peer.name} is not responding`));
-  alerts.push(createAlert("untold", "unknown", status.name, `${status.name} runs ${status.version}, which does not report the alarms of other nodes, links and agents`));
-  const connected = `${1 + status.peers.filter((peer) => peer.connected).length} of ${1 + status.peers.length} connected.`;
-  const state = status.leader ? `${status.leader_name} is the leader in term ${status.term}, ${connected}` : connected;
-  return { level: alerts[0].level, concerns: alerts, state, text: `${LEVEL_LABELS[alerts[0].level]}: ${alerts[0].text}. ${state}` };
-}
-
-const createAlert = (kind, level, subject, text) => ({ kind, level, subject, text, advice: "", runbook: "", since_ms: 0 });
 
 /** Returns the title of the browser tab. The most severe alert comes first, because a tab shows only a few words. */
 export function documentTitle({ level, alerts }, status, view) {

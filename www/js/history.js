@@ -79,7 +79,7 @@ export class HistoryView extends PollingView {
     } catch (error) {
       if (!this.isOpen || seconds !== this.seconds) return;
       errorMessage.hidden = false;
-      setText(errorMessage, error.status === 404 ? "This node's version does not record history." : error.message);
+      setText(errorMessage, error.message);
     }
     this.scheduleRefresh(Math.max(5000, seconds * 4));
   }

@@ -6,10 +6,9 @@ import { viewUrl } from "./router.js";
 
 /**
  * Returns the incidents in a /v1/history/events response, newest first, as {kind, subject, level, text, from_ms, to_ms,
- * times, episodes}. `to_ms` is 0 while the incident is ongoing, and `from_ms` is 0 if its start is unknown. Version
- * 0.3.0 sends only events, and 0.4.0 sends no episodes.
+ * times, episodes}. `to_ms` is 0 while the incident is ongoing, and `from_ms` is 0 if its start is unknown.
  */
-export const parseIncidents = ({ incidents, events }) => (incidents ?? events.map((event) => ({ ...event, from_ms: event.at_ms, to_ms: event.at_ms, times: 1 }))).reverse();
+export const parseIncidents = ({ incidents }) => incidents.reverse();
 
 /** Time within which the nodes of a new cluster normally start and elect their first leader. */
 const BOOTSTRAP_MS = 60_000;

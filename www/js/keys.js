@@ -13,20 +13,6 @@ const REFRESH_MS = 2500;
 const EXPORT_PAGE_SIZE = 200;
 const COLUMNS = Object.fromEntries(["key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease"].map((name) => [name, (key) => key[name]]));
 
-/** Versions that cannot group keys into folders. */
-const LEGACY_VERSIONS = /^0\.[1-3]\./;
-
-/** Groups one page of keys into folders, as newer nodes do for all keys. */
-function groupIntoFolders(page, prefix) {
-  const folders = new Map();
-  const keys = page.keys.filter(({ key, key_encoding: encoding }) => {
-    const slash = encoding === "utf-8" ? key.indexOf("/", prefix.length + 1) : -1;
-    if (slash >= 0) folders.set(key.slice(0, slash + 1), (folders.get(key.slice(0, slash + 1)) ?? 0) + 1);
-    return slash < 0;
-  });
-  return { ...page, keys, folders: [...folders].map(([name, count]) => ({ prefix: name, prefix_encoding: "utf-8", keys: count })) };
-}
-
 /** Encodes a key as a URL parameter: text as is, binary keys in base64. */
 const keyToParams = (key) => (key.key_encoding === "base64" ? { key64: key.key } : { key: key.key });
 
@@ -105,7 +91,6 @@ export class KeysView {
   /** Handles a status update. Reloads the keys if the revision has changed, to show the writes of other clients. */
   update({ status, isDisconnected }) {
     byId("keys-new").hidden = !hasPermission("write_keys");
-    this.version = status?.version ?? this.version;
     const now = performance.now();
     if (status?.leader && !isDisconnected && this.editor.isStale) this.editor.checkForChanges().catch(() => {});
     if (!status || isDisconnected || status.revision === this.lastLoad.revision || now - this.lastLoad.at < REFRESH_MS) return;
@@ -128,11 +113,8 @@ export class KeysView {
   async load(append = false, { isRefresh = false } = {}) {
     const { prefix } = this;
     const empty = byId("keys-empty");
-    if (!this.version) return; // the first status calls `update`, which loads the keys
-    const isLegacy = LEGACY_VERSIONS.test(this.version);
     try {
-      const result = await get(`/v1/kv${queryString({ prefix, delimiter: isLegacy ? "" : "/", limit: PAGE_SIZE, cursor: append ? this.cursor : "", keys_only: true, serializable: true })}`);
-      const page = isLegacy ? groupIntoFolders(result, prefix) : result;
+      const page = await get(`/v1/kv${queryString({ prefix, delimiter: "/", limit: PAGE_SIZE, cursor: append ? this.cursor : "", keys_only: true, serializable: true })}`);
       if (prefix !== this.prefix) return;
       this.keys = append ? [...this.keys, ...page.keys] : page.keys;
       this.folders = append ? [...this.folders, ...page.folders] : page.folders;

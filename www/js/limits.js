@@ -46,7 +46,7 @@ export class LimitsView extends PollingView {
     } catch (error) {
       if (!this.isOpen) return;
       message.hidden = false;
-      setText(message, error.status === 404 ? "This node's version does not support global rate limits." : error.message);
+      setText(message, error.message);
     }
     this.scheduleRefresh(REFRESH_MS);
   }

@@ -10,7 +10,7 @@ export async function loadPermissions() {
   return principal;
 }
 
-/** Returns whether the user has a permission. Older nodes do not report permissions, so all actions are offered. */
+/** Returns whether the user has a permission. If the permissions could not be loaded, all actions are offered. */
 export const hasPermission = (permission) => principal?.may?.[permission] !== false;
 
 /** Returns whether the user lacks any permission. */

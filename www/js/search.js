@@ -19,8 +19,8 @@ const flowCount = (count) => `${formatCount(count)} ${count === 1 ? "flow" : "fl
  */
 export async function search(text, store) {
   const results = await Promise.allSettled(text ? SOURCES.flatMap((source) => source(text, store)) : []);
-  // 400: the text is not a valid value of that filter. 404: an older node lacks the route.
-  const failures = results.filter(({ reason }) => reason && ![400, 404].includes(reason.status));
+  // 400: the text is not a valid value of that filter.
+  const failures = results.filter(({ reason }) => reason && reason.status !== 400);
   const matches = results.flatMap(({ value }) => value ?? []);
   const exact = matches.filter(({ isPartial }) => !isPartial);
   return { matches: exact.length ? exact : matches, errors: [...new Set(failures.map(({ reason }) => reason.message))] };

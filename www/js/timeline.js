@@ -105,7 +105,7 @@ export class Timeline {
       this.gaps = findGaps(series);
       this.draw(series);
     } catch {
-      // Ignore the error: the status poll reports an unreachable node, and older versions have no history.
+      // Ignore the error: the status poll reports an unreachable node.
     }
   }
 

@@ -9,7 +9,6 @@ from ..plugin_utils.access import hash_secrets
 DOCUMENTATION = """
 name: hash_secrets
 short_description: Replaces the secrets of callers with their hashes
-version_added: 0.8.0
 author: The Rocinante developers
 description:
   - Converts C(rocinante_access) to the C(callers) of the access file.

@@ -9,7 +9,6 @@ from ..plugin_utils.services_file import list_listen_addresses, parse_services
 DOCUMENTATION = """
 name: listen_addresses
 short_description: Lists the IP addresses on which the services of a file listen (internal)
-version_added: 0.9.0
 author: The Rocinante developers
 description:
   - Ignores the invalid parts of the file, which the installed program reports.

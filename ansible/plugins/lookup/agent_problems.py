@@ -21,7 +21,6 @@ from ..plugin_utils.variables import UndefinedValue, read_variable
 DOCUMENTATION = """
 name: agent_problems
 short_description: Lists the faults of the inventory that would stop the agents of this play
-version_added: 0.8.0
 author: The Rocinante developers
 description:
   - Checks the groups in each host's services, and the return addresses and BGP settings of a gateway.

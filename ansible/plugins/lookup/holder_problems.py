@@ -14,7 +14,6 @@ from ..plugin_utils.agent_groups import GROUPS_BY_ROLE, find_group_prefix
 DOCUMENTATION = """
 name: holder_problems
 short_description: Lists the virtual addresses that do not have exactly one holder (internal)
-version_added: 0.9.0
 author: The Rocinante developers
 description:
   - Reads the addresses that the agent role has collected. Each datacenter and each group of agents counts separately.

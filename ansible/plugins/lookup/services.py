@@ -14,7 +14,6 @@ from ..plugin_utils.services_file import read_services_file
 DOCUMENTATION = """
 name: services
 short_description: Returns the services file of an agent
-version_added: 0.8.0
 author: The Rocinante developers
 description:
   - If the variable is a path, returns the text of that file on the control machine.

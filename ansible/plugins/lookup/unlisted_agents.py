@@ -13,7 +13,6 @@ from ..plugin_utils.agent_groups import find_group_prefix
 DOCUMENTATION = """
 name: unlisted_agents
 short_description: Lists the agents that report to a cluster, but are not in the inventory (internal)
-version_added: 0.9.0
 author: The Rocinante developers
 description:
   - An agent's host must be in the group of its kind. If the inventory lacks that group, it may be any host of the run.

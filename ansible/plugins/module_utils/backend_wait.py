@@ -1,6 +1,6 @@
 """Waits for backends like `rocinante backend drain --wait` and `enable --wait`, with which a test compares it.
 
-The nodes decide what is safe; this polls and reports. Nodes of 0.7.0 omit the newer fields of a status."""
+The nodes decide what is safe; this polls and reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from .rest import RestClient
 
 POLL_INTERVAL_S = 1.0
-_OLD_NODE_WARNING = "nodes of 0.7.0 do not count open connections: upgrade them, or check the backend itself"
 
 
 class Observation(NamedTuple):
@@ -79,8 +78,7 @@ class Wait:
             self.warnings.update(dict.fromkeys(self._list_warnings()))
             for item in self.observations:
                 _check_still_drained(item, owner)
-                is_confirmed = item.backend.get("deadline_ends_wait") or not item.service["unconfirmed"]
-                is_cut = has_deadline and item.has_passed_deadline and is_confirmed
+                is_cut = has_deadline and item.backend.get("deadline_ends_wait")
                 if not (is_cut or item.backend["safe_to_stop"]):
                     yield _describe_drain(item)
 
@@ -132,8 +130,6 @@ class Wait:
             yield from (f"{service['name']}: {warning}" for warning in service.get("warnings", ()))
             if backend.get("deadline_warning"):
                 yield f"{backend['address']} of {service['name']}: {backend['deadline_warning']}"
-            if backend.get("safe_to_stop") and "connections" not in backend:
-                yield _OLD_NODE_WARNING
 
     def _find_obstacles_to_sessions(self) -> Iterator[str]:
         for item in self.observations:

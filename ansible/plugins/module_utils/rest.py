@@ -27,7 +27,6 @@ CONNECTION_OPTIONS: dict[str, dict[str, Any]] = {
     "timeout": {"type": "int", "default": 30},
 }
 _STATUS_PATH = "/v1/backends/status"
-_PATH_SINCE_0_8 = "/v1/backends/safe-to-stop"
 _FIRST_ATTEMPT_TIMEOUT_S = 5.0
 _ATTEMPT_TIMEOUT_S_MIN = 0.1
 _ATTEMPT_TIMEOUT_S_MAX = 60.0
@@ -61,16 +60,7 @@ class _NoResponse(Unavailable):
 
 
 class _Rejected(ClusterError):
-    """One node cannot serve this client, but another may, as during a rotation or an upgrade."""
-
-
-class OldNodes(_Rejected):
-    """The nodes do not know a part of the request."""
-
-    def __init__(self, feature: str) -> None:
-        super().__init__(
-            f"the nodes run 0.7.0 or older, which does not support {feature}: upgrade them", "UPGRADE_INCOMPLETE"
-        )
+    """One node cannot serve this client, but another may, as during a rotation."""
 
 
 class _Request(NamedTuple):
@@ -119,7 +109,7 @@ class RestClient:
             for endpoint in list(self._endpoints):
                 try:
                     timeout_s = max(_ATTEMPT_TIMEOUT_S_MIN, min(attempt_s, end_s - time.monotonic()))
-                    return self._attempt(endpoint, request, timeout_s)
+                    return self._send(endpoint, request, timeout_s)
                 except (Unavailable, _Rejected) as error:
                     errors[endpoint] = error
                     self._endpoints.append(self._endpoints.pop(0))
@@ -127,7 +117,7 @@ class RestClient:
             summary = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
             responses = [error for error in errors.values() if not isinstance(error, _NoResponse)]
             if responses and all(isinstance(error, _Rejected) for error in responses):
-                raise responses[0] if isinstance(responses[0], OldNodes) else ClusterError(summary, responses[0].reason)
+                raise ClusterError(summary, responses[0].reason)
             if time.monotonic() + _RETRY_DELAY_S >= end_s:
                 doubt = "; the change may or may not have been applied" if request.is_change else ""
                 raise Unavailable(
@@ -135,24 +125,6 @@ class RestClient:
                 )
             time.sleep(_RETRY_DELAY_S)
             attempt_s = min(2 * attempt_s, _ATTEMPT_TIMEOUT_S_MAX)
-
-    def _attempt(self, endpoint: str, request: _Request, timeout_s: float) -> dict[str, Any]:
-        try:
-            return self._send(endpoint, request, timeout_s)
-        except ClusterError as error:
-            # An older node reports a field that it does not know like any other invalid one.
-            if error.reason in ("INVALID_ARGUMENT", "UNKNOWN_ROUTE") and self._is_old_node(endpoint, timeout_s):
-                raise OldNodes(f"this request ({error})") from None
-            raise
-
-    def _is_old_node(self, endpoint: str, timeout_s: float) -> bool:
-        try:
-            self._send(endpoint, _Request(_PATH_SINCE_0_8), timeout_s)
-        except Unavailable:
-            raise
-        except ClusterError as error:
-            return error.reason == "UNKNOWN_ROUTE"
-        return False
 
     def _send(self, endpoint: str, request: _Request, timeout_s: float) -> dict[str, Any]:
         try:

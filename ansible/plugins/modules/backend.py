@@ -6,7 +6,6 @@ from __future__ import annotations
 DOCUMENTATION = r"""
 module: backend
 short_description: Drain, disable or enable backends at all balancers
-version_added: 0.8.0
 author: The Rocinante developers (!UNKNOWN)
 description:
   - Sets the state of an application's backends at every balancer in every linked datacenter, like the command
@@ -82,10 +81,6 @@ options:
       - Accepts the last usable backend of a service, and with O(service) an address that no balancer lists.
     type: bool
     default: false
-notes:
-  - Nodes of 0.7.0 take one C(IP:PORT). With them, O(owner), O(deadline), O(exclude), O(wait) for V(enabled), and check
-    mode fail before any change. They do not count open connections, and O(wait) warns about that.
-  - O(owner) and O(deadline) also fail while an upgrade from 0.7.0 is not finalized.
 seealso:
   - module: rocinante.cluster.backend_info
 """
@@ -154,7 +149,7 @@ deadline_passed:
 error_reason:
   description:
     - A stable identifier of the failure, such as V(WAIT_TIMED_OUT), V(BACKEND_STATE_CHANGED), V(LAST_USABLE_BACKEND),
-      V(BACKEND_HAS_OTHER_OWNER), V(UNKNOWN_BACKEND), V(UPGRADE_INCOMPLETE), V(PERMISSION_DENIED) or V(UNAVAILABLE).
+      V(BACKEND_HAS_OTHER_OWNER), V(UNKNOWN_BACKEND), V(PERMISSION_DENIED) or V(UNAVAILABLE).
   returned: failure
   type: str
 """
@@ -218,10 +213,9 @@ def _change_when_possible(
     module: AnsibleModule, client: RestClient, request: ChangeRequest, wait: Wait
 ) -> dict[str, Any]:
     """Retries the change while the backend is the last usable one."""
-    new_feature = "wait for the state enabled" if request.state == "enabled" else ""
     while True:
         try:
-            return change_backends(client, request, "exclude" if module.params["exclude"] else new_feature)
+            return change_backends(client, request)
         except ClusterError as error:
             if error.reason != "LAST_USABLE_BACKEND" or wait.has_ended:
                 raise

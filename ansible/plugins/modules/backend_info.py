@@ -6,7 +6,6 @@ from __future__ import annotations
 DOCUMENTATION = r"""
 module: backend_info
 short_description: Return the state, health, sessions and connections of backends
-version_added: 0.8.0
 author: The Rocinante developers (!UNKNOWN)
 description:
   - Returns the services and their backends, like the command C(rocinante backend list).
@@ -28,8 +27,6 @@ options:
     description:
       - Returns only the backend with this C(IP:PORT).
     type: str
-notes:
-  - Nodes of 0.7.0 omit the fields that were added later, such as C(connections), C(owner) and C(gets_new_sessions).
 seealso:
   - module: rocinante.cluster.backend
 """

@@ -6,7 +6,6 @@ from __future__ import annotations
 DOCUMENTATION = """
 module: balancer_host
 short_description: Runs one step of a change on a proxy, gateway or director (internal)
-version_added: 0.9.0
 author: The Rocinante developers (!UNKNOWN)
 description:
   - Only for the roles of this collection. Its options and results can change in any release.

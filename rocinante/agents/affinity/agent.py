@@ -223,7 +223,7 @@ class AffinityAgent(Agent[Client]):
         self._scanner.services[config.name] = ServiceConnections(service, state)
         fallback = ProxyFallback(service.pool, state.load_fallback(), state.save_fallback)
         fallback.advance(time.monotonic())
-        return RequestRouter(service, ProxyFiles(config, state.load_learning(), state.save_learning), fallback)
+        return RequestRouter(service, ProxyFiles(config), fallback)
 
     def _describe_stale_files(self, routers: Iterable[RequestRouter]) -> str:
         """A service that the agent lacks, or may not use, has no report, so all others carry its problem."""

@@ -1,7 +1,7 @@
 """Infers from a request how its browser treats cookies.
 
-Browsers send Sec-Fetch-* only to HTTPS sites and to the local host. Files that 0.7.0 generated for nginx and Envoy pass
-on only X-Forwarded-Proto, so any other header can be missing."""
+Browsers send Sec-Fetch-* only to HTTPS sites and to the local host. A proxy that was configured by hand may not pass
+them on, so any header can be missing."""
 
 from __future__ import annotations
 

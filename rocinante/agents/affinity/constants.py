@@ -54,10 +54,6 @@ STALE_MEMORY_S: Final = 600.0
 """Time for which stale files are reported if no request follows."""
 MISSING_SERVICE_MEMORY_S: Final = 60.0
 """The same for a service that the agent lacks. It is shorter, because no request can show the reload."""
-UNOBSERVED_KEYS: Final = 3
-"""Number of requests with unknown learned keys that confirm that files without a fingerprint observe no response."""
-UNOBSERVED_KEYS_HINT: Final = 20
-"""Number of them after which the agent logs a hint, if it has no other evidence."""
 
 SCANNER_TICK_S: Final = 0.25
 """Interval at which the agent checks whether a scan of the socket table is due."""

@@ -11,7 +11,7 @@ Its value is 45 bytes in URL-safe Base64:
     16  the source address of the backend's listing (flows/session.py), which is a hash
      9  a hash of the preceding bytes and the backend's address
 
-The first three fields are the *nonce*. Agents of 0.7.0 fill all of it with random bytes, and do not interpret it.
+The first three fields are the *nonce*. In a cookie that 0.7.0 issued, all of it is random.
 
 A *marker* is the value that a proxy sets without the agent. Its random bytes and its time are zero, so all users of a
 backend share it. It is never stored: the agent replaces it with a personal cookie for that backend.

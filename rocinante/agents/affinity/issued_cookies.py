@@ -5,7 +5,7 @@ A response sets at most one cookie, and never replaces one that may still be in 
 
 | Name              | Set if                                                                                       |
 | ----------------- | -------------------------------------------------------------------------------------------- |
-| `route`           | no other row applies. Agents of 0.7.0 read only this one                                     |
+| `route`           | no other row applies                                                                         |
 | `route-web`       | `route` belongs to another service                                                           |
 | `route-web~spare` | the browser may have withheld the other two, or will withhold them from a cross-site request |
 

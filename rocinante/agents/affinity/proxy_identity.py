@@ -14,7 +14,6 @@ from rocinante.net.http1 import HttpRequest
 
 _FINGERPRINT_HEADER: Final = FINGERPRINT_HEADER.lower().encode()
 _FINGERPRINT_QUERY: Final = re.compile(rb"(?:^|&)config=([0-9a-f]+)")
-_FIXED_HEADERS: Final = (b"host", b"x-forwarded-proto", b"x-forwarded-for", b"connection", b"content-length")
 
 
 class Proxy(StrEnum):
@@ -25,12 +24,7 @@ class Proxy(StrEnum):
 
 class ProxyIdentity(NamedTuple):
     proxy: Proxy
-    fingerprint: bytes = b""
-    """Empty for the files of 0.7.0, which the next two fields describe."""
-    key_header: bytes = b""
-    """The header in which the files send the key, or b"" if this request does not show it."""
-    cannot_observe: bool = False
-    """Whether the files are known to report no responses."""
+    fingerprint: bytes
 
 
 def identify_proxy(request: HttpRequest) -> ProxyIdentity | None:
@@ -43,14 +37,7 @@ def identify_proxy(request: HttpRequest) -> ProxyIdentity | None:
     proxy = Proxy.CADDY if forwards_headers else Proxy.ENVOY if b"x-envoy-internal" in headers else Proxy.NGINX
     if match := _FINGERPRINT_QUERY.search(request.query):
         return ProxyIdentity(proxy, match[1])
-    if forwards_headers:
-        return ProxyIdentity(proxy) if b"x-forwarded-host" in headers else None
-    if headers.get(b"host", b"agent") != b"agent":
+    if forwards_headers or headers.get(b"host", b"agent") != b"agent":
         return None
-    if fingerprint := headers.get(_FINGERPRINT_HEADER):
-        return ProxyIdentity(proxy, fingerprint)
-    others = [name for name in headers if name not in _FIXED_HEADERS and not name.startswith(b"x-envoy-")]
-    if b"x-forwarded-proto" not in headers or len(others) > 1:
-        return None
-    is_auth_request = proxy is Proxy.NGINX and request.method == "GET"  # the relay of a learned service sends HEAD
-    return ProxyIdentity(proxy, key_header=others[0] if others else b"", cannot_observe=is_auth_request)
+    fingerprint = headers.get(_FINGERPRINT_HEADER)
+    return ProxyIdentity(proxy, fingerprint) if fingerprint else None

@@ -124,8 +124,6 @@ class AffinityHttpHandler:
             router.fallback.record_request(fallback[1])
         if sender is not None:
             router.proxy_files.record_request(sender, time.monotonic())
-        elif operation in ("observe", "learn"):
-            router.proxy_files.record_observation()
         if operation != "release" and _METHODS.get(operation, request.method) == request.method:
             router.service.request_origins.add(is_local)
             self.callers.add(owner if operation in (*_PROXY_OPERATIONS, "watch") else UNKNOWN_OWNER)
@@ -239,8 +237,6 @@ async def _run_proxy_operation(router: RequestRouter, operation: str, request: H
         await router.observe(request, _require_backend(request), issued, int(delete[1]) if delete else None)
         return HttpReply(200)
     decision = await router.route(request, verifies=operation == "retry")
-    if router.proxy_files.awaits_observation:
-        _record_unknown_key(router, request)
     reply = _build_decision_reply(decision)
     if operation == "route" and decision.set_cookie:
         return _add_lease(reply, router, request, decision.backend)
@@ -257,7 +253,7 @@ def _add_lease(reply: HttpReply, router: RequestRouter, request: HttpRequest, ba
     """Adds a lease to a reply with a cookie, if the session is stored. Such a session can get a cookie with each page,
     whose parallel requests would otherwise all call the agent."""
     key = request.headers.get(_LEASE_KEY_HEADER)
-    if not key or (sender := identify_proxy(request)) is None or not sender.fingerprint:
+    if not key or (sender := identify_proxy(request)) is None:
         return reply
     header = router.find_header(request)
     is_stored = router.find_known(router.find_key_in(header)) == backend
@@ -288,11 +284,6 @@ def _issue_lease_cookie(router: RequestRouter, cookies: bytes, backend: Backend,
         return ""
     end_s = service.grant_lease(pack_session_id(config.name, route_cookie), backend)
     return "" if end_s is None else sign_lease(key, config.name, backend, end_s, route_cookie)
-
-
-def _record_unknown_key(router: RequestRouter, request: HttpRequest) -> None:
-    if (key := router.find_key(request)) and router.find_known(key) is None and (sender := identify_proxy(request)):
-        router.proxy_files.record_unknown_key(sender, time.monotonic())
 
 
 @lru_cache(maxsize=SERVICES_MAX * BACKENDS_MAX)

@@ -2,22 +2,19 @@
 time as an argument. It changes no routing decision.
 
 The agent does not see a reload of the proxy, only its requests. A mismatch therefore ends when requests from current
-files have replaced those that showed it, or after a long time without any.
-
-The files of 0.7.0 have no fingerprint. They are stale only if a request proves that they cannot serve the service."""
+files have replaced those that showed it, or after a long time without any."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import dataclass
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.proxy_config.options import compute_fingerprint, find_queue_target
 from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity
 from rocinante.agents.services.constants import SERVICES_MAX
-from rocinante.agents.services.saved_state import Learning
-from rocinante.backends.settings import Protocol, ServiceConfig
+from rocinante.backends.settings import ServiceConfig
 from rocinante.identity import is_valid_name
 
 log = logging.getLogger(__name__)
@@ -28,26 +25,17 @@ class _Mismatch:
     seen_s: float
     settle_s: float = constants.STALE_SETTLE_S
     """The time without it after which requests from current files count as a reload."""
-    is_unobserved: bool = False
-    """Whether the evidence is only that no response was observed."""
 
 
 class ProxyFiles:
-    """The state of the files that proxies use for one service. `save` is called when its `Learning` changes."""
+    """The state of the files that proxies use for one service."""
 
-    def __init__(
-        self, config: ServiceConfig, saved: Learning | None = None, save: Callable[[Learning], None] = lambda _: None
-    ) -> None:
+    def __init__(self, config: ServiceConfig) -> None:
         self.problem = ""
         """Other threads may read it."""
-        self.awaits_observation = False
-        """Whether the service is learned, and no response has been reported to this process."""
-        self._learning = saved
-        self._save = save
         self._fingerprints: set[bytes] = set()
         self._mismatch: _Mismatch | None = None
         self._has_current_request = False
-        self._unknown_keys = 0
         self.configure(config)
 
     def configure(self, config: ServiceConfig) -> None:
@@ -58,16 +46,6 @@ class ProxyFiles:
             return
         self._fingerprints = fingerprints
         self._forget_mismatch()
-        source = ("set-cookie" if config.cookie else config.header.decode()) if config.is_learned else ""
-        if self._learning is None or self._learning.source != source:
-            self._set_learning(Learning(source, is_new=self._learning is not None))
-        self.awaits_observation = config.is_learned
-        self._unknown_keys = 0
-
-    def _set_learning(self, learning: Learning) -> None:
-        if learning != self._learning:
-            self._learning = learning
-            self._save(learning)
 
     def is_current(self, fingerprint: bytes) -> bool:
         """Returns whether a request with the service's key header may skip `record_request`. Pass b"" if it has no
@@ -75,42 +53,13 @@ class ProxyFiles:
         if fingerprint in self._fingerprints:
             self._has_current_request = True
             return True
-        return not fingerprint and self._config.protocol is Protocol.HTTP
+        return not fingerprint
 
     def record_request(self, sender: ProxyIdentity, now_s: float) -> None:
-        config = self._config
-        if not self.is_current(sender.fingerprint):
-            cause = "generated for other settings" if sender.fingerprint else f"it does not use {config.protocol}"
-            self._record_mismatch(sender.proxy, cause, now_s)
-        elif sender.key_header not in (b"", b"cookie" if config.cookie else config.header):
-            self._record_mismatch(sender.proxy, "it sends another key header", now_s)
-
-    def record_unknown_key(self, sender: ProxyIdentity, now_s: float) -> None:
-        """Records a request whose learned key is not stored. Call it only while `awaits_observation`.
-
-        Any client can invent keys, so they only confirm what the agent has another reason to expect."""
-        if sender.fingerprint:
+        if self.is_current(sender.fingerprint):
             return
-        self._unknown_keys += 1
-        if sender.cannot_observe or (self._learning and self._learning.is_new):
-            if self._unknown_keys >= constants.UNOBSERVED_KEYS:
-                self._record_mismatch(sender.proxy, "it reports no learned keys", now_s).is_unobserved = True
-        elif self._unknown_keys == constants.UNOBSERVED_KEYS_HINT:
-            log.warning(
-                "%s has had %d requests with unknown keys, and no key was learned yet; if logins fail, %s",
-                *(self._config.name, self._unknown_keys, _format_remedy(sender.proxy)),
-            )
-
-    def record_observation(self) -> None:
-        """Records that a proxy or a program has passed on the key of a response."""
-        if self.awaits_observation and self._learning:
-            self.awaits_observation = False
-            self._set_learning(self._learning._replace(is_new=False))
-            if self._mismatch and self._mismatch.is_unobserved:
-                self._forget_mismatch()
-
-    def _record_mismatch(self, proxy: Proxy, cause: str, now_s: float) -> _Mismatch:
-        problem = f"{proxy} has stale files for {self._config.name} ({cause}): {_format_remedy(proxy)}"
+        remedy = _format_remedy(sender.proxy)
+        problem = f"{sender.proxy} has stale files for {self._config.name} (generated for other settings): {remedy}"
         if (mismatch := self._mismatch) is None:
             mismatch = self._mismatch = _Mismatch(now_s)
         elif self._has_current_request:  # a second proxy has current files, which must not hide the first one
@@ -120,7 +69,6 @@ class ProxyFiles:
         if not self.problem:
             log.warning("%s", problem)
         self.problem = problem
-        return mismatch
 
     def advance(self, now_s: float) -> None:
         if (mismatch := self._mismatch) is None:

@@ -62,7 +62,7 @@ class AgentCheckServer:
         self._client = client
         self._listen = listen
         self._state_store = state_store
-        self._identity = derive_identity(client, [listen])
+        self._identity = derive_identity([listen])
         self._services: dict[str, ServiceResponder] = {}
         self._unreported = UnreportedServices(self._identity.instance)
         self._server: asyncio.Server | None = None

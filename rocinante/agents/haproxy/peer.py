@@ -15,8 +15,7 @@ is random and distinguishes the writes of different agents.
 
 Containers that use the host's network also share a location. The *route ID* distinguishes them: it consists of a hash
 of the name that the HAProxy uses for the agent and a hash that identifies that agent. A HAProxy uses a different name
-for each of its agents, so the same name at different agents implies different HAProxy instances. Agents up to version
-0.4.0 do not write a route ID."""
+for each of its agents, so the same name at different agents implies different HAProxy instances."""
 
 from __future__ import annotations
 

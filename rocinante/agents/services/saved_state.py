@@ -4,13 +4,12 @@
     applied                exists once a kernel balancer has derived its rules from this state
     callers                JSON: the owners of the proxy's sockets (agents/proxy_sockets.py)
     SERVICE/backends       JSON: `SavedBackends`, without its `sources`
-    SERVICE/sources        JSON: those, apart because 0.7.0 rejects a field that it does not know
+    SERVICE/sources        JSON: those sources
     SERVICE/record/FLOW    the origin, a zero byte, and the encoded value of a mirrored flow, or else of a used one
     SERVICE/history        the history tokens of the records, by which the affinity detects a loss of data
     SERVICE/write/FLOW     an unconfirmed write, encoded by the affinity
     SERVICE/fallback       exists once the service's proxy has had a fallback, and has its listener
     SERVICE/foreign        exists while the service's proxy is in another network namespace
-    SERVICE/learning       JSON: `Learning`, by which the agent notices that a proxy's files are older than the service
     SERVICE/leases         the Unix time at which the last lease ends
     SERVICE/holds          JSON: the sessions that connections hold, from a clean stop until the next start
     SERVICE/requests       JSON: the requests after that, which are saved last
@@ -53,15 +52,6 @@ _BATCH_RECORDS: Final = 256
 """Number of records per batch of a bulk operation, during which other threads wait."""
 _WRITE_BUFFER_BYTES: Final = 1024 * KIB
 """Limits the log that LevelDB replays at startup."""
-
-
-class Learning(NamedTuple):
-    """What the proxy must observe for a service. It is saved across restarts."""
-
-    source: str
-    """The response header that has the key, or "" if the service is not learned."""
-    is_new: bool = False
-    """Whether it has replaced another source, and no response has been observed since."""
 
 
 class SavedBackends(NamedTuple):
@@ -260,13 +250,6 @@ class ServiceState:
 
     def save_fallback(self, listener: bytes) -> None:
         self._database.write([(self._prefix + b"fallback", listener)])
-
-    def load_learning(self) -> Learning | None:
-        data = self._database.get(self._prefix + b"learning")
-        return Learning(*json.loads(data)) if data else None
-
-    def save_learning(self, learning: Learning) -> None:
-        self._database.write([(self._prefix + b"learning", json.dumps(learning).encode())])
 
     def load_lease_end(self) -> int:
         return int(self._database.get(self._prefix + b"leases") or 0)

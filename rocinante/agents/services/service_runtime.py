@@ -60,7 +60,7 @@ class ServiceRuntime:
         self.database = StateDatabase()
         self._resolver = HostResolver()
         self._pacer = CheckPacer()
-        self.identity = derive_identity(client, options.addresses)
+        self.identity = derive_identity(options.addresses)
 
     def open(self) -> None:
         """Raises AgentError for an unusable state directory."""

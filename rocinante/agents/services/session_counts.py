@@ -46,7 +46,7 @@ class SessionCountUpdater:
             self._due_s = now_s + self._jitter * await self._poll_node()
 
     async def _poll_node(self) -> float:
-        """Returns the time until the next request. Nodes up to 0.7.0 reject every one."""
+        """Returns the time until the next request."""
         try:
             result = await self._store.fetch_session_counts()
         except RocinanteError:

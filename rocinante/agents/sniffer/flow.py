@@ -3,8 +3,7 @@
 If the sniffer saw the start of a flow, it knows the initiator. It may also pick up a flow midstream (`is_midstream`)
 because it was restarted, had removed the flow, or missed the SYN. It then takes the initiator and the counters from the
 cluster's record. The sniffer never changes the fields that a load balancer sets (backend, NAT, mark, name, data),
-because it writes partial updates (see `cluster.py`). Its records still include those fields for clusters that run
-0.4.0.
+because it writes partial updates (see `cluster.py`).
 
 Several sniffers may monitor the same connection. Each reads the record before writing it, and the higher counter wins.
 Counters therefore never decrease, and no packet is counted twice."""

@@ -114,8 +114,8 @@ class AffinityReporter:
             self._due_s = time.monotonic() + delay_s
 
     def _send_report(self, *, ends: bool = False) -> bool:
-        """Tries each node until one accepts the report. Returns False if all reject it, because they run 0.5.0 or the
-        token may not write."""
+        """Tries each node until one accepts the report. Returns False if all reject it, as when the token may not
+        write."""
         request = build_agent_report(self._build_view(), ends=ends)
         request.ends_with_connection = self._ends_with_connection
         router = self._connection.router

@@ -52,7 +52,7 @@ class ResponseHistory:
         """The results of the last `follows_loss`, by the response's epoch and the known token."""
 
     def add(self, token: bytes) -> None:
-        """Records the token of a response. Nodes up to 0.6.0 send an empty one."""
+        """Records the token of a response."""
         with self._lock:
             _merge_token(self._tokens, token)
             if self._saver is not None:

@@ -490,7 +490,7 @@ class AssignmentTable:
         assignment.state = state
         if event.record is not None and isinstance(state, (Confirmed, Recalled)):
             expires_s = self.cluster_time.to_monotonic_s(event.record.deadline_ms)
-            # Nodes up to 0.6.0 report a shortened deadline only to mirrors, so others read the record periodically.
+            # Without a mirror, the record is read periodically, in case its deadline has been shortened.
             assignment.expires_s = expires_s if self.has_mirror else min(expires_s, event.now_s + self.lifetimes.full_s)
         if conflict is not None and assignment.is_used and previous.backend and state.backend:
             self.counters["moves" if conflict is ConflictReason.MOVED else "conflicts"] += 1

@@ -69,7 +69,7 @@ class CommonBackends:
         those in `without` together. Before you stop them, poll until a `StopConfirmation` accepts the result.
         `sessions=False` uses session counts that are up to a minute old, which saves a scan.
 
-        Raises NotFound for an unknown service or name in `without`. Needs nodes later than 0.9.0."""
+        Raises NotFound for an unknown service or name in `without`."""
         request = pb.CheckFailoverRequest(
             service=service,
             without=[without] if isinstance(without, str) else without,
@@ -116,7 +116,7 @@ class CommonBackends:
         timeout_s: float | None = None,
     ) -> BackendChanges:
         """Like `set_state`, but changes several backends together or not at all, and returns what has changed. Each is
-        IP:PORT, NAME:PORT, or a host without a port for all its backends. Needs nodes later than 0.7.0.
+        IP:PORT, NAME:PORT, or a host without a port for all its backends.
 
         With `owner`, raises FailedPrecondition instead of replacing a state that was set with another owner, or with
         none. `deadline_s` disables a drained backend after that time; the same value again keeps the deadline."""

@@ -16,7 +16,7 @@ _COUNT_SESSIONS: Final = ClientMethod(
 
 
 def fetch_session_counts(connection: Connection, service: str, timeout_s: float) -> SessionCounts:
-    """Queries one node, which is not the leader if possible. Raises RocinanteError, also for nodes up to 0.7.0."""
+    """Queries one node, which is not the leader if possible. Raises RocinanteError."""
     endpoint = connection.router.pick_follower() or connection.router.seeds[0]
     response = connection.query_node(_COUNT_SESSIONS, pb.CountSessionsRequest(service=service), endpoint, timeout_s)
     counts = {Backend(item.address, item.port): item.sessions for item in response.backends}

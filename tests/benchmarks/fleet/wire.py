@@ -53,7 +53,6 @@ def _encode_literals(headers: list[tuple[str, str]], prefix: int = 0) -> bytes:
 class Protocol(Enum):
     """How a balancer sends its claims and releases."""
 
-    """`Flow.Write`, as the Python client of version 0.7.0 uses it."""
     DATA_FRAMES = auto()
     """`Flow.Write`, as the Python client and generated gRPC stubs use it."""
     UNARY = auto()

@@ -36,7 +36,7 @@ def complete(output: str = "", status: int = 0) -> CompletedProcess[str]:
 class DirectoryHost:
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.version = "0.8.0"
+        self.version = "0.18.0"
         self.active: set[str] = set()
         self.enabled: set[str] = set()
         self.actions: list[str] = []

@@ -182,7 +182,7 @@ def overlay_host(directory: Path) -> Iterator[OverlayHost]:
         assert namespace_process.stdout.readline() == b"ready\n"
         host = OverlayHost(namespace_process.pid, shared, stack)
         host.write_file("/usr/local/bin/systemctl", FAKE_SYSTEMCTL)
-        state = {"state": "active", "rules": "4", "peers": "0.4.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
+        state = {"state": "active", "rules": "4", "peers": "0.14.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
         for name, text in state.items():
             host.write_file(f"/run/test/{name}", text)
         # Hide the local package lists, as on an offline host, because apt takes seconds to read them.

@@ -31,8 +31,6 @@ class ProxyHost(DirectoryHost):
         self.port = free_port()
         """The port of the site."""
         self.listener = f"127.0.0.1:{free_port()}"
-        self.software = ROOT
-        """The directory with the `rocinante` package of the host's version."""
         self.after_action: Callable[[], None] = lambda: None
         self._endpoints = endpoints
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -62,14 +60,14 @@ class ProxyHost(DirectoryHost):
                 process.wait(TIMEOUT_S)
 
     def execute(self, program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-        if program in ("systemctl", "dpkg-query") or (program == "rocinante" and self.software == ROOT):
+        if program in ("systemctl", "dpkg-query", "rocinante"):
             return super().execute(program, *arguments)
         return execute_program(*self._build_command(program), *arguments)
 
     def _build_command(self, program: str) -> list[str]:
         homes = [f"XDG_{name}_HOME={self.root}" for name in ("CONFIG", "DATA")]
         return {
-            "rocinante": ["env", f"PYTHONPATH={self.software}", sys.executable, "-P", "-m", "rocinante"],
+            "rocinante": ["env", f"PYTHONPATH={ROOT}", sys.executable, "-P", "-m", "rocinante"],
             "nginx": ["nginx", "-e", "stderr", "-c", f"{self.root}/etc/nginx/nginx.conf"],
             "caddy": ["env", *homes, "caddy"],
             "envoy": [find_envoy() or "envoy", "--disable-hot-restart", "--concurrency", "1", "--log-level", "error"],

@@ -11,12 +11,10 @@ import pytest
 import yaml
 
 from rocinante.agents.services.config import load_services
-from rocinante.config import load_config
 from rocinante.flows.key import zone_for_group
 from rocinante.server.auth.access_file import read_caller_entries
 from rocinante.server.auth.policy import AccessPolicy
-from tests.compatibility.released import export_release
-from tests.e2e.ansible.commands import COLLECTION, INTERPRETER_OPTION, load_yaml, render_configs, run_ansible
+from tests.e2e.ansible.commands import COLLECTION, INTERPRETER_OPTION, load_yaml, run_ansible
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 SECRET_SUFFIX: Final = "0123456789abcdef"
@@ -33,16 +31,31 @@ RENDER_PLAYBOOK: Final = """\
   tasks:
     - copy: {content: "{{ lookup('rocinante.cluster.services', 'gateway_services') }}", dest: OUT/mqtt.yaml}
 """
+OWN_CALLERS: Final = """\
+rocinante_tls: true
+rocinante_tokens: ["{{ vault_node_token }}"]
+rocinante_access:
+  - name: proxies
+    secret: "{{ vault_proxy_token }}"
+    may: ["sessions: write web"]
+  - name: gateways
+    secret: "{{ vault_gateway_token }}"
+    may: ["flows: write zone 54883", "sessions: write mqtt"]
+"""
 
 
 class Site:
-    """A copy of `inventories/application` of 0.9.0, which has its own tokens, with a vault and with addresses that
-    the playbooks accept."""
+    """A copy of `inventories/application` with its own tokens in place of `rocinante_secure`, with a vault and with
+    addresses that the playbooks accept."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        export_release("0.9.0", directory / "release", "ansible/inventories/application")
-        self.inventory = shutil.copytree(directory / "release/ansible/inventories/application", directory / "inventory")
+        self.inventory = shutil.copytree(COLLECTION / "inventories/application", directory / "inventory")
+        self.edit("group_vars/all/main.yml", "rocinante_secure: true\n", "")
+        self.edit("group_vars/rocinante.yml", "rocinante_access:\n", OWN_CALLERS)
+        for group, name in ("gateways", "gateway"), ("sticky_sessions", "proxy"):
+            token = f'rocinante_agent_token: "{{{{ vault_{name}_token }}}}"'
+            self.edit(f"group_vars/rocinante_{group}.yml", "---\n", f"---\n{token}\n")
         self.edit("hosts.yml", "192.0.2.", "10.1.0.")
         (directory / "password").write_text("password")
         self.vault_option = f"--vault-password-file={directory}/password"
@@ -171,17 +184,3 @@ def test_installed_collection_finds_its_plugins(site: Site, tmp_path: Path) -> N
     )
     _, output = site.run(*environment, "ansible-playbook", "-i", str(site.inventory), "rocinante.cluster.site")
     assert "the inventory has no group broker" in output
-
-
-def test_example_inventory_of_0_7_0_renders_the_same_files(tmp_path: Path) -> None:
-    """Compares with the templates of that release. A different settings file would restart every node."""
-    old, new = tmp_path / "old", tmp_path / "new"
-    new.mkdir()
-    export_release("0.7.0", old, "ansible")
-    inventory = str(old / "ansible/inventories/example")
-    for directory, collection in ((old, old / "ansible"), (new, COLLECTION)):
-        result = render_configs(directory, "--limit=dc1a,dc2a", inventory=inventory, collection=collection)
-        assert result.returncode == 0, result.stdout + result.stderr
-    assert load_config(new / "dc2a.yaml")[0].controllers[0].endpoint == "198.51.100.11:35001"
-    for name in ("dc1a.yaml", "dc1a.settings", "dc2a.yaml", "dc2a.settings"):
-        assert (new / name).read_text() == (old / name).read_text()

@@ -67,7 +67,7 @@ def run_command(clock, statuses, changes, owner):
         if changes[0].state is BackendState.ENABLED:
             wait.until_serving(changes)
         else:
-            wait.until_drained(changes, owner, has_old_nodes=False)
+            wait.until_drained(changes, owner)
     except ConditionNotMet as error:
         return error.reason
     return "success"
@@ -119,11 +119,10 @@ def test_module_waits_like_command(state, monkeypatch):
 def test_drain_warns_about_what_it_cannot_know(monkeypatch):
     monkeypatch.setattr(module_wait, "time", Clock())
     backend = {"address": ADDRESSES[0], "state": "draining", "safe_to_stop": True}
-    service = {"name": "web", "unconfirmed": [], "backends": [backend], "warnings": ["old agent"], "excluded": ["lb1"]}
+    service = {"name": "web", "unconfirmed": [], "backends": [backend], "warnings": ["no counts"], "excluded": ["lb1"]}
     wait = module_wait.Wait(SimpleNamespace(list_services=lambda *_, **__: [service]), DURATION_S, ["LB1", "lb9"])
     wait.until_drained([{"service": "web", "address": ADDRESSES[0], "deadline_ms": 0}], "")
     assert list(wait.warnings) == [
         "exclude: lb9 matches no host or datacenter of the service",
-        "web: old agent",
-        "nodes of 0.7.0 do not count open connections: upgrade them, or check the backend itself",
+        "web: no counts",
     ]

@@ -35,7 +35,7 @@ VARIABLES: Final = {
 def host(tmp_path: Path) -> Iterator[OverlayHost]:
     """Returns a host with the package. Its sysctl and ipvsadm only log their arguments."""
     with overlay_host(tmp_path) as host:
-        host.sh(f"dpkg --install {build_package(host.directory, '0.5.0')}; rm -f {KEEPALIVED_CONFIG}")
+        host.sh(f"dpkg --install {build_package(host.directory, '0.15.0')}; rm -f {KEEPALIVED_CONFIG}")
         for name in ("ipvsadm", "kmod"):  # the host is offline, so apt must find them installed
             status = f"Package: {name}\\nStatus: install ok installed\\nVersion: 1\\nArchitecture: all\\n\\n"
             host.sh(f"dpkg --status {name} >/dev/null 2>&1 || printf '{status}' >>/var/lib/dpkg/status")

@@ -30,7 +30,7 @@ class FakeHost:
         self.pid = 7
         self.started_s = time.monotonic() - 60
         self.actions: list[str] = []
-        self.report = {"kind": "ipvs", "host": socket.gethostname(), "ready": True, "version": "0.6.0.dev0"}
+        self.report = {"kind": "ipvs", "host": socket.gethostname(), "ready": True, "version": "0.16.0.dev0"}
         self.report |= {"heard_ms": 0, "up_ms": 60_000, "state": "ready"}
         self.write("run/systemd/units/invocation:rocinante-ipvs.service")
         self.write("run/systemd/units/invocation:rocinante-backup.service")
@@ -47,7 +47,7 @@ class FakeHost:
         addresses = [("lo", "192.0.2.2"), ("eth0", "192.0.2.1"), ("eth0", "2001:db8::1")]
         return {
             "systemctl": f"MainPID={self.pid}\nExecMainStartTimestampMonotonic={int(self.started_s * 1e6)}",
-            "dpkg-query": "0.6.0~dev0.202601010000",
+            "dpkg-query": "0.16.0~dev0.202601010000",
             "rocinante": json.dumps({"agents": [self.report], "down": ["web/192.0.2.5:80"]}),
             "ip": json.dumps([{"ifname": name, "addr_info": [{"local": address}]} for name, address in addresses]),
         }[program]
@@ -84,8 +84,8 @@ def test_changed_file_updates_agent_once(host: FakeHost, path: str, actions: lis
         ({"host": "another-host"}, "no recent report"),
         ({"kind": "conntrack"}, "no recent report"),
         ({"ready": False, "problem": "no sync daemon"}, "not ready: no sync daemon"),
-        ({"version": "0.5.0"}, "it runs 0.5.0"),
-        ({"version": "0.6.0"}, "it runs 0.6.0"),
+        ({"version": "0.15.0"}, "it runs 0.15.0"),
+        ({"version": "0.16.0"}, "it runs 0.16.0"),
     ],
 )
 def test_updated_agent_stays_queued_until_verified(host: FakeHost, change: dict[str, object], message: str) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
-from tests.compatibility.released import extract_release
 from tests.e2e.ansible.directory_host import HostProblem, import_part
 from tests.e2e.ansible.proxy_host import AGENT, ProxyHost, affinity_agent
 from tests.integration.agents.affinity.apps.echo import App
@@ -250,13 +250,13 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
 
 
 @pytest.mark.extended
-def test_rollback_keeps_files_that_the_older_release_cannot_generate(host, web):
+def test_rollback_keeps_files_that_the_older_release_cannot_generate(host, web, monkeypatch):
     host.deploy(host.build_request({"web": web}))
     cookie = send(host.port).headers["Set-Cookie"].partition(";")[0]
-    host.version = "0.7.0"
-    host.software = extract_release(host.version)
+    host.version = "0.17.0"
+    monkeypatch.setattr(import_part("proxy"), "generate_files", Mock(side_effect=HostProblem("unknown option")))
     (warning,) = host.deploy({})
-    assert "keeps the files of 0.8.0" in warning
+    assert "keeps the files of 0.18.0" in warning
     assert host.actions == [RESTART]
     response = send(host.port, "/", {"Cookie": cookie})
     assert response.status == 200

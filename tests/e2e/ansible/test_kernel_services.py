@@ -38,7 +38,7 @@ def describe_service(**settings: object) -> dict[str, Any]:
 def host(tmp_path: Path) -> Iterator[OverlayHost]:
     """Returns a host whose agents never start, and whose modprobe and ipvsadm do nothing."""
     with overlay_host(tmp_path) as host:
-        host.sh(f"dpkg --install {build_package(host.directory, '0.5.0')}")
+        host.sh(f"dpkg --install {build_package(host.directory, '0.15.0')}")
         for name in ("ipvsadm", "kmod"):  # the host is offline, so apt must find them installed
             status = f"Package: {name}\\nStatus: install ok installed\\nVersion: 1\\nArchitecture: all\\n\\n"
             host.sh(f"dpkg --status {name} >/dev/null 2>&1 || printf '{status}' >>/var/lib/dpkg/status")

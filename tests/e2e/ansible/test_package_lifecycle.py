@@ -21,8 +21,8 @@ pytestmark = [
     requires("/usr/lib/python3/dist-packages/apt"),
 ]
 
-OLD_VERSION: Final = "0.4.0"
-NEW_VERSION: Final = "0.5.0"
+OLD_VERSION: Final = "0.14.0"
+NEW_VERSION: Final = "0.15.0"
 CACHE_DIR: Final = "/var/cache/rocinante"
 SERVER_URL: Final = "http://127.0.0.1:8000"
 """The URL of the package server, inside the host's network namespace."""
@@ -95,7 +95,7 @@ gpg --local-user ours --clearsign --output InRelease Release
 
 @requires("gpg", "dpkg-scanpackages")
 def test_apt_install_requires_pinned_version_and_signature(node: OverlayHost) -> None:
-    for version in (NEW_VERSION, "0.5.1", "0.6.0"):
+    for version in (NEW_VERSION, "0.15.1", "0.16.0"):
         build_package(node.directory, version)
     node.sh(f"trap 'gpgconf --kill gpg-agent' EXIT; cd {node.directory}\n{CREATE_REPOSITORY_SCRIPT}")
     start_http_server(node)
@@ -105,7 +105,7 @@ def test_apt_install_requires_pinned_version_and_signature(node: OverlayHost) ->
     }
     for package, variables, message in (
         (f"apt:{NEW_VERSION}", {}, "needs an exact version"),
-        ("apt:0.7.0", valid_source, "The repository has these versions: 0.6.0 0.5.1 0.5.0 0.4.0"),
+        ("apt:0.17.0", valid_source, "The repository has these versions: 0.16.0 0.15.1 0.15.0 0.14.0"),
         (f"apt:{NEW_VERSION}", valid_source, "which is newer: ansible-playbook playbooks/upgrade.yml"),
         (f"apt:{NEW_VERSION}", valid_source | {"rocinante_apt_key": f"{node.directory}/other.key"}, "is not signed"),
     ):
@@ -206,16 +206,16 @@ def test_install_fetches_missing_package_lists(host: OverlayHost, entry_point: s
 @pytest.mark.parametrize(
     ("version", "peers", "skipped"),
     [
-        ("0.7.0~dev0.202601010000", OLD_VERSION, "0.5, 0.6"),
-        (NEW_VERSION, "0.3.0", "0.4"),
-        ("1.0.0", OLD_VERSION, "0.5"),
-        ("1.0.0", "0.4.1", ""),
-        ("0.5.2", "0.5.0.dev0", ""),
+        ("0.17.0~dev0.202601010000", OLD_VERSION, "0.15, 0.16"),
+        (NEW_VERSION, "0.13.0", "0.14"),
+        ("1.0.0", OLD_VERSION, "0.15"),
+        ("1.0.0", "0.14.1", ""),
+        ("0.15.2", "0.15.0.dev0", ""),
     ],
 )
 def test_upgrade_rejects_skipped_release(node: OverlayHost, version: str, peers: str, skipped: str) -> None:
     node.write_file("/run/test/peers", peers)
-    releases = ("0.5.0", OLD_VERSION, "0.3.0") if skipped else (OLD_VERSION, "0.3.0")
+    releases = ("0.15.0", OLD_VERSION, "0.13.0") if skipped else (OLD_VERSION, "0.13.0")
     package = build_package(node.directory, version, releases=releases)
     tasks = [{"import_role": {"name": "gate"}}, {"import_role": {"name": "install", "tasks_from": "plan"}}]
     status, output = node.run_playbook(
@@ -230,9 +230,9 @@ def test_upgrade_rejects_skipped_release(node: OverlayHost, version: str, peers:
 
 def test_rollback_rejects_unreadable_configuration_before_stopping_node(node: OverlayHost) -> None:
     node.sh("mkdir -p /etc/rocinante; touch /etc/rocinante/rocinante.yaml")
-    status, output = run_upgrade(node, build_package(node.directory, "0.3.0", fault="config"))
+    status, output = run_upgrade(node, build_package(node.directory, "0.13.0", fault="config"))
     assert status != 0
-    assert "with 0.3.0: /etc/rocinante/rocinante.yaml: unknown key" in last_error(output), output
+    assert "with 0.13.0: /etc/rocinante/rocinante.yaml: unknown key" in last_error(output), output
     assert "Stop the node" not in output
 
 
@@ -293,7 +293,7 @@ def test_upgrade_survives_dpkg_lock_acquired_after_stop(node: OverlayHost, held:
     ],
 )
 def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str, note: str) -> None:
-    node.sh(f"touch {CACHE_DIR}/rocinante_0.4.9.deb")
+    node.sh(f"touch {CACHE_DIR}/rocinante_0.14.9.deb")
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION, fault=fault))
     assert status != 0
     assert f"a {note} {OLD_VERSION}." in last_error(output), output

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from dataclasses import replace
 
@@ -55,26 +54,6 @@ def test_connections_survive_killed_director_and_failback(directors: Directors, 
     directors.wait_active("director1")
     wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
     directors.assert_all_survive()
-
-
-def test_connections_survive_update_of_the_scripts_of_0_8(directors: Directors, lab: GuestLab) -> None:
-    """Reloads the standby and then the active director, as the director role does."""
-    directors.start_with_connections()
-    current = {name: lab.read_keepalived_config(name) for name in ("director2", "director1")}
-
-    def reload(name: str, text: str, message: str) -> None:
-        count = lab.read_keepalived_log(name).count(message)
-        lab.replace_keepalived_config(name, text)
-        wait(lambda: lab.read_keepalived_log(name).count(message) > count, lambda: lab.read_keepalived_log(name))
-
-    for name, text in current.items():
-        released = re.sub(r"(?s)vrrp_script can_serve \{.*?\}|can_serve", "", text).replace("weight 154", "weight 253")
-        reload(name, released, "Reload")
-        directors.assert_all_survive()
-    for name, text in current.items():
-        reload(name, text, "VRRP_Script(can_serve) succeeded")
-        directors.assert_all_survive()
-    assert count_takeovers(lab.read_keepalived_log("director2")) == 0
 
 
 def test_connections_survive_restart_of_keepalived(directors: Directors, lab: GuestLab) -> None:

@@ -21,6 +21,13 @@ def test_collection_and_example_match_package_version() -> None:
 
 def test_debian_versions_sort_in_build_order() -> None:
     debian_version = runpy.run_path(str(ROOT / "packaging/deb/build.py"))["debian_version"]
-    builds = [("0.3.0", 9), ("0.4.0.dev0", 0), ("0.4.0.dev0", 7 * 86_400), ("0.4.0rc1", 3), ("0.4.0", 2), ("0.4.1", 1)]
+    builds = [
+        ("0.13.0", 9),
+        ("0.14.0.dev0", 0),
+        ("0.14.0.dev0", 7 * 86_400),
+        ("0.14.0rc1", 3),
+        ("0.14.0", 2),
+        ("0.14.1", 1),
+    ]
     for older, newer in pairwise([debian_version(*build) for build in builds]):
         subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True)

@@ -108,7 +108,7 @@ class DemoNode(LocalNode):
             peer, role=role, term=self.term, commit=index, applied=index - 1, lag=1, heard_ms=120, version=__version__
         )
         if peer.member.name in self.legacy_peers:
-            return replace(connected_view, version="0.1.0")
+            return replace(connected_view, version="0.10.0")
         alerts = (
             *self.peer_alerts.get(peer.member.name, ()),
             *(

@@ -176,7 +176,7 @@ def test_cross_site_post_keeps_the_login(world, user, kind, scheme):
     backend = user.log_in(url)
     key = user.cookies["route"]["value"]
     assert user.post_from(world.other_site, url) == [backend, "known"]
-    user.change_cookie("route", sameSite="Lax")  # as 0.7.0 issued it
+    user.change_cookie("route", sameSite="Lax")
     user.post_from(world.other_site, url)
     assert user.cookies["route"]["value"] == key
     user.end_lease()

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
-from rocinante.cli import status
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id
 from tests.integration.cli.runner import TUPLE_OPTIONS, RunCli, split_columns
@@ -70,19 +67,6 @@ def test_status_watch_refreshes_until_interrupted(
     result = cluster_cli("status", "--watch", "--timeout", "1s")
     assert (result.status, result.text.count("ENDPOINT")) == (0, 2)
     assert "rocinante: 127.0.0.1:" in result.err  # the connection was refused or lost
-
-
-def test_status_shows_alarms_without_health_summary(cluster_cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A 0.2.0 node reports its alarms only to clients that query it directly, not to other nodes."""
-
-    def fetch_legacy_status(*arguments: Any) -> Any:
-        node_status, _ = fetch_status(*arguments)
-        legacy_status = replace(node_status, health_summary=None, alarms=("the disk is nearly full",))
-        return legacy_status, {legacy_status.endpoint: legacy_status}
-
-    fetch_status = status._fetch_cluster_status
-    monkeypatch.setattr(status, "_fetch_cluster_status", fetch_legacy_status)
-    assert "ALARM node1: the disk is nearly full" in cluster_cli("status").text
 
 
 def test_status_watch_prints_json_lines(cluster_cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import time
-from dataclasses import replace
 
 import pytest
 
@@ -45,16 +44,11 @@ def test_status_names_open_nodes_without_failing(
     assert after.status == before.status == 0
 
 
-@pytest.mark.parametrize(
-    ("version", "page"), [("0.5.0", "operations.md"), ("0.6.0", "alerts.md"), ("0.50.0", "alerts.md")]
-)
-def test_runbook_url_names_page_that_node_serves(
-    cluster: InProcessCluster, capsys: pytest.CaptureFixture[str], version: str, page: str
-) -> None:
+def test_runbook_url_names_page_that_node_serves(cluster: InProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
     with Client(cluster.endpoints) as client:
-        print_health_summary(replace(client.cluster.status(), version=version))
-    assert f"/docs/{page}#rocinantelinkdown)" in capsys.readouterr().out
+        print_health_summary(client.cluster.status())
+    assert "/docs/alerts.md#rocinantelinkdown)" in capsys.readouterr().out
 
 
 def test_events_show_time_and_node(cluster_cli: RunCli, cluster: InProcessCluster) -> None:

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -23,13 +22,11 @@ from rocinante.server.auth.permissions import parse_permission
 from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.balancers import make_report
 from tests.support.cluster import Cluster
 from tests.support.forwarder import Network
 from tests.support.local_node import LocalNode
-from tests.support.node_versions import select_version
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -150,23 +147,6 @@ def test_forked_worker_is_listed_separately_and_exits_need_no_close(cluster: Clu
             parent.terminate()
     assert parent.returncode in (-signal.SIGTERM, 128 + signal.SIGTERM)
     wait_listed(cluster, str, [])
-
-
-def test_nodes_of_0_5_0_never_list_balancers(tmp_path: Path) -> None:
-    """They would raise a critical alert for each balancer that turns to another node."""
-    with Cluster(tmp_path, nodes=2, timers=FAST_TIMERS) as mixed:
-        select_version(mixed, 1, extract_release("0.5.0"))
-        mixed.start()
-        mixed.wait_cluster_version(5)
-        with Client(mixed.endpoint(1)) as client:
-            client.cluster.transfer(int(str(mixed.status(1)["id"]), 16))
-            client.cluster.report_agent(AgentView("conntrack", "gateway1", instance=1))
-            affinity = client.flows.affinity()
-            mixed.wait_until(
-                lambda: [view.ready for view in list_agents(mixed, 2)] == [True, True], "the new node lists it"
-            )
-            assert [view.kind for view in list_agents(mixed, 1)] == ["conntrack"]
-            assert (affinity.problem, affinity.stats.errors) == (None, 0)
 
 
 def start_server(stack: ExitStack, node: LocalNode, **options: Any) -> str:

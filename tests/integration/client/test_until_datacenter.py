@@ -10,7 +10,6 @@ import pytest
 
 from rocinante.client import Client, RestClient
 from rocinante.errors import InvalidArgument, NotApplied, Unavailable
-from rocinante.pb.v1 import flow_pb2
 from rocinante.server.interfaces import LinkView, ReadPoint
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.integration.client.writer_helpers import make_record, stored_counts
@@ -117,16 +116,6 @@ def test_timeout_error_names_lagging_datacenter(client: Client, slow_links: Slow
         client.flows.put(make_record(1), until="applied:dc2", timeout_s=1)
     assert list(caught.value.missing) == [REMOTE_DC]
     assert stored_counts(client) == {1: 1}
-
-
-def test_datacenter_wait_fails_on_older_node_version(
-    client: Client, links: LocalLinks, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An older node ignores the unknown field and waits only for its own apply."""
-    response_class = flow_pb2.WaitAppliedResponse
-    monkeypatch.setattr(flow_pb2, "WaitAppliedResponse", lambda index, **_: response_class(index=index))
-    with pytest.raises(NotApplied, match="older version"):
-        client.flows.put(make_record(1), until="applied:dc2")
 
 
 @pytest.mark.slow

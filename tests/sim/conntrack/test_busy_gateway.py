@@ -243,7 +243,6 @@ def test_copy_of_a_syn_is_not_written_back():
 
 
 def test_response_at_the_copy_of_a_syn_is_written():
-    """A gateway of 0.9.0 accepts the client's ACK only in the SYN_RECV state."""
     pair = BusyPair()
     response, flow = send_syn(pair)
     pair.active.set_active(False)

@@ -141,7 +141,7 @@ def test_backend_that_only_the_successor_drains_is_not_usable_for_it(sites, has_
     [
         ({"stopped_ms": START_MS}, "has been stopped for 0 s"),
         ({"readiness": READY._replace(state=BalancerState.STOPPED)}, "has been stopped for 0 s"),
-        ({"readiness": NOT_REPORTED}, "is version 0.9.0 or older"),
+        ({"readiness": NOT_REPORTED}, "has not reported its readiness"),
     ],
 )
 def test_unknown_balancer_makes_every_loss_unknown(sites, fields, text):
@@ -165,8 +165,8 @@ def test_silent_balancer_stays_listed_until_it_is_forgotten(sites):
 
 
 def test_balancer_without_a_report_is_unknown(sites):
-    sites.balancers.record_report(make_report(9, name="web", host="lb9", pid=9, version="0.6.0"))
-    assert sites.find("lb1").result == "lb9 in dc1: its agent (version 0.6.0) writes no report"
+    sites.balancers.record_report(make_report(9, name="web", host="lb9", pid=9, version="0.11.0"))
+    assert sites.find("lb1").result == "lb9 in dc1: its agent (version 0.11.0) writes no report"
 
 
 @pytest.mark.parametrize(

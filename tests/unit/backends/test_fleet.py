@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -24,10 +23,9 @@ REBOOTED = HOST._replace(namespace="boot 2", addresses=("192.0.2.9", HOST.addres
 CLONE = HOST._replace(namespace="boot 3", addresses=("192.0.2.2", "02:00:00:00:00:02"))
 
 
-def identify(host, listener="127.0.0.1:8082", seed="node1:35001"):
-    client = SimpleNamespace(_connection=SimpleNamespace(router=SimpleNamespace(seeds=[seed])))
+def identify(host, listener="127.0.0.1:8082"):
     with mock.patch.object(instance, "read_host_facts", return_value=host):
-        return instance.derive_identity(client, [listener])
+        return instance.derive_identity([listener])
 
 
 @pytest.fixture
@@ -47,8 +45,8 @@ def list_alerts(fleet):
     return [alert.kind for alert in fleet.directory.alerts]
 
 
-def test_identity_depends_on_the_kernel_and_not_on_the_cluster():
-    assert identify(HOST).instance == identify(HOST._replace(addresses=()), seed="node2:35001").instance
+def test_identity_depends_on_the_kernel_and_not_on_the_addresses():
+    assert identify(HOST).instance == identify(HOST._replace(addresses=())).instance
     assert identify(HOST).instance != identify(CLONE._replace(addresses=HOST.addresses)).instance
     assert identify(HOST._replace(namespace="")).instance != identify(CLONE._replace(namespace="")).instance
 
@@ -67,13 +65,6 @@ def test_silent_agent_is_not_replaced_by_its_neighbor(fleet):
     fleet.now_s = 40
     start(fleet, identify(HOST, "127.0.0.1:9000"))
     assert not fleet.is_safe()
-
-
-def test_upgraded_agent_replaces_its_crashed_process(fleet):
-    fleet.confirm(identify(HOST).former_instance, host="lb", pid=1)
-    fleet.now_s = 40
-    start(fleet, identify(HOST))
-    assert fleet.is_safe()
 
 
 def test_service_is_dropped_once_the_next_process_has_reported_all_others(fleet):

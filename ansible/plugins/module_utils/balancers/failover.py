@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-from typing import Final
 
 from . import host
 from .agent_options import list_option_values
@@ -14,7 +13,6 @@ from .host import HostProblem, Json, wait_until
 
 RECOVERY_TIMEOUT_S = 15.0
 """Long enough for the gateway that the run has changed before this one to report that it is ready."""
-_EXIT_USAGE: Final = 2
 
 
 def check_failover() -> Json:
@@ -49,8 +47,6 @@ def _read_services() -> list[Json]:
     if (options := read_file(Gateway().options_path)) and not list_option_values(options, "--services"):
         return []  # the token of such a gateway may not be allowed to read any service
     result = host.execute("rocinante", "failover", "status", "--output=json")
-    if result.returncode == _EXIT_USAGE:  # releases up to 0.9.0 lack the command
-        return []
     if result.returncode:
         raise HostProblem(result.stderr.strip()[-300:])
     return list(json.loads(result.stdout)["services"])

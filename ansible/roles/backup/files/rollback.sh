@@ -47,7 +47,6 @@ if [ -n "$step" ]; then
     if [ -d "$aside" ]; then
         contents "$aside" -exec mv -t . {} +
         sync "$aside" .
-        rm -f "$aside/LOCK" # releases up to 0.4.0 move the whole directory
     fi
     rm RESTORING
     sync .

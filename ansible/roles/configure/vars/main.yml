@@ -48,7 +48,7 @@ configure_tls_files:
   authority: /etc/rocinante/tls/authority.crt
   certificate: /etc/rocinante/tls/node.crt
   key: /etc/rocinante/tls/node.key
-# Ansible does not parse hidden directories as inventory. Releases up to 0.4.0 used the visible one.
+# Ansible does not parse hidden directories as inventory. An existing CA may be in the visible one, from 0.4.0.
 configure_tls_default_directory: >-
   {{ inventory_dir }}/{{ 'certificates' if (inventory_dir ~ '/certificates/authority.crt') is exists else '.certificates' }}
 # The REST API rejects requests for an unknown DNS name, even if the certificate covers it.

@@ -53,7 +53,7 @@
           - install_apt_source is match('[a-z+]+:[^ \t\n]+( +[^ \t\n]+)+$')
           - install_key.stat.checksum is defined
         fail_msg: >-
-          Nothing was done. A package from an apt repository needs an exact version (rocinante_package: apt:0.5.0),
+          Nothing was done. A package from an apt repository needs an exact version (rocinante_package: apt:0.11.0),
           rocinante_apt_source (URL SUITE COMPONENT) and rocinante_apt_key (a readable file with the repository's public key). They are
           '{{ install_package }}', '{{ install_apt_source }}' and '{{ install_apt_key }}'
         quiet: true

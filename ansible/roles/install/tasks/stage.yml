@@ -3,8 +3,6 @@
   ansible.builtin.include_role:
     name: agent
     tasks_from: announce
-  vars:
-    agent_versions: ["{{ install_before }}", "{{ install_new_version }}"]
   when: install_before not in ['', install_new_version]
 
 - name: Copy the package to the host

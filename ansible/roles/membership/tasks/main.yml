@@ -60,11 +60,10 @@
         ROCINANTE_ERROR_FORMAT: json
       register: membership_promoted
       changed_when: true
-      # The response to an earlier attempt may have been lost. Up to 0.6, the command prints no reason.
+      # The response to an earlier attempt may have been lost.
       failed_when:
         - membership_promoted.rc != 0
         - "'ALREADY_VOTER' not in membership_promoted.stderr"
-        - "'is a voter already' not in membership_promoted.stderr"
       until: membership_promoted is skipped or membership_promoted is not failed
       retries: 60
       delay: 2

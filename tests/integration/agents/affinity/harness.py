@@ -35,8 +35,7 @@ PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
 RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
-"""The configurations in the manual of 0.6.0, Caddy's sites of 0.9.0, and the `try_files` site and `stream`
-recipe of 0.7.0. `reuseport` was added to the latter."""
+"""Proxy configurations that were written by hand, and a `try_files` site."""
 INHERIT_SOCKET = """
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as manager:

@@ -174,7 +174,6 @@ def test_invalid_file_is_reported_and_services_are_replaced(site: Site, client: 
 
 
 def test_sessions_keep_their_backends_when_service_becomes_learned(site: Site, client: Client) -> None:
-    """The manual recommends this change after the upgrade from 0.6.0."""
     first, second = site.start_apps(2)
     agent = site.start_agent(client.endpoints, web_service([first]))
     keys = [f"key{number}" for number in range(20)]

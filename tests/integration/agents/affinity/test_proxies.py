@@ -1,4 +1,4 @@
-"""Tests the configurations written for 0.6.0, and the manual's other recipes, with real nginx, Envoy and Caddy."""
+"""Tests configurations written by hand, and the manual's recipes, with real nginx, Envoy and Caddy."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
             socket=on_host(lambda host, family, *_: FakeRawSocket(host, family)),
         ),
         "read_host_facts": on_host(lambda host: host.facts),
-        "derive_identity": lambda client, _location: derive_identity(client, ()),  # the directory is not deterministic
+        "derive_identity": lambda _location: derive_identity(()),  # the directory is not deterministic
         "JsonStateFile": on_host(lambda host, path: host.files[path]),
         "StateDatabase": _MemoryDatabase,
         "ServiceFile": _FixedServiceFile,

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("clock")
 
 
 def issue_as_released(service, backend, issued_s, nonce=b"sixteen bytes..."):
-    """Returns a cookie in the format of 0.7.0."""
+    """Returns a cookie as 0.7.0 issued it, which a browser may still have stored."""
     head = nonce + struct.pack(">I", int(issued_s)) + listing_flow(service, backend).source
     return urlsafe_b64encode(head + blake2s(head + str(backend).encode(), digest_size=9).digest()).decode()
 

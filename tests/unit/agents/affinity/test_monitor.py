@@ -66,7 +66,7 @@ async def test_first_visitors_still_block_a_drain_after_a_restart(world, backend
 
 
 @on_event_loop
-async def test_saved_backends_stay_readable_for_release_0_7(world):
+async def test_saved_backends_stay_readable_after_a_rollback(world):
     async with world.run(A, B):
         saved = json.loads(world.state._database.get(b"web/backends"))
     assert saved.keys() == {"addresses", "up", "closed", "disabled", "awaited"}

@@ -14,7 +14,6 @@ from rocinante.agents.affinity.proxy_identity import Proxy, ProxyIdentity, ident
 from rocinante.agents.affinity.stale_files import MissingServices, ProxyFiles
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.agents.services.leases import KEY_DIGITS
-from rocinante.agents.services.saved_state import ServiceState, StateDatabase
 from rocinante.backends.settings import BackendConfig, BackendTls, Protocol, ServiceConfig
 from rocinante.client.constants import AFFINITY_REPORT_PROBLEM_CHARS_MAX
 from rocinante.net.http1 import HttpRequestParser
@@ -27,18 +26,11 @@ NGINX = "Host: agent\nX-Forwarded-Proto: http\n"
 ENVOY = "host: agent\nx-forwarded-proto: http\nx-envoy-internal: true\nx-forwarded-for: ::1\nx-envoy-max-retries: 3\n"
 CADDY = "Host: agent\nX-Forwarded-Proto: http\nX-Forwarded-For: ::1\nX-Forwarded-Host: a\n"
 FORGED = "X-Affinity-Config: abc\nX-Envoy-Internal: true\n"
-OLD_NGINX = ProxyIdentity(Proxy.NGINX, key_header=b"cookie", cannot_observe=True)
-OLD_CADDY = ProxyIdentity(Proxy.CADDY)
+CADDY_FILES = ProxyIdentity(Proxy.CADDY, b"abc")
 
 
 def generated_for(config):
     return ProxyIdentity(Proxy.NGINX, compute_fingerprint(config).encode())
-
-
-def send_unknown_keys(files, sender, count=100):
-    for _ in range(count):
-        if files.awaits_observation:
-            files.record_unknown_key(sender, 0)
 
 
 @pytest.mark.parametrize(
@@ -47,17 +39,11 @@ def send_unknown_keys(files, sender, count=100):
         ("GET /route/web", f"{NGINX}X-Affinity-Config: abc\nX-Forwarded-Host: a\n", (Proxy.NGINX, b"abc")),
         ("GET /retry/web", f"{ENVOY}x-affinity-config: abc\n", (Proxy.ENVOY, b"abc")),
         ("GET /route/web?config=def", f"{CADDY}Accept-Encoding: gzip\n{FORGED}", (Proxy.CADDY, b"def")),
-        ("GET /route/web", f"{NGINX}cookie: a=1\n", OLD_NGINX),
-        ("GET /route/web", NGINX, (Proxy.NGINX, b"", b"", True)),
-        ("HEAD /route/web", "X-Forwarded-Proto: http\nx-user: \n", (Proxy.NGINX, b"", b"x-user")),
-        ("GET /route/web", f"{ENVOY}x-user: ann\n", (Proxy.ENVOY, b"", b"x-user")),
-        ("GET /route/web?", f"{CADDY}Accept-Encoding: gzip\n{FORGED}", OLD_CADDY),
-        ("GET /route/web?", f"{CADDY}Range: bytes=0-\n{FORGED}", OLD_CADDY),
+        ("GET /route/web", f"{NGINX}cookie: a=1\n", None),
+        ("GET /route/web?", f"{CADDY}Accept-Encoding: gzip\n{FORGED}", None),
+        ("GET /route/web?", f"{CADDY}Range: bytes=0-\n{FORGED}", None),
         ("GET /route/web/?config=abc", ENVOY, None),
         ("GET /route/web", f"Host: affinity\nX-Forwarded-Proto: http\n{FORGED}", None),
-        ("GET /route/web", "Host: agent\nX-User: ann\n", None),
-        ("GET /route/web", f"{NGINX}X-User: ann\nX-Real-IP: ::1\n", None),
-        ("GET /route/web", "Host: 127.0.0.1\nAccept-Encoding: identity\n", None),
     ],
 )
 def test_sender_is_identified_only_by_what_no_client_sets(target, headers, expected):
@@ -137,78 +123,17 @@ def test_mismatch_ends_when_the_service_is_changed_back_or_the_proxy_has_stopped
     assert not files.problem
 
 
-@pytest.mark.parametrize(
-    ("config", "sender", "cause"),
-    [
-        (ISSUED, OLD_NGINX, ""),
-        (ISSUED, OLD_CADDY, ""),
-        (ServiceConfig("web", (), header=b"x-user"), OLD_CADDY, ""),
-        (ServiceConfig("web", (), header=b"x-user"), OLD_NGINX._replace(key_header=b"x-user"), ""),
-        (ServiceConfig("web", (), header=b"x-user"), OLD_NGINX, "it sends another key header"),
-        (SECURE, OLD_CADDY, "it does not use https"),
-    ],
-)
-def test_files_without_fingerprint_are_stale_only_if_they_cannot_work(config, sender, cause):
-    files = ProxyFiles(config)
-    files.record_request(sender, 0)
-    assert files.problem.partition("(")[2].partition(")")[0] == cause
-
-
-def test_nginx_without_relay_is_stale_unless_a_program_reports_the_keys():
-    files = ProxyFiles(LEARNED)
-    send_unknown_keys(files, OLD_NGINX, constants.UNOBSERVED_KEYS - 1)
-    assert not files.problem
-    send_unknown_keys(files, OLD_NGINX, 1)
-    assert "it reports no learned keys" in files.problem
-    files.record_observation()
-    send_unknown_keys(files, OLD_NGINX)
-    assert not files.problem
-
-
-def test_invented_keys_alone_raise_no_report(caplog):
-    files = ProxyFiles(LEARNED)
-    send_unknown_keys(files, OLD_CADDY)
-    assert not files.problem
-    assert len(caplog.messages) == 1
-    files = ProxyFiles(ISSUED)
-    files.configure(LEARNED)
-    send_unknown_keys(files, generated_for(LEARNED))
-    assert not files.problem
-
-
-def test_service_that_became_learned_expects_an_observation_across_restarts(tmp_path):
-    database = StateDatabase()
-    database.open(tmp_path, ["node"])
-    state = ServiceState(database, "web")
-
-    def restart_and_send(config):
-        files = ProxyFiles(config, state.load_learning(), state.save_learning)
-        send_unknown_keys(files, OLD_CADDY)
-        return files
-
-    try:
-        assert not restart_and_send(ISSUED).problem
-        assert restart_and_send(LEARNED).problem
-        files = restart_and_send(LEARNED)
-        assert files.problem
-        files.record_observation()
-        assert not restart_and_send(LEARNED).problem
-        assert restart_and_send(replace(LEARNED, cookie=b"", header=b"x-session")).problem
-    finally:
-        database.close()
-
-
 def test_missing_service_is_reported_until_it_is_added_or_no_longer_requested():
     missing = MissingServices()
     for name in ("shop", "blog", "\x1b[2J"):
-        missing.record_request(name, OLD_CADDY, 0)
+        missing.record_request(name, CADDY_FILES, 0)
     assert missing.names == ["shop", "blog"]
     missing.advance(["shop"], 1)
     assert "caddy requests the unknown service blog" in missing.problem
     missing.advance([], constants.MISSING_SERVICE_MEMORY_S)
     assert not missing.problem
     for number in range(1000):
-        missing.record_request(f"web{number}", OLD_CADDY, 0)
+        missing.record_request(f"web{number}", CADDY_FILES, 0)
     assert len(missing.names) == SERVICES_MAX
 
 

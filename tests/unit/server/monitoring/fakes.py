@@ -44,4 +44,4 @@ class FakeHost:
 def make_peer(report: HealthReport | None, *, connected: bool = True) -> ObservedPeerStatus:
     member = ClusterMember(2, "node2", "127.0.0.1", 35002, 8002)
     encoded = b"" if report is None else encode_report(report)
-    return ObservedPeerStatus(member, connected, 50, role="follower", version="0.3.0", report=encoded)
+    return ObservedPeerStatus(member, connected, 50, role="follower", version="0.11.0", report=encoded)

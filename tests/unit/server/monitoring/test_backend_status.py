@@ -87,16 +87,11 @@ def test_session_blocks_a_drain(node, digest):
     ("fields", "cause"),
     [
         ({"pid": 1, "place": "any label"}, None),
-        ({"pid": 7, "place": "pid 1", "status_instance": "7", "version": "0.6.0"}, "has not confirmed the last change"),
-        ({"pid": 7, "place": "agent affinity, pid 1", "version": "0.8.0"}, "does not follow drains (version 0.8.0)"),
-        ({"place": "agent affinity, pid 1", "version": "0.7.0"}, None),
-        ({"place": "pid 1", "version": "0.7.0"}, None),
-        ({"place": "agent affinity, pid 7", "version": "0.7.0"}, "has not confirmed the last change"),
-        ({"place": "agent affinity, pid 7", "version": "0.6.0"}, "does not follow drains (version 0.6.0)"),
-        ({"place": "", "version": "0.7.0"}, "does not follow drains (version 0.7.0)"),
+        ({"pid": 7, "place": "pid 1", "status_instance": "7"}, "has not confirmed the last change"),
+        ({"pid": 7, "place": "agent affinity, pid 1", "version": "0.11.0"}, "does not follow drains (version 0.11.0)"),
     ],
 )
-def test_balancer_is_matched_by_pid_and_by_label_only_if_it_is_old(node, digest, fields, cause):
+def test_balancer_is_matched_by_pid(node, digest, fields, cause):
     node.balancers.record_report(make_report(9, name="web", host="lb1", **fields))
     assert [text.rpartition(": ")[2] for text in node.get_unconfirmed()] == ([cause] if cause else [])
 

@@ -165,7 +165,7 @@ def test_silence_raises_no_alert_if_transport_hides_connections(nodes: Nodes) ->
 
 @pytest.mark.parametrize("has_exited", [lambda: True, None], ids=["builtin", "grpcio"])
 def test_crash_raises_alert_if_balancer_reports_its_exits(nodes: Nodes, has_exited: Callable[[], bool] | None) -> None:
-    """The affinity agent and the balancers of 0.6.0 send a last report on SIGTERM."""
+    """The affinity agent sends a last report on SIGTERM."""
     nodes.first.record_report(make_report(1), has_exited)
     nodes.advance(40)
     assert [view.state for view in nodes.peer.list_reports()] == ["silent"]

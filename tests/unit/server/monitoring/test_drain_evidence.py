@@ -329,7 +329,7 @@ def leaving(fleet):
         (BackendEntry(is_guest=True), {}),
         (UP._replace(is_draining=True), {"counts_connections": False}),
     ],
-    ids=["lister", "connection", "first visitor", "guest", "standby", "0.7.0"],
+    ids=["lister", "connection", "first visitor", "guest", "standby", "no counts"],
 )
 def test_backend_that_left_needs_the_evidence_of_every_balancer(leaving, entry, fields):
     leaving.confirm(2, entry, **fields)

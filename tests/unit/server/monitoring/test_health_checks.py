@@ -37,7 +37,7 @@ def make_member(number: int, *, learner: bool = False) -> ClusterMember:
 
 
 def make_peer(number: int, *, connected: bool = True, role: str = "follower", heard_ms: int = 50) -> ObservedPeerStatus:
-    return ObservedPeerStatus(make_member(number), connected, heard_ms, role=role, version="0.3.0")
+    return ObservedPeerStatus(make_member(number), connected, heard_ms, role=role, version="0.11.0")
 
 
 STATUS = NodeStatus(
@@ -88,9 +88,11 @@ def test_summary_includes_peer_alarm_and_runbook() -> None:
 
 
 def test_peer_without_report_has_unknown_health() -> None:
-    summary = summarize_health(replace(STATUS, peers=(make_peer(2), replace(make_peer(3), version="0.1.0"))), {3: None})
+    summary = summarize_health(
+        replace(STATUS, peers=(make_peer(2), replace(make_peer(3), version="0.10.0"))), {3: None}
+    )
     assert summary.level is HealthLevel.UNKNOWN
-    assert "node3 runs version 0.1.0, which does not report its alarms to other nodes" in summary.text
+    assert "node3 runs version 0.10.0, which does not report its alarms to other nodes" in summary.text
     same_version_summary = summarize_health(
         replace(STATUS, peers=(make_peer(2), replace(make_peer(3), version=__version__))), {3: None}
     )
@@ -232,15 +234,6 @@ def test_alert_is_raised_if_gateway_failover_would_lose_flows() -> None:
     assert check_agents([agent], (), NOW_MS)[0].text == "only 95.7 % of the flows of gateway1 would survive a failover"
     assert check_agents([replace(agent, up_ms=5_000)], (), NOW_MS) == []
     assert check_agents([replace(agent, coverage=math.nextafter(1, 0))], (), NOW_MS) == []
-
-
-def test_operations_page_forwards_every_runbook() -> None:
-    """Alert rules and clients up to 0.5.0 link to that page, the clients also for the runbooks of newer nodes."""
-    text = (ROOT / "docs" / "operations.md").read_text()
-    assert set(re.findall(r'<span id="(.+?)">', text)) == anchors(ROOT / "docs" / "alerts.md") - {
-        "alerts-and-recovery",
-        "alerts",
-    }
 
 
 def test_runbooks_are_headings_in_alerts_page() -> None:
