@@ -2,17 +2,25 @@
 
     python -m tests.compatibility.record
 
-Creates `releases/VERSION` with the public API surface (`surface.json`), the metrics and status keys of a running node
-(`monitoring.json`), and the files of a node of this version (`files.tar.xz`): its data directory after SIGKILL,
-a configuration, a saved snapshot and an access token file."""
+Creates these files in `releases/VERSION`:
+
+    surface.json, monitoring.json   the public API, and the metrics and status keys of a running node
+    files.tar.xz, state.json        a node's data directory after SIGKILL, its configuration, a backup and a token file
+    linked.tar.xz, linked.json      the same, without tokens, for two linked datacenters. The log of dc1 continues after
+                                    a snapshot and ends with `scripted_log.py`. That of dc2 begins at the bootstrap
+
+The backups and the summaries in the JSON files are the result of this version's own replay."""
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
 import tarfile
+from contextlib import closing
+from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -21,11 +29,17 @@ from rocinante.client import Client
 from rocinante.client.txn import delete, put
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.pb.etcd import rpc_pb2 as pb
+from rocinante.raft.types import EntryKind, RaftEntry
+from rocinante.server.node.restore import open_stopped_node
 from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
+from rocinante.storage import LogWrite, open_disk_engine
 from rocinante.version import __version__
 from tests.compatibility.monitoring import collect_monitoring_surface
+from tests.compatibility.scripted_log import SHARED_PREFIX, LogScript
 from tests.compatibility.surface import collect_surface, format_surface
 from tests.support.cluster import Cluster
+from tests.support.datacenters import Datacenters
+from tests.support.link_data import WEB_TABLE, make_stick_entry
 from tests.support.tools import ROOT
 
 RELEASES: Final = Path(__file__).with_name("releases")
@@ -79,11 +93,47 @@ def write_sticks_leases_and_users(cluster: Cluster, client: Client) -> None:
     cluster.call(1, "/etcdserverpb.Auth/RoleAdd", pb.AuthRoleAddRequest(name="reader"), pb.AuthRoleAddResponse)
 
 
-def generate_node_files(target_dir: Path) -> dict[str, Any]:
-    """Runs a node, copies its files to `target_dir`, and returns the summary of the state that they contain."""
+def write_linked_data(sites: Datacenters, first: int) -> None:
+    """Writes and deletes flows, shared keys and stick entries in both datacenters, and waits for their replication."""
+    records = make_flows(first + 12)[first:]
+    for name, other in permutations(sites):
+        client = sites.clients(name)
+        client.kv.put(f"{SHARED_PREFIX}{name}/{first}", name)
+        client.kv.put(f"{SHARED_PREFIX}leased/{name}/{first}", name, ttl=10**8)
+        client.kv.delete(f"{SHARED_PREFIX}{other}/{first}")
+        client.sticks.put(WEB_TABLE, [make_stick_entry(number, name) for number in range(first, first + 4)])
+        client.sticks.clear(WEB_TABLE.name, f"0.0.0.{first}")
+        client.flows.put(records[:8])
+        client.flows.delete([records[0].original])
+        client.flows.put(records[1], until=f"applied:{other}")
+        records = records[4:]
+
+
+def append_script(directory: Path) -> None:
+    """Appends the scripted entries to the log of a stopped node, as committed entries."""
+    with open_stopped_node(directory, lambda *_: None) as node:
+        last_index, term = node.state.position
+        script = LogScript(node.state, node.identity.datacenter).build()
+    entries = [RaftEntry(index, term, EntryKind.NORMAL, data) for index, data in enumerate(script, last_index + 1)]
+    with closing(open_disk_engine(directory, node.identity)) as engine:
+        hard_state = engine.log.load().hard_state
+        engine.log.persist([LogWrite(hard_state._replace(commit=entries[-1].index), entries)])
+
+
+def save_node_files(cluster: Cluster, target_dir: Path) -> dict[str, Any]:
+    """Copies the files of a stopped node, saves a backup of it, and returns the summary of its state."""
+    node = cluster.nodes[1]
+    shutil.copytree(node.data, target_dir / "node", ignore=shutil.ignore_patterns("LOG*", "LOCK"))
+    shutil.copy(cluster.config, target_dir / "cluster.yaml")
+    command = [sys.executable, "-m", "rocinante", "-o", "json", "snapshot", "save", str(target_dir / "backup.snap")]
+    saved = json.loads(subprocess.check_output([*command, "--data-dir", node.data], env=os.environ | node.environment))
+    return {name: saved[name] for name in SUMMARY_FIELDS}
+
+
+def record_files(release: Path) -> None:
     with TemporaryDirectory() as directory:
-        options: dict[str, Any] = {"name": "release", "flows": {"timeouts": "off"}}
-        with Cluster(Path(directory), nodes=1, **options) as cluster:
+        target_dir = Path(directory, "files")
+        with Cluster(Path(directory), nodes=1, name="release", flows={"timeouts": "off"}) as cluster:
             cluster.start()
             cluster.wait_leader()
             with Client(cluster.endpoint(1)) as client:
@@ -95,31 +145,34 @@ def generate_node_files(target_dir: Path) -> dict[str, Any]:
                 client.admin.snapshot()
                 write_keys_and_flows(client)
             cluster.kill(1)
-            shutil.copytree(cluster.nodes[1].data, target_dir / "node", ignore=shutil.ignore_patterns("LOG*", "LOCK"))
-            shutil.copy(cluster.config, target_dir / "cluster.yaml")
-            command = [
-                sys.executable,
-                "-m",
-                "rocinante",
-                "-o",
-                "json",
-                "snapshot",
-                "save",
-                str(target_dir / "backup.snap"),
-            ]
-            command += ["--data-dir", str(cluster.nodes[1].data)]
-            saved = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-    (target_dir / "tokens").write_text("".join(f"{token}\n" for token in TOKENS))
-    return {name: saved[name] for name in SUMMARY_FIELDS}
+        summary = save_node_files(cluster, target_dir)
+        (target_dir / "tokens").write_text("".join(f"{token}\n" for token in TOKENS))
+        (release / "state.json").write_text(json.dumps(summary, indent=2) + "\n")
+        write_archive(target_dir, release / "files.tar.xz")
 
 
-def record_files(release: Path) -> None:
+def record_linked_files(release: Path) -> None:
     with TemporaryDirectory() as directory:
-        target_dir = Path(directory)
-        (release / "state.json").write_text(json.dumps(generate_node_files(target_dir), indent=2) + "\n")
-        with tarfile.open(release / "files.tar.xz", "w:xz") as archive:
-            for path in sorted(target_dir.iterdir()):
-                archive.add(path, path.name, filter=_normalize_member)
+        target_dir = Path(directory, "files")
+        links = {"keys": [SHARED_PREFIX]}
+        with Datacenters(Path(directory), nodes=1, links=links, flows={"timeouts": "off"}) as sites:
+            sites.start()
+            sites.wait_links()
+            write_linked_data(sites, 0)
+            sites.clients("dc1").admin.snapshot()
+            write_linked_data(sites, 20)
+            for name in sites:
+                sites[name].kill(1)
+        append_script(sites["dc1"].nodes[1].data)
+        summaries = {name: save_node_files(sites[name], target_dir / name) for name in sites}
+        (release / "linked.json").write_text(json.dumps(summaries, indent=2) + "\n")
+        write_archive(target_dir, release / "linked.tar.xz")
+
+
+def write_archive(source_dir: Path, path: Path) -> None:
+    with tarfile.open(path, "w:xz") as archive:
+        for member in sorted(source_dir.iterdir()):
+            archive.add(member, member.name, filter=_normalize_member)
 
 
 def _normalize_member(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -139,3 +192,4 @@ if __name__ == "__main__":
     (release / "surface.json").write_text(format_surface(collect_surface(ROOT)))
     (release / "monitoring.json").write_text(format_surface(collect_monitoring_surface()))
     record_files(release)
+    record_linked_files(release)
