@@ -34,7 +34,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins logins-grpcio proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -54,7 +54,7 @@ demo: setup ## Demonstrate load balancer failover; as root, also gateways, a dra
 test: WORKERS = 2
 test: setup-dev ## Run the unit tests and a smoke test with real clusters (ARGS="-k name")
 	@$(BOOTSTRAP) apt-test fast
-	@$(PY) -m pytest $(PARALLEL) --group quick -m "not (slow or root or extended)" $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) -o testpaths="tests/unit tests/integration/test_smoke.py" -m "not (slow or root or extended)" $(ARGS)
 
 test-all: setup-dev ## Run all tests except the extended suites
 	@$(BOOTSTRAP) apt-test
@@ -223,9 +223,6 @@ logins: setup-dev current-proxies ## Keep the users of real applications logged 
 proxy-guarantees: setup-dev current-proxies ## Compare sites with and without Rocinante, in all forms and releases of the proxies
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m slow tests/differential/proxies $(ARGS)
-
-logins-grpcio: ## Run `make logins` with nodes on grpcio and all else on h2
-	@ROCINANTE_TEST_TRANSPORT=grpcio ROCINANTE_HTTP2=h2 $(MAKE) --no-print-directory logins
 
 patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)
 	@$(BOOTSTRAP) apt patroni postgresql

@@ -24,7 +24,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import child_logs, forkserver, hypothesis_profiles, leaks, ports, tools
-from tests.tools import cpu_time, groups
+from tests.tools import cpu_time
 
 _RUN_ID = leaks.mark_this_run()
 _TEARDOWN_TIMEOUT_S = 180
@@ -41,33 +41,7 @@ tools.add_system_directories_to_path()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--group",
-        choices=[group.value for group in groups.Group],
-        help="run one group (tests/tools/groups.py), unless paths are given",
-    )
     parser.addoption("--cpu-log", help="append the CPU time of each test file (tests/tools/cpu_time.py)")
-
-
-def _get_group(config: pytest.Config) -> groups.Group | None:
-    name = config.getoption("--group")
-    return groups.Group(name) if name and not config.getoption("file_or_dir") else None
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    group = _get_group(config)
-    if group and collection_path.match("test_*.py") and not groups.may_have_tests(collection_path, group):
-        return True
-    return None
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if group := _get_group(config):
-        is_exclusive = group is groups.Group.EXCLUSIVE
-        items[:] = [item for item in items if bool(item.get_closest_marker("exclusive")) == is_exclusive]
-    if group is groups.Group.COMPUTE:
-        for item in items:
-            item.add_marker(pytest.mark.timeout(groups.COMPUTE_TIMEOUT_S), append=False)
 
 
 def pytest_collection_finish() -> None:

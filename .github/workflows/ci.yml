@@ -27,7 +27,7 @@ jobs:
           persist-credentials: false
       - id: table
         run: |
-          jobs=$(python3 tests/tools/suites.py jobs "$GITHUB_EVENT_NAME")
+          jobs=$(python3 -m tests.tools.suites jobs "$GITHUB_EVENT_NAME")
           echo "jobs=$jobs" >>"$GITHUB_OUTPUT"
 
   test:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
-
-import psutil
 
 from tests.support.cluster import CALL_TIMEOUT_S, NodeProcess
 
@@ -28,16 +25,6 @@ TRANSPORTS: Final = {
 
 def has_loaded_ngh2(pid: int) -> bool:
     return b"/ngh2/" in Path(f"/proc/{pid}/maps").read_bytes()
-
-
-def find_ngh2_processes() -> list[list[str]]:
-    """Returns the command lines of this process and its descendants, for those that have loaded ngh2."""
-    found = []
-    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
-        with suppress(OSError, psutil.Error):  # it has exited, or is a proxy's worker under another user
-            if has_loaded_ngh2(process.pid):
-                found.append(process.cmdline())
-    return found
 
 
 def is_served_by_grpcio(node: NodeProcess) -> bool:

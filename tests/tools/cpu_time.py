@@ -1,7 +1,7 @@
 """Measures the CPU time of each test file, including the processes that it starts.
 
-`pytest --cpu-log FILE` appends the measurements, and `python -m tests.tools.cpu_time FILE` prints the report. A process
-that outlives its parent is missed. Exceeding a budget fails nothing, because the times depend on the machine."""
+`pytest --cpu-log FILE` appends the measurements, and `python -m tests.tools.cpu_time FILE` prints the report and
+fails if the total exceeds the budget. A process that outlives its parent is missed."""
 
 from __future__ import annotations
 
@@ -16,21 +16,9 @@ from typing import Final
 import psutil
 import pytest
 
-FILES_SHOWN: Final = 30
-BUDGETS_S: Final = {
-    "tests/compatibility": 250,
-    "tests/e2e": 300,
-    "tests/integration": 420,
-    "tests/integration/agents": 400,
-    "tests/integration/browser": 240,
-    "tests/integration/links": 130,
-    "tests/integration/node": 300,
-    "tests/mutation": 150,
-    "tests/sim": 240,
-    "tests/unit": 180,
-    "tests": 160,
-}
-"""CPU seconds in `.ci/run` on the machine of docs/benchmarks.md. A file counts for the innermost directory."""
+FILES_SHOWN: Final = 15
+BUDGET_S: Final = 900
+"""CPU seconds for the tests of `.ci/run`. They use about half of it on the machine of docs/benchmarks.md."""
 
 
 def read_cpu_s() -> float:
@@ -64,19 +52,19 @@ class CpuRecorder:
         return result
 
 
-def format_report(log: str) -> str:
-    files, directories = Counter(), Counter()
+def report(log: str) -> int:
+    """Prints the most expensive files and the total, and returns the exit status."""
+    files = Counter()
     for line in log.splitlines():
         seconds, file = line.split(maxsplit=1)
         files[file] += float(seconds)
-        directories[max(filter(Path(file).is_relative_to, BUDGETS_S), key=len)] += float(seconds)
-    lines = [f"{seconds:6.0f} s  {file}" for file, seconds in files.most_common(FILES_SHOWN)]
-    lines += ["", f"{files.total():6.0f} s  in total"]
-    for name, seconds in directories.most_common():
-        verdict = "OVER" if seconds > BUDGETS_S[name] else "within"
-        lines.append(f"{seconds:6.0f} s  {name}, {verdict} its budget of {BUDGETS_S[name]} s")
-    return "\n".join(lines)
+    for file, seconds in files.most_common(FILES_SHOWN):
+        print(f"{seconds:6.0f} s  {file}")
+    print(f"{files.total():6.0f} s  in total, of a budget of {BUDGET_S} s")
+    if is_exceeded := files.total() > BUDGET_S:
+        print("The tests exceed the budget. Make them cheaper, or remove one from tests/tools/scenarios.py.")
+    return int(is_exceeded)
 
 
 if __name__ == "__main__":
-    print(format_report(Path(sys.argv[1]).read_text()))
+    sys.exit(report(Path(sys.argv[1]).read_text()))

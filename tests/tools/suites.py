@@ -1,6 +1,6 @@
 """The table of test suites for .ci/run, .ci/release and the hosted workflow.
 
-The workflow runs this file before any package is installed, so it imports only the standard library."""
+The workflow runs this module before any package is installed, so it imports only the standard library."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import argparse
 import json
 import sys
 from collections.abc import Sequence
-from enum import StrEnum
 from typing import Final, NamedTuple
+
+from tests.tools.scenarios import SCENARIOS
 
 GATE_FAULTS: Final = (
     "all-kill", "minority-cut", "flapping", "disk-write-fails", "power-cut-twice", "death-of-all-in-writes",
@@ -27,35 +28,31 @@ class Suite(NamedTuple):
     """The suites that build its input."""
 
 
-class Stage(StrEnum):
-    """When .ci/run starts a suite."""
-
-    FIRST = "first"
-    """A failure ends the run."""
-    FOREGROUND = "foreground"
-    BACKGROUND = "background"
-    """Uses the CPU time that the foreground leaves idle."""
-    ALONE = "alone"
-
-
+_PREPARE: Final = "make setup-dev current-proxies && packaging/bootstrap.sh add requirements-docs.lock"
+"""Installs what `make test-all` leaves out, because CI skips no test."""
+_SCENARIO_PATHS: Final = " ".join(f"'tests/{path}'" for path in SCENARIOS.values())
 PUSH: Final = {
-    "verify": (Stage.FIRST, "make verify"),
-    "unit": (Stage.FIRST, 'make test ARGS="$measure"'),
-    "slow-unit": (Stage.FIRST, """make test ARGS="-m '(slow or root) and not extended' $measure\""""),
-    "molecule-smoke": (Stage.FOREGROUND, "make molecule SCENARIO=smoke"),
-    "processes": (Stage.FOREGROUND, 'make test-all WORKERS=4 ARGS="--group realtime --durations=20 $measure"'),
-    "grpcio": (Stage.FOREGROUND, 'make test-grpcio ARGS="$measure"'),
-    "manual": (Stage.BACKGROUND, "make docs"),
-    "ansible-lint": (Stage.BACKGROUND, "make collection-lint"),
-    # `make verify` includes the architecture tests.
-    "simulations": (
-        Stage.BACKGROUND,
-        'make test-all WORKERS=2 ARGS="--group compute --ignore=tests/architecture $measure"',
-    ),
-    "short-lifetimes": (Stage.ALONE, 'make test-all WORKERS=2 ARGS="--group exclusive $measure"'),
+    "verify": "make verify",
+    "unit": 'make test ARGS="$measure"',
+    "slow-unit": """make test ARGS="-m '(slow or root) and not extended' $measure\"""",
+    "simulations": 'make test-all WORKERS=2 ARGS="tests/sim tests/mutation $measure"',
+    "scenarios": f'{_PREPARE} && make test-all WORKERS=4 ARGS="{_SCENARIO_PATHS} --durations=10 $measure"',
+    "molecule-smoke": "make molecule SCENARIO=smoke",
+    "manual": "make docs",
+    "ansible-lint": "make collection-lint",
 }
 """The suites of .ci/run, which sets `$measure` to the option that records the tests' CPU time."""
 GATE: Final = {
+    "processes": Suite(
+        f"{_PREPARE} && make test-all WORKERS=4 "
+        """ARGS="-m 'not (exclusive or extended)' --ignore=tests/unit --ignore=tests/sim\"""",
+        "all tests with real programs, of which CI runs one for each subject",
+    ),
+    "short-lifetimes": Suite(
+        f"""{_PREPARE} && make test-all WORKERS=2 ARGS="-m 'exclusive and not extended'\"""",
+        "those that need a core of their own",
+    ),
+    "grpcio": Suite("make test-grpcio", "the gRPC API on grpcio"),
     "harness-types": Suite("make harness-types", "the names that the optional suites use still exist"),
     "core-faults": Suite(f"make faults ARGS='--seed {{seed}} {_FAULT_ARGUMENTS}'", "consistency under faults"),
     "sanitize": Suite("make sanitize", "memory errors in the C extension"),
@@ -70,7 +67,6 @@ GATE: Final = {
     "proxy-guarantees": Suite(
         "make proxy-guarantees", "a site's rules and logins in every form and release of the proxies"
     ),
-    "logins-grpcio": Suite("make logins-grpcio", "the same, with nodes on grpcio and no ngh2"),
     "molecule-upgrade": Suite(
         "make molecule SCENARIO=upgrade", "deployment, upgrades and rollbacks under load; the conntrack agent"
     ),
@@ -135,7 +131,7 @@ def main(arguments: Sequence[str]) -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     jobs = commands.add_parser("jobs", help="print the commands of the workflow's jobs as JSON")
     jobs.add_argument("event", help="the event that started the workflow; `schedule` selects the release suites")
-    steps = commands.add_parser("steps", help="print the stage, name and command of the suites of .ci/run")
+    steps = commands.add_parser("steps", help="print the name and command of the suites of .ci/run")
     steps.add_argument("suites", nargs="*", metavar="SUITE", help=f"any of {', '.join(PUSH)} (default: all)")
     options = parser.parse_args(arguments)
     if options.command == "jobs":
@@ -145,8 +141,7 @@ def main(arguments: Sequence[str]) -> None:
     if unknown := [name for name in options.suites if name not in PUSH]:
         parser.error(f"unknown suite {unknown[0]!r}; choose from {', '.join(PUSH)}")
     for name in options.suites or PUSH:
-        stage, command = PUSH[name]
-        print(stage, name, command)
+        print(name, PUSH[name])
 
 
 if __name__ == "__main__":

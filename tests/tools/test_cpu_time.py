@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.tools.cpu_time import format_report, read_cpu_s
+from tests.tools.cpu_time import BUDGET_S, read_cpu_s, report
 
 
 def test_child_counts_before_and_after_its_exit():
@@ -17,8 +17,8 @@ def test_child_counts_before_and_after_its_exit():
     assert read_cpu_s() - before_s > 0.25
 
 
-def test_report_adds_the_runs_of_a_file_and_names_an_exceeded_budget():
-    report = format_report("2 tests/fuzz/test_a.py\n900 tests/unit/test_b.py\n100 tests/unit/test_b.py\n")
-    assert report.split()[:3] == ["1000", "s", "tests/unit/test_b.py"]
-    assert "1000 s  tests/unit, OVER" in report
-    assert " 2 s  tests, within" in report
+def test_report_adds_the_runs_of_a_file_and_fails_above_the_budget(capsys):
+    log = f"2 tests/fuzz/test_a.py\n{BUDGET_S - 12} tests/unit/test_b.py\n10 tests/unit/test_b.py\n"
+    assert report(log) == 0
+    assert capsys.readouterr().out.split()[:3] == [str(BUDGET_S - 2), "s", "tests/unit/test_b.py"]
+    assert report(log + "1 tests/fuzz/test_c.py\n") == 1

@@ -50,9 +50,7 @@ def test_arguments_select_suites(monkeypatch: pytest.MonkeyPatch, arguments: lis
 
 
 def test_every_molecule_scenario_runs_in_ci_or_a_release_suite() -> None:
-    commands = " ".join(
-        [*(command for _, command in PUSH.values()), *(suite.command for suite in RELEASE_SUITES.values())]
-    )
+    commands = " ".join([*PUSH.values(), *(suite.command for suite in RELEASE_SUITES.values())])
     assert set(re.findall(r"SCENARIO=(\w+)", commands)) == set(list_scenarios())
 
 
@@ -67,7 +65,7 @@ def test_every_extended_test_belongs_to_a_release_suite() -> None:
 
 @pytest.mark.parametrize(("event", "expected"), [("push", PUSH), ("schedule", RELEASE_SUITES)])
 def test_workflow_gets_one_job_per_suite_without_any_installed_package(event, expected):
-    output = subprocess.check_output([sys.executable, "-S", "tests/tools/suites.py", "jobs", event], cwd=ROOT)
+    output = subprocess.check_output([sys.executable, "-S", "-m", "tests.tools.suites", "jobs", event], cwd=ROOT)
     assert [job["suite"] for job in json.loads(output)] == [*expected]
 
 

@@ -2,9 +2,7 @@
 
 nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents have different weights, so that they
 cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy, and
-users hold WebSockets and event streams (deployment.py).
-
-CI runs a short form: the loss of a datacenter, a proxy and a backend, and the deployment. `make logins` runs it all."""
+users hold WebSockets and event streams (deployment.py). `make logins` runs this test."""
 
 from __future__ import annotations
 
@@ -15,11 +13,9 @@ import pytest
 from tests.integration.agents.affinity.deployment import SHOP, Deployment
 from tests.integration.agents.affinity.generated import needs_proxies
 from tests.integration.agents.affinity.logins import PHP_SERVICES, REALTIME_SERVICES, Users, start_php, start_realtime
-from tests.integration.grpc.transports import USE_GRPCIO
 from tests.integration.links.sites import linked_sites, preserve_disk, start_cluster
 from tests.support.polling import wait_until
 from tests.support.tools import requires
-from tests.support.transports import TRANSPORTS, find_ngh2_processes, is_served_by_grpcio
 
 pytestmark = [pytest.mark.slow, needs_proxies, requires("php", "haproxy"), pytest.mark.timeout(900)]
 DATACENTERS = {"nginx": "dc1", "envoy": "dc1", "caddy": "dc2"}
@@ -29,7 +25,7 @@ LOGINS_MAX = 300
 class Scenario:
     def __init__(self, site, directory):
         self.site = site
-        self.sites = site.enter_context(linked_sites(directory, **(TRANSPORTS["grpcio"].options if USE_GRPCIO else {})))
+        self.sites = site.enter_context(linked_sites(directory))
         self.php = [start_php(site) for _ in range(3)]
         self.realtime = [start_realtime(site) for _ in range(2)]
         self.deployment = Deployment(site)
@@ -146,21 +142,14 @@ class Scenario:
             users.browsers += lost
 
 
-@pytest.mark.parametrize(
-    "is_complete", [pytest.param(False, id="short"), pytest.param(True, id="complete", marks=pytest.mark.extended)]
-)
-@pytest.mark.exclusive
-def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path, is_complete):
+@pytest.mark.extended
+def test_only_users_of_a_dead_backend_are_logged_out(site, tmp_path):
     scenario = Scenario(site, tmp_path)
     scenario.log_in_everywhere()
-    if USE_GRPCIO:  # `make logins-grpcio`
-        assert all(is_served_by_grpcio(scenario.sites[name].nodes[1]) for name in scenario.sites)
-        assert not find_ngh2_processes()
-    if is_complete:
-        scenario.restart_and_kill_agents()
-        scenario.add_backend()
-        scenario.stop_cluster()
-    for disk in ("unchanged", "empty", "backup") if is_complete else ("empty",):
+    scenario.restart_and_kill_agents()
+    scenario.add_backend()
+    scenario.stop_cluster()
+    for disk in ("unchanged", "empty", "backup"):
         scenario.lose_and_restore_datacenter(disk)
     with scenario.deployment.running(scenario.sites, scenario.agents):
         scenario.kill_proxy()

@@ -1,0 +1,43 @@
+"""The tests with real programs that CI runs: one scenario for each subject, and the contracts of the interfaces.
+
+All others run in the release gate. The files start in this order, so the longest come first."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SCENARIOS: Final = {
+    "routed datacenters": "e2e/layer4/test_routed_sites.py::test_only_clients_of_dead_backends_reconnect",
+    "VRRP": "e2e/layer4/test_vrrp_pair.py::test_failed_checks_and_restarts_end_no_connection_and_move_no_address",
+    "Raft under faults": "faults/test_faults.py::test_short_fault_scenario_violates_no_invariants",
+    "membership": "integration/node/test_membership.py",
+    "backups": "integration/node/test_restored_cluster.py",
+    "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",
+    "TLS": "integration/node/test_tls.py",
+    "grpcio and h2": "integration/node/test_transport_switch.py",
+    "links": "integration/links/test_e2e_load.py",
+    "the previous release": "compatibility",
+    "sticky sessions": "integration/agents/affinity/test_proxies.py",
+    "the proxies' guarantees": "differential/proxies/test_guarantees.py",
+    "HAProxy": "integration/agents/haproxy/test_haproxy.py",
+    "IPVS": "integration/agents/ipvs/test_agent.py",
+    "rate limits": "integration/agents/ratelimit",
+    "the sniffer": "integration/agents/test_sniff_live.py",
+    "the web UI": "integration/browser/test_first_view.py",
+    "the tutorial": "integration/dev/test_tutorial.py::test_tutorial_commands_print_documented_output[tutorial.md]",
+    "etcd's API": "differential/etcd/test_differential.py",
+    "the key-value API": "integration/grpc/test_kv.py",
+    "the flow API": "integration/grpc/test_flow.py",
+    "the Python clients": "integration/client/test_aio_parity.py",
+    "REST": "integration/rest",
+    "the command line": "integration/cli",
+    "permissions": "integration/auth",
+    "invalid input": "fuzz/test_targets.py",
+    "generated files": "golden",
+    "the C extension's calls": "e2e/platforms/test_compiled_calls.py",
+    "Kubernetes": "integration/kubernetes/test_pod.py",
+    "packages and units": "e2e/packaging",
+    "the collection": "e2e/ansible/test_collection.py",
+    "the test tools": "tools",
+}
+"""The path in tests/ for each subject."""
