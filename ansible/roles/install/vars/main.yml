@@ -34,6 +34,9 @@ install_release_pattern: '([0-9]+)[.]([0-9]+)'
 install_new_release: "{{ install_new_version | regex_findall(install_release_pattern) | first | map('int') | list }}"
 install_current_releases: >-
   {{ install_current_versions | map('regex_findall', install_release_pattern) | map('first') | map('map', 'int') | map('list') | list }}
+# From this release on, a node serves no cluster version below this one.
+install_served_release: [0, 11]
+install_served_cluster_version: 8
 install_changes_major: "{{ install_current_releases | map('first') | select('lt', install_new_release[0]) | list | length > 0 }}"
 # The releases between a current version and the new one. The numbers do not show which release ended a major version; the changelog does.
 install_skipped: >-
