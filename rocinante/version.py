@@ -4,7 +4,7 @@ from typing import Final
 
 __version__: Final = "0.11.0.dev0"
 PROTOCOL_VERSION: Final = 2
-PROTOCOL_VERSION_OLDEST: Final = 1
+PROTOCOL_VERSION_OLDEST: Final = 2
 """The oldest peer protocol version that a node accepts. Adjacent versions interoperate, which allows rolling
 upgrades."""
 PROTOCOL_VERSION_NEWEST: Final = PROTOCOL_VERSION + 7

@@ -19,7 +19,7 @@ from rocinante.cli.common import (
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_error, print_lines
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unavailable
-from rocinante.identity import format_endpoint, format_id, is_ip, normalize_address, split_endpoint
+from rocinante.identity import format_endpoint, format_id, normalize_address, split_endpoint
 
 if TYPE_CHECKING:
     from rocinante.client import Client, Member, Members
@@ -29,8 +29,6 @@ _complete_members = cluster_completer(lambda client, _: (member.name for member 
 NodeArgument = Annotated[
     str, argument("NODE", "Node name, HOST:PORT, or ID (16 hex digits).", autocompletion=_complete_members)
 ]
-_HOST_NAMES_CLUSTER_VERSION: Final = 3
-"""Minimum cluster version that allows host names as member addresses (server/node/consensus/membership.py)."""
 _MOVE_INSTRUCTIONS: Final = """
 Now run on the host of {name}:
   systemctl stop rocinante@{name}
@@ -163,13 +161,10 @@ def _warn_if_upgrade_finalizes(client: Client, member: Member) -> None:
 
 
 def _check_move_is_safe(client: Client, member: Member, new_endpoint: str) -> None:
-    """Raises FailedPrecondition if changing the member's address would lose quorum, or if the cluster could not add the
-    member again."""
+    """Raises FailedPrecondition if the member already has the address, or if changing it would lose quorum."""
     status = client.cluster.status()
     if member.endpoint == new_endpoint:
         raise FailedPrecondition(f"{member.name} already has the address {new_endpoint}")
-    if not is_ip(split_endpoint(new_endpoint)[0]) and status.rules < _HOST_NAMES_CLUSTER_VERSION:
-        raise FailedPrecondition("some members do not support host names as addresses: upgrade all nodes first")
     if member.learner:
         return
     other_voters = [

@@ -159,6 +159,11 @@ def describe_wrong_datacenter(expected: str, actual: str) -> str:
     return f"datacenters: the address listed for {expected!r:.80} belongs to {actual!r:.80}: correct it and reload"
 
 
+def describe_outdated_datacenter(name: str) -> str:
+    """Returns the error for a link whose other end, the datacenter `name`, lacks a part of the link protocol."""
+    return f"the release or cluster version of {name!r:.80} is too old for this link: upgrade that datacenter"
+
+
 def link_to_json(view: LinkView) -> dict[str, Any]:
     """Converts a link status to its REST API representation."""
     values = dataclass_to_dict(view).items()

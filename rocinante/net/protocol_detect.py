@@ -18,7 +18,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
 from rocinante.net import constants, http2_extension_frames
-from rocinante.net.http2 import SETTINGS_ENABLE_PUSH, SETTINGS_INITIAL_WINDOW_SIZE, SETTINGS_MAX_HEADER_LIST_SIZE
+from rocinante.net.http2 import SETTINGS_MAX_HEADER_LIST_SIZE
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.transport import SharedBufferProtocol
 
@@ -28,12 +28,6 @@ if TYPE_CHECKING:
 _HTTP1_METHOD: Final = re.compile(rb"(?!PRI )[A-Z]{1,20} ")
 """Matches the method at the start of an HTTP/1 request. HTTP/2 starts with `PRI * HTTP/2.0` instead."""
 _PARTIAL_HTTP1_METHOD: Final = re.compile(rb"[A-Z]{0,20}\Z")
-_LEGACY_CLIENT_SETTINGS: Final = {
-    SETTINGS_ENABLE_PUSH: 0,
-    SETTINGS_INITIAL_WINDOW_SIZE: constants.STREAM_WINDOW_BYTES,
-    SETTINGS_MAX_HEADER_LIST_SIZE: constants.METADATA_BYTES_MAX,
-}
-"""The exact settings sent by nodes of version 0.2.0, and by Python clients up to version 0.3.0."""
 
 
 class AcceptPolicy(Enum):
@@ -49,7 +43,7 @@ def is_rocinante_client(settings: Mapping[int, int]) -> bool:
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
     is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == constants.GRPCIO_HEADER_LIST_BYTES
-    return http2_extension_frames.SETTING_ID in settings or is_native_grpcio or settings == _LEGACY_CLIENT_SETTINGS
+    return http2_extension_frames.SETTING_ID in settings or is_native_grpcio
 
 
 class ProtocolDetector(SharedBufferProtocol):

@@ -158,6 +158,8 @@ _ALL_VERSIONS: Final = (
     _VERSION_8,
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
+OLDEST_SERVED_VERSION: Final = _VERSION_8
+"""Older versions are only replayed. Code that proposes commands may assume every feature of this one."""
 
 
 def get_cluster_version(number: int) -> ClusterVersion:

@@ -176,8 +176,7 @@ class NodeStorage:
         self.log, self.snapshots = log, snapshots
 
     def enable_key_store(self) -> None:
-        """Switches to separate on-disk key stores, if the engine has a disk. Call it once no node can be downgraded to
-        a version that expects the keys in the snapshots. Raises StorageError."""
+        """Switches to separate on-disk key stores, if the engine has a disk. Raises StorageError."""
 
     def disk_free_bytes(self) -> int | None:
         """Returns the disk space available to this process, including files retained for recycling, or None if there is

@@ -1,4 +1,5 @@
-"""Tests holding an upgrade from the previous release, rolling it back, and finalizing it."""
+"""Tests holding an upgrade from the previous release, rolling it back, and finalizing it. The new release is this
+code with a simulated cluster version."""
 
 from __future__ import annotations
 
@@ -12,10 +13,9 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.errors import EXIT_DATA, EXIT_USAGE, FailedPrecondition
-from rocinante.flows import FlowRecord
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.version import LATEST_VERSION_FEATURES
-from tests.compatibility.released import CLUSTER_VERSIONS, HELD_RELEASE, extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.compatibility.write_load import WriteLoad
 from tests.integration.links.sites import wait_equal
 from tests.integration.node.helpers import (
@@ -30,17 +30,41 @@ from tests.integration.node.helpers import (
 )
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
-from tests.support.node_versions import HOLD_UPGRADES, restart_with_version, select_version
+from tests.support.node_versions import (
+    HOLD_UPGRADES,
+    NEXT_CLUSTER_VERSION,
+    create_next_release,
+    restart_with_version,
+    select_version,
+)
 
 pytestmark = pytest.mark.slow
 
-HELD: Final = CLUSTER_VERSIONS[HELD_RELEASE]
-LATEST: Final = LATEST_CLUSTER_VERSION.number
+HELD: Final = OLDEST_SERVED_VERSION.number
+LATEST: Final = NEXT_CLUSTER_VERSION
 
 
 @pytest.fixture
 def previous() -> Path:
-    return extract_release(HELD_RELEASE)
+    return extract_release(PREVIOUS_RELEASE)
+
+
+@pytest.fixture(scope="module")
+def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return create_next_release(tmp_path_factory.mktemp("next"))
+
+
+def start_held_cluster(cluster: Cluster, new: Path, previous: Path) -> None:
+    """Starts a cluster in which node1 leads, node2 holds upgrades, and node3 runs the previous release."""
+    for number, release in enumerate((new, new, previous), 1):
+        select_version(cluster, number, release)
+    cluster.nodes[2].environment |= HOLD_UPGRADES
+    cluster.start(2, 3)  # so that node3 is connected when the leader chooses the first version
+    cluster.wait_until(lambda: cluster.leader() is not None, "a leader is elected")
+    cluster.start(1)
+    cluster.wait_cluster_version(HELD)
+    cluster.wait_voting()
+    make_leader(cluster, 1)
 
 
 def list_versions(cluster: Cluster) -> set[tuple[object, object]]:
@@ -64,7 +88,7 @@ def assert_stays_held(cluster: Cluster) -> None:
     assert list_versions(cluster) == {(HELD, True)}
 
 
-def roll_nodes(cluster: Cluster, release: Path | None, check_writes: Callable[[], None]) -> None:
+def roll_nodes(cluster: Cluster, release: Path, check_writes: Callable[[], None]) -> None:
     """Restarts each node with a release. Each then leads, so that the other release has to apply its entries."""
     for number in cluster.nodes:
         restart_with_version(cluster, number, release)
@@ -87,12 +111,13 @@ def assert_backup_restores(directory: Path, backup: Path, release: Path, keys: s
 
 
 @pytest.mark.timeout(900)
-def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previous: Path) -> None:
+def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previous: Path, new: Path) -> None:
     """The linked datacenter has the latest cluster version, whose formats must not enter the held one's data."""
     with Datacenters(tmp_path, nodes={"dc1": 3, "dc2": 1}, environment=HOLD_UPGRADES) as sites:
         cluster = sites["dc1"]
         for number in cluster.nodes:
             select_version(cluster, number, previous)
+        select_version(sites["dc2"], 1, new)
         sites.start()
         cluster.wait_cluster_version(HELD)
         sites["dc2"].wait_cluster_version(LATEST)  # a new cluster is not held
@@ -110,7 +135,7 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
                     cluster.wait_equal_digests()
 
             local.wait_rounds(1)
-            roll_nodes(cluster, None, check_writes)
+            roll_nodes(cluster, new, check_writes)
             assert_stays_held(cluster)
 
             # After the rollback, node1 replays the whole log, and the others start from snapshots of the new release.
@@ -123,7 +148,7 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
             assert list_versions(cluster) == {(HELD, False)}
 
             for number in cluster.nodes:
-                restart_with_version(cluster, number, None)
+                restart_with_version(cluster, number, new)
             assert_stays_held(cluster)
             assert client.cluster.finalize_upgrade() == LATEST
             cluster.wait_cluster_version(LATEST)
@@ -142,18 +167,15 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
     assert_backup_restores(tmp_path / "restored", backup, previous, saved_keys)
 
 
-def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Path, previous: Path) -> None:
+def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Path, previous: Path, new: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
-        cluster.nodes[2].environment = dict(HOLD_UPGRADES)
-        select_version(cluster, 3, previous)
-        cluster.start()
-        cluster.wait_cluster_version(HELD)
-        cluster.wait_voting()
-        make_leader(cluster, 1)
+        start_held_cluster(cluster, new, previous)
         assert "node3 runs an older release" in send_rest(cluster, 1, "POST", "/v1/admin/finalize", {}).error[1]
 
-        restart_with_version(cluster, 3, None)
+        restart_with_version(cluster, 3, new)
         assert_stays_held(cluster)
+        refusal = send_rest(cluster, 3, "POST", "/v1/admin/time", {}).error[1]
+        assert f"only from cluster version {LATEST}, and is held at version {HELD}" in refusal
         status = run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert f"Upgrade held at cluster version {HELD}: roll back, or run `rocinante upgrade finalize`" in status
         assert f"Inactive until then: {LATEST_VERSION_FEATURES[0]}" in status
@@ -174,43 +196,33 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
             result = run_cli("upgrade", "finalize", "--yes", "-o", "json", "-c", cluster.endpoint(3))
             assert result.returncode == 0, result.stderr
             assert json.loads(result.stdout) == {"cluster_version": LATEST}
+        assert send_rest(cluster, 2, "POST", "/v1/admin/time", {}).status == 200
         cluster.wait_cluster_version(LATEST)
         assert list_versions(cluster) == {(LATEST, False)}
         assert "Upgrade held" not in run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert get_metrics(cluster, 2).items() >= {"upgrade_held": 0, "cluster_version": LATEST}.items()
 
 
-def test_removal_of_the_last_holding_member_warns(tmp_path: Path, previous: Path) -> None:
+def test_upgrade_without_hold_waits_for_every_member(tmp_path: Path, new: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
-        cluster.nodes[2].environment = dict(HOLD_UPGRADES)
-        select_version(cluster, 3, previous)
-        cluster.start()
-        cluster.wait_cluster_version(HELD)
-        cluster.wait_voting()
+        select_version(cluster, 2, new)
+        cluster.start(1, 2)
+        cluster.wait_leader()
+        restart_with_version(cluster, 1, new)
         make_leader(cluster, 1)
+        assert "start those that are down" in send_rest(cluster, 1, "POST", "/v1/admin/time", {}).error[1]
+        select_version(cluster, 3, new)
+        cluster.start(3)
+        cluster.wait_cluster_version(LATEST)
+
+
+def test_removal_of_the_last_holding_member_warns(tmp_path: Path, previous: Path, new: Path) -> None:
+    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
+        start_held_cluster(cluster, new, previous)
         for name, warns in (("node3", False), ("node2", True)):
             result = run_cli("members", "remove", name, "--yes", "-c", cluster.endpoint(1))
             assert result.returncode == 0, result.stderr
             assert (f"without {name}, no member holds the upgrade" in result.stderr) == warns
-
-
-def test_feature_of_held_version_names_finalize_command(tmp_path: Path) -> None:
-    """Starts from 0.4.0, which lacks conditional writes, with a single node that is killed during the hold."""
-    record = FlowRecord("tcp 192.0.2.1:1000 > 198.51.100.7:443", backend="10.0.0.1:80")
-    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster:
-        select_version(cluster, 1, extract_release("0.4.0"))
-        cluster.start()
-        cluster.wait_cluster_version(4)
-        select_version(cluster, 1, None)
-        for _ in range(2):
-            cluster.kill(1)
-            cluster.start()
-            cluster.wait_leader()
-        with Client(cluster.endpoints()) as client:
-            with pytest.raises(FailedPrecondition, match=r"version 5, and is held at version 4: .* upgrade finalize`"):
-                client.flows.put(record, if_absent=True)
-            assert send_rest(cluster, 1, "POST", "/v1/admin/finalize", {}).json == {"cluster_version": LATEST}
-            assert client.flows.put(record, if_absent=True).applied
 
 
 def test_node_rejects_invalid_hold(tmp_path: Path) -> None:

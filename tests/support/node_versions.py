@@ -2,13 +2,49 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 from pathlib import Path
 from typing import Final
 
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.support.cluster import Cluster
+from tests.support.tools import ROOT
 
 HOLD_UPGRADES: Final = {"ROCINANTE_HOLD_UPGRADES": "yes"}
 """The environment of a node that holds the cluster version."""
+NEXT_CLUSTER_VERSION: Final = LATEST_CLUSTER_VERSION.number + 1
+
+
+def add_cluster_version(package: Path) -> None:
+    """Adds a cluster version without new rules to a copy of the package, with its data format and protocol version."""
+    next_version = f"_ALL_VERSIONS += (_ALL_VERSIONS[-1]._replace(number={NEXT_CLUSTER_VERSION}),)"
+    _replace_line(package / "state/cluster_versions.py", "LATEST_CLUSTER_VERSION: Final = ", rf"{next_version}\n\g<0>")
+    for name in ("DATA_FORMAT", "PROTOCOL_VERSION_NEWEST"):
+        _replace_line(package / "version.py", f"{name}: Final = .*", r"\g<0> + 1")
+
+
+def create_next_release(source_dir: Path) -> Path:
+    """Copies the package into `source_dir`, which it returns, and adds a cluster version. `POST /v1/admin/time` stands
+    for that version's new feature."""
+    package = shutil.copytree(ROOT / "rocinante", source_dir / "rocinante")  # includes the compiled bytecode
+    add_cluster_version(package)
+    _replace_line(
+        package / "state/cluster_versions.py", r"(    CommandKind.CLOCK_SET): \d+", rf"\1: {NEXT_CLUSTER_VERSION}"
+    )
+    _replace_line(
+        package / "server/api/handlers/cluster.py",
+        r"    correction = ctx.node.time_correction\(\)",
+        r"    from rocinante.server.api.handlers.context import require_cluster_version\n"
+        r"    await require_cluster_version(ctx, CommandKind.CLOCK_SET, 'time corrections')\n\g<0>",
+    )
+    return source_dir
+
+
+def _replace_line(path: Path, pattern: str, replacement: str) -> None:
+    text, count = re.subn(f"(?m)^{pattern}", replacement, path.read_text())
+    assert count == 1, f"{path} has {count} lines that match {pattern}"
+    path.write_text(text)
 
 
 def select_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:

@@ -51,7 +51,7 @@ async def execute_link_action(
     deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
     if action is LinkAction.FORGET:
         return await _forget_replica(node, local_datacenter, datacenter, deadline_s)
-    if _is_retired(node, datacenter) or not node.state.cluster_version.deferred_takeovers:
+    if _is_retired(node, datacenter):
         return await _copy_replica(node, local_datacenter, datacenter, deadline_s)
     # The datacenter may be alive, and would get back the flows that it has deleted if they were written here. The link
     # is not paused, so replication resumes when it is reachable again.
@@ -79,14 +79,13 @@ async def _forget_replica(
         copied = await _copy_replica(node, local_datacenter, datacenter, deadline_s)
         if copied.remaining:
             return LinkActionResult(copied.index, 0, max(1, _count_flows(node, datacenter)))
-    version = node.state.cluster_version
     is_retired = _is_retired(node, datacenter)
     # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
     # interrupted.
-    await _set_link(node, datacenter, LinkSetAction.DISCARD if version.causal_links else LinkSetAction.RESYNC)
+    await _set_link(node, datacenter, LinkSetAction.DISCARD)
 
     def build_deletion(rows: RowRange) -> tuple[CommandKind, bytes]:
-        if is_retired and version.deferred_takeovers:
+        if is_retired:
             return CommandKind.LINK_DROP, encode_row_range(rows)
         # The replica of a linked datacenter is discarded because it is wrong, so it must not end other records.
         return CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())

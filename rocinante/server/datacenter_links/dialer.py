@@ -99,12 +99,11 @@ class ReplicationWaiter:
             async with asyncio.timeout(timeout_s):
                 # A link position includes the incarnation and the epoch, which a new cluster or a new leader does not
                 # have yet.
-                while not state.incarnation or (state.cluster_version.causal_links and not state.links.history.current):
+                while not (state.incarnation and state.links.history.current):
                     await asyncio.sleep(_EPOCH_POLL_INTERVAL_S)
         except TimeoutError:
             raise Unavailable(
-                "the links of this cluster are not initialized yet: no other datacenter has responded, "
-                "or a node runs an older version"
+                "the links of this cluster are not initialized yet: no other datacenter has responded"
             ) from None
         remaining_s = max(0.001, timeout_s - (self.loop.time() - start_s))
         point = RemoteLogPosition(

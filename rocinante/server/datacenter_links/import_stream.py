@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.errors import ResourceExhausted, RocinanteError, Unavailable
-from rocinante.formats.datacenter_links import LinkState, describe_wrong_datacenter
+from rocinante.formats.datacenter_links import LinkState, describe_outdated_datacenter, describe_wrong_datacenter
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
@@ -31,14 +31,12 @@ from rocinante.server.datacenter_links.progress import (
 )
 from rocinante.server.datacenter_links.reserved_flows import ReservedFlowSelector
 from rocinante.server.interfaces import NodeInterface
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.state.constants import LINK_CAPACITY_PERCENT
 from rocinante.state.datacenter_links.commands import (
     SOURCE_TIME_LAG_MS_MAX,
     LinkImportFlags,
     LinkSourceState,
     encode_link_import,
-    has_key_puts,
     sanitize_changes,
 )
 from rocinante.state.datacenter_links.history_messages import (
@@ -54,7 +52,7 @@ _STALL_TIMEOUT_S: Final = 60.0
 """A source that keeps its connection alive but sends no data for this long is considered hung, and the subscriber
 switches to another node."""
 _IMPORT_CAPACITY_FRACTION: Final = LINK_CAPACITY_PERCENT / 100
-"""Fraction of `flows.max` and `limits.keyBytes` that imported data may fill. The rest is reserved for local writers."""
+"""Fraction of `flows.max` and `flows.maxBytes` that imported flows may fill. The rest is reserved for local writers."""
 _CAPACITY_RETRY_DELAY_S: Final = 1.0
 REJECTION_STATUSES: Final = (
     GrpcStatus.NOT_FOUND,
@@ -123,14 +121,10 @@ class ImportStream(ABC):
         """Local log index of the last change to the replicated key prefixes before the stream started."""
         self._incarnation = 0
         """The incarnation of this cluster when the stream started."""
-        self._cluster_version = FIRST_CLUSTER_VERSION
-        """The cluster version when the stream started, which determines what the source may send."""
         self._is_new_origin = True
         """Whether this cluster has never imported a flow of this origin."""
         self._throttled_until_s = 0.0
         """Time until which the bytes received so far use up the `bytesPerSecond` limit."""
-        self._is_causal = False
-        """Whether the source orders its writes causally, which version 0.4.0 does not."""
 
     # --- what a subscriber and a fetcher do differently
 
@@ -166,10 +160,6 @@ class ImportStream(ABC):
         except StreamRestartNeeded:
             return PullStreamResult()
         except CallFailed as failure:
-            if failure.status is GrpcStatus.UNIMPLEMENTED:
-                return PullStreamResult(
-                    "the remote node runs a version that does not support links: upgrade it", rejected=True
-                )
             return PullStreamResult(
                 failure.text or failure.status.name, rejected=failure.status in REJECTION_STATUSES, disconnected=True
             )
@@ -195,7 +185,6 @@ class ImportStream(ABC):
             self._pipeline.forget_sync_progress()
             self._prefixes_changed_index = state.prefixes_changed_index
             self._incarnation = state.incarnation
-            self._cluster_version = state.cluster_version
         request = self._build_first_request(import_state)
         self._start_stream(request, import_state)
         call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
@@ -206,34 +195,31 @@ class ImportStream(ABC):
                 if self._is_request_outdated():
                     raise StreamRestartNeeded
                 if response.version:
-                    self._check_source(response.source)
-                    self._is_causal = response.HasField("copy")
+                    self._check_source(response)
                 await self._handle_response(response)
                 if not await self._acknowledge(call, response) or self._is_paused():
                     return
         finally:
             call.cancel()
 
-    def _check_source(self, name: str) -> None:
-        """Raises CallFailed if the wrong datacenter has responded. Versions before 0.6.0 send no name."""
-        if name and name != self.source.name:
+    def _check_source(self, first_response: pb.PullResponse) -> None:
+        """Raises CallFailed if the datacenter that has responded is too old, or the wrong one."""
+        name = first_response.source
+        if not (name and first_response.HasField("copy")):
+            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, describe_outdated_datacenter(self.source.name))
+        if name != self.source.name:
             raise CallFailed(GrpcStatus.FAILED_PRECONDITION, describe_wrong_datacenter(self.source.name, name))
 
     def _is_request_outdated(self) -> bool:
-        """Returns whether the key prefixes, incarnation or cluster version have changed since the first request."""
+        """Returns whether the key prefixes or the incarnation have changed since the first request."""
         state = self._node.state
-        return (
-            state.prefixes_changed_index != self._prefixes_changed_index
-            or state.incarnation != self._incarnation
-            or state.cluster_version.number != self._cluster_version.number
-        )
+        return state.prefixes_changed_index != self._prefixes_changed_index or state.incarnation != self._incarnation
 
     def _now_ms(self) -> int:
         return int(self._monotonic() * 1000) + 1
 
     def _build_first_request(self, import_state: LinkImportState) -> pb.PullRequest:
-        state = self._node.state
-        request = pb.PullRequest(
+        return pb.PullRequest(
             cluster=self.config.name,
             datacenter=self.config.datacenter,
             source=self.source.name,
@@ -244,12 +230,10 @@ class ImportStream(ABC):
             sent_ms=self._now_ms(),
             incarnation=self._incarnation,
             step=self._pipeline.sync_step,
-            key_leases=self._cluster_version.replicates_leases,
-            expiries=self._cluster_version.expiry_notes,
+            key_leases=True,
+            expiries=True,
+            copy=replica_to_message(self._node.state.describe_replica(self.source.name)),
         )
-        if state.cluster_version.causal_links:
-            request.copy.CopyFrom(replica_to_message(state.describe_replica(self.source.name)))
-        return request
 
     def _build_acknowledgement(self, *, verify: bool = False, verify_slice: pb.LinkSlice | None = None) -> bytes:
         place = pb.LinkPlace(index=self.metrics.index)
@@ -293,7 +277,7 @@ class ImportStream(ABC):
             return SubscriberMode.LIVE
         if response.mode != pb.PullResponse.CHANGED:
             return SubscriberMode.FULL_SYNC
-        if self._is_causal and response.HasField("step") and not response.step.incarnation:
+        if response.HasField("step") and not response.step.incarnation:
             return SubscriberMode.SOURCE_RECOVERING
         return SubscriberMode.INCREMENTAL_SYNC
 
@@ -365,27 +349,5 @@ class ImportStream(ABC):
             local_ms=local_ms,
             flags=flags,
             changes=changes,
-            source_state=source_state if node.state.cluster_version.causal_links else None,
+            source_state=source_state,
         )
-
-    def _check_capacity(self, response: pb.PullResponse) -> None:
-        """Raises ResourceExhausted if only the capacity reserved for local writers remains. From cluster version 5 on,
-        the state machine skips new flows instead, and from version 6 on also keys."""
-        state = self._node.state
-        flow_limit = self.config.flows.max_records
-        key_bytes_limit = self.config.limits.key_bytes
-        if (
-            not state.cluster_version.causal_links
-            and response.records
-            and (count := state.get_flow_usage()[0]) >= self._imported_flows_max
-        ):
-            usage = f"the cluster holds {count} of {flow_limit} flows (flows.max)"
-        elif (
-            not state.cluster_version.bounded_shared_imports
-            and (size := state.key_bytes) >= int(key_bytes_limit * _IMPORT_CAPACITY_FRACTION)
-            and has_key_puts(response.changes)
-        ):
-            usage = f"keys use {size} of {key_bytes_limit} bytes (limits.keyBytes)"
-        else:
-            return
-        raise ResourceExhausted(f"{usage}, and the last 10 % is reserved for local writers")

@@ -49,9 +49,6 @@ logger = logging.getLogger(__name__)
 _POLL_INTERVAL_S: Final = 0.25
 _RECOVERY_BACKOFF_S_MAX: Final = 3.0
 """Maximum backoff between attempts to recover the local datacenter's flows while no other datacenter responds."""
-_UPGRADE_WAIT_S: Final = 5.0
-"""How long a new leader waits for the cluster version upgrade before it falls back to the recovery of older versions,
-which cannot compare replicas."""
 _PARTLY_LIVE_LAG_MS_MAX: Final = 5_000
 """The lag that a drain allows for a live link."""
 _RATE_WINDOW_S: Final = 2.0
@@ -416,16 +413,14 @@ class LinkManager:
         needs_epoch = True  # the state keeps the previous epoch until an entry of this term is applied
         while True:
             try:
-                if state.cluster_version.causal_links and (needs_epoch or not state.links.history.current):
+                if needs_epoch or not state.links.history.current:
                     await propose_command(self._node, CommandKind.LINK_EPOCH, self._generate_random_id())
                     needs_epoch = False
-                if state.cluster_version.supports(CommandKind.LINK_IMPORT):
-                    await sync_replicated_prefixes(self._node, self._config, self._monotonic() - start_s)
+                await sync_replicated_prefixes(self._node, self._config, self._monotonic() - start_s)
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
                         await self._sweep_stale_flows(origin)
-                if state.cluster_version.replicates_leases:
-                    await retired_keys.expire_keys(self._config)
+                await retired_keys.expire_keys(self._config)
             except RocinanteError as error:
                 logger.debug("link maintenance failed, will retry: %s", error)
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -440,13 +435,11 @@ class LinkManager:
         responded."""
         recovery = FlowRecovery(self._node, self._dialer)
         state = self._node.state
-        start_s = self._monotonic()
         backoff_s, has_logged = _POLL_INTERVAL_S, False
         while True:
             await asyncio.sleep(backoff_s)
-            is_upgrading = not state.cluster_version.causal_links and self._monotonic() - start_s < _UPGRADE_WAIT_S
             sources = self._recovery_sources()
-            if not sources or is_upgrading or not state.cluster_version.supports(CommandKind.LINK_IMPORT):
+            if not sources:
                 backoff_s = _POLL_INTERVAL_S
                 continue
             backoff_s = min(_RECOVERY_BACKOFF_S_MAX, 2 * backoff_s)

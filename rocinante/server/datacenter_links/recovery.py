@@ -106,11 +106,8 @@ class FlowRecovery:
                     return _ReplicaProbeResult(source, ReplicaInfo())
                 logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
-            version = self._node.state.cluster_version
-            has_position = bool(first_response.copy.history) and version.causal_links
-            return _ReplicaProbeResult(
-                source, replica_from_message(first_response.copy, source.name, version) if has_position else None
-            )
+            copy = first_response.copy
+            return _ReplicaProbeResult(source, replica_from_message(copy, source.name) if copy.history else None)
         return None
 
     async def _fetch_replica(

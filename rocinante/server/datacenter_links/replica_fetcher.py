@@ -65,7 +65,6 @@ class ReplicaFetcher(ImportStream):
         if self._get_mode(response) is not SubscriberMode.FULL_SYNC:
             raise Unavailable("the remote node did not start a full sync")
         await self._pipeline.drain(IN_FLIGHT_COMMANDS_MAX)
-        self._check_capacity(response)
         self._import_sync_message(response)
 
     async def _acknowledge(self, call: OutgoingCall, response: pb.PullResponse) -> bool:
@@ -75,5 +74,5 @@ class ReplicaFetcher(ImportStream):
         return not is_finished
 
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
-        replica = replica_from_message(response.copy, self.source.name, self._cluster_version)
-        return LinkSourceState(is_causal=self._is_causal, replica=replica)
+        replica = replica_from_message(response.copy, self.source.name)
+        return LinkSourceState(is_causal=True, replica=replica)

@@ -108,14 +108,8 @@ class LinkSubscriber(ImportStream):
         failure_counter = StreamFailureCounter()
         failures = 0
         while True:
-            needs_upgrade = not self._node.state.cluster_version.supports(CommandKind.LINK_IMPORT)
-            if self._is_paused() or needs_upgrade:
-                if needs_upgrade:
-                    self.metrics.set_state(
-                        LinkState.STARTING, "waiting for all nodes of this cluster to run a version that supports links"
-                    )
-                else:
-                    self.metrics.set_state(LinkState.PAUSED)
+            if self._is_paused():
+                self.metrics.set_state(LinkState.PAUSED)
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             endpoint = self._endpoints[0]
@@ -171,24 +165,24 @@ class LinkSubscriber(ImportStream):
 
     def _describe_source(self, response: pb.PullResponse) -> LinkSourceState:
         self._last_persist_s = self._monotonic()
-        sync_position = sync_position_from_message(response.sync_position, self._node.state.cluster_version)
+        sync_position = sync_position_from_message(response.sync_position)
         self._source_state = LinkSourceState(
             epoch=response.place.epoch,
             skew_ms=self._skew_estimator.skew_ms,
             flows_max=self._imported_flows_max,
-            is_causal=self._is_causal,
+            is_causal=True,
             is_recovering=self._get_mode(response) is SubscriberMode.SOURCE_RECOVERING,
             replica=ReplicaInfo(positions_from_messages(response.history), sync_position=sync_position),
-            flow_bytes_max=self._imported_flow_bytes_max if self._node.state.cluster_version.exact_flow_imports else 0,
+            flow_bytes_max=self._imported_flow_bytes_max,
             key_ceiling_bytes=self._compute_key_ceiling(),
             is_repair=self._verifier.is_repairing_shared_data and response.mode == pb.PullResponse.TABLE,
-            has_recovered_flows=response.recovered and self._node.state.cluster_version.recovers_unfinished_syncs,
+            has_recovered_flows=response.recovered,
         )
         return self._source_state
 
     def _compute_key_ceiling(self) -> int | None:
         state = self._node.state
-        if not (state.replicated_prefixes and state.cluster_version.bounded_shared_imports):
+        if not state.replicated_prefixes:
             return None
         # The counter is read first, so a concurrent import can only lower the result.
         return state.imported_key_bytes + get_free_key_bytes(self._node, self.config)
@@ -201,7 +195,6 @@ class LinkSubscriber(ImportStream):
         if response.version:
             await self._handle_first_response(response)
         await self._pipeline.drain(IN_FLIGHT_COMMANDS_MAX)
-        self._check_capacity(response)
         await self._prepare_reserve(response)
         if self._get_mode(response) is SubscriberMode.LIVE:
             await self._handle_live_response(response)
@@ -223,7 +216,7 @@ class LinkSubscriber(ImportStream):
         link = state.imports.get(self._origin, LinkImportState())
         pending_records = self._pipeline.records_in_flight + response.records
         selector = self._reserved_flows
-        if not (state.cluster_version.causal_links and selector.is_needed(link, pending_records, self.config.flows)):
+        if not selector.is_needed(link, pending_records, self.config.flows):
             selector.deactivate()
         elif not selector.is_active:
             await self._restart_reserve()
@@ -251,11 +244,7 @@ class LinkSubscriber(ImportStream):
             self._avoided_endpoint = metrics.endpoint
             self._endpoints.append(self._endpoints.pop(0))
             raise StreamRestartNeeded
-        replica = (
-            replica_from_message(response.copy, self.source.name, state.cluster_version)
-            if state.cluster_version.causal_links
-            else ReplicaInfo()
-        )
+        replica = replica_from_message(response.copy, self.source.name)
         if not state.covers_replica(replica):
             await asyncio.wrap_future(self._node.read(linearizable=True))
         metrics.remote_replica = replica

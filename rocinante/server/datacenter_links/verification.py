@@ -99,8 +99,7 @@ class ReplicaVerifier:
     @property
     def shared_slice(self) -> pb.LinkSlice | None:
         """The keys and stick entries to verify next. Those of a hub are verified by the link for its own flows."""
-        is_enabled = self._is_direct and self._node.state.cluster_version.bounded_shared_imports
-        return self._shared.slice if is_enabled else None
+        return self._shared.slice if self._is_direct else None
 
     @property
     def is_repairing_shared_data(self) -> bool:

@@ -17,7 +17,6 @@ from rocinante.backends.records import BackendIntent, decode_enable_marker, deco
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backends import BackendState, describe_usage
 from rocinante.formats.health import BACKEND_STATE, ClusterEvent
-from rocinante.limits import CLOCK_JUMP_MS
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
 
@@ -73,13 +72,7 @@ class _Change:
         return "; ".join(clauses) or _RESTORE_TEXT
 
     def is_recorded_as(self, event: ClusterEvent) -> bool:
-        if event.kind != BACKEND_STATE or event.subject != self.subject:
-            return False
-        if event.log_index:
-            return event.log_index == self.time.log_index
-        # Up to 0.7.0, the node that served the command recorded it, and only that node knew who enabled a backend.
-        is_recent = event.at_ms >= self.time.cluster_ms - CLOCK_JUMP_MS
-        return is_recent and event.text.startswith(self.describe())
+        return (event.kind, event.subject, event.log_index) == (BACKEND_STATE, self.subject, self.time.log_index)
 
 
 def _has_expired(intent: BackendIntent) -> bool:
@@ -157,10 +150,9 @@ class StateChangeTracker:
         )
 
     def take_due_events(
-        self, recorded: Sequence[ClusterEvent], now_s: float, now_ms: int, *, is_leader: bool, has_old_peers: bool
+        self, recorded: Sequence[ClusterEvent], now_s: float, now_ms: int, *, is_leader: bool
     ) -> list[StateEvent]:
-        """Returns the events that this node must record now, given those that it knows of all nodes. `has_old_peers`
-        says whether a node may run 0.7.0."""
+        """Returns the events that this node must record now, given those that it knows of all nodes."""
         by_subject: dict[str, list[ClusterEvent]] = {}
         for event in recorded:
             by_subject.setdefault(event.subject, []).append(event)
@@ -170,7 +162,7 @@ class StateChangeTracker:
                 change = self._pending[0]
                 is_too_old = now_ms - change.time.cluster_ms > constants.STATE_EVENT_AGE_MS_MAX
                 if not (is_too_old or any(map(change.is_recorded_as, by_subject.get(change.subject, ())))):
-                    leader_delay_s = constants.STATE_EVENT_DELAY_S if has_old_peers or change.lacks_caller else 0.0
+                    leader_delay_s = constants.STATE_EVENT_DELAY_S if change.lacks_caller else 0.0
                     delay_s = leader_delay_s if is_leader else constants.STATE_EVENT_FOLLOWER_DELAY_S
                     if now_s < change.time.applied_s + delay_s:
                         break

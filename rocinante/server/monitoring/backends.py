@@ -273,7 +273,7 @@ class BackendDirectory:
 
     def _gather_knowledge(self) -> NodeKnowledge:
         node = self._node
-        imports = dict(node.state.imports) if node.state.cluster_version.protected_status else {}
+        imports = dict(node.state.imports)
         return NodeKnowledge(
             node.status().datacenter,
             node.now_ms(),

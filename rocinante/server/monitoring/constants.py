@@ -85,7 +85,7 @@ SESSION_COUNT_PAUSE_S_MAX: Final = 300.0
 SESSION_COUNT_REQUESTS_PER_S: Final = 20
 """The approximate rate at which all balancers together may request the counts."""
 STATE_EVENT_DELAY_S: Final = 3.0
-"""How long the leader waits for the name of who enabled a backend, or for the event of a node that runs 0.7.0."""
+"""How long the leader waits for the name of who enabled a backend."""
 STATE_EVENT_FOLLOWER_DELAY_S: Final = 10.0
 """How long another node waits for the leader's event on a backend's state, before it records the event itself."""
 STATE_EVENT_AGE_MS_MAX: Final = 3_600_000

@@ -333,7 +333,6 @@ class ClusterMonitor:
                 self._env.monotonic(),
                 self._node.now_ms(),
                 is_leader=status.leader == status.id,
-                has_old_peers=not self._node.state.cluster_version.protected_status,
             ):
                 self._record_event(BACKEND_STATE, HealthLevel.INFO, text, subject, log_index)
 

@@ -36,7 +36,6 @@ from rocinante.server.node.persistence.wal_writer import WalWriter
 from rocinante.server.peers import PeerTransport
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot.encode import read_cluster_version
 from rocinante.storage import (
     DiskFailedError,
     LoadedLog,
@@ -52,9 +51,6 @@ from rocinante.storage.directory import CORRUPTION_ADVICE
 from rocinante.storage.types import KeyStoreError, SnapshotFile
 
 logger = logging.getLogger(__name__)
-KEYS_IN_SNAPSHOT_VERSION_MAX: Final = 2
-"""Highest cluster version at which snapshots must contain the keys, because nodes may still be downgraded to a release
-that expects them there."""
 
 
 class StorageOpener(Protocol):
@@ -178,11 +174,7 @@ def _load_startup_state(
             state.apply(BOOTSTRAP_INDEX, BOOTSTRAP_INDEX, b"")
             write_bootstrap_snapshot(engine, members, state)
             loaded = engine.log.load()
-    must_migrate_keys = (
-        engine.keys is None
-        and loaded.snapshot.index
-        and _read_cluster_version(engine, loaded.snapshot) > KEYS_IN_SNAPSHOT_VERSION_MAX
-    )
+    must_migrate_keys = engine.keys is None
     if must_migrate_keys:
         engine.enable_key_store()
     source = _create_key_store_factory(engine, config)
@@ -263,13 +255,6 @@ def _open_snapshot(engine: NodeStorage, meta: SnapshotMeta) -> Iterator[Snapshot
         if isinstance(error, KeyStoreError) or isinstance(error.__cause__, OSError):
             raise  # an I/O error does not mean that the content is corrupt
         raise DataDirectoryError(f"snapshot {meta.index} is corrupt ({error}); {CORRUPTION_ADVICE}") from error
-
-
-def _read_cluster_version(engine: NodeStorage, meta: SnapshotMeta) -> int:
-    """Returns the cluster version of the state in a snapshot. Reads only the start of the file."""
-    with _open_snapshot(engine, meta) as file:
-        _, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
-        return read_cluster_version(content)
 
 
 def _restore_snapshot(

@@ -149,9 +149,7 @@ LOG_TAIL_ENTRIES_MAX: Final = 1_000
 LOG_TAIL_BYTES_MAX: Final = 16 * MIB
 """Maximum total size of the entries kept for `/v1/log`. The last entry is kept regardless of its size."""
 CLOCK_INTERVAL_MS: Final = 10_000
-LEASE_CLOCK_INTERVAL_MS: Final = 1_000
-"""Intervals at which the leader proposes the cluster time. The shorter one applies while leases expire by cluster time.
-See server/node/maintenance/cluster_clock.py."""
+"""Interval at which the leader proposes the cluster time. See server/node/maintenance/cluster_clock.py."""
 UPTIME_INTERVAL_MS: Final = 1_000
 """Interval at which the leader proposes the uptime while leases exist. See server/node/maintenance/expiry.py."""
 UPTIME_POLL_MS: Final = 250

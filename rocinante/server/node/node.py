@@ -13,6 +13,7 @@ from functools import partial
 
 from rocinante import limits, log_queue
 from rocinante.config import ClusterConfig, NodeConfig
+from rocinante.errors import Unavailable
 from rocinante.flows.batch import Buffer
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls import TlsManager
@@ -130,7 +131,7 @@ class Node:
             self._state,
             self.clock,
             propose=self.replica.proposer.propose_internal,
-            is_leader=self.replica.is_leader,
+            is_leader=self.replica.is_serving_leader,
             broadcast_info=self.replica.broadcast_node_info,
             check_quotas=self._run_periodic_checks,
             keep_revisions=lambda: self.config.storage.keep_revisions,
@@ -155,7 +156,7 @@ class Node:
         about once per second."""
         self._quotas.refresh_usage()
         self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
-        if self.replica.is_leader() and self.monitor.backends.feed.record_count:
+        if self.replica.is_serving_leader() and self.monitor.backends.feed.record_count:
             self._check_worker.submit(self._deadlines.disable_overdue)
         self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
@@ -270,7 +271,7 @@ class Node:
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         replica = self.replica
         deadline = self.admission.admit(timeout_s)
-        if linearizable:
+        if linearizable or self.admission.version_gate_reason:
             return replica.reader.read(deadline)
         point: Future[ReadPoint] = LightweightFuture()
         point.set_result(replica.read_stale())
@@ -281,6 +282,8 @@ class Node:
 
     def watch(self, from_index: int = 0) -> NodeWatch:
         self.admission.admit()
+        if reason := self.admission.version_gate_reason:
+            raise Unavailable(reason, leader=self.admission.leader)
         return self.replica.watch_hub.watch(from_index, self._state.position.index)
 
     # --- NodeInterface: members and leadership

@@ -76,6 +76,7 @@ class Replica:
         env = deps.env
         core = create_raft_core(startup_state, self.id, deps.raft_options(admission.config), env.rng)
         self.admission = admission
+        admission.cluster_version = self._state.cluster_version.number
         self._quotas = quotas
         quotas.is_follower = lambda: admission.leader not in (NONE, self.id)
         clock.peer_offsets = self._peer_clock_offsets
@@ -130,7 +131,6 @@ class Replica:
             startup_state.members,
             transport=self.transport,
             snapshots=snapshots,
-            get_cluster_version=lambda: self._state.cluster_version.number,
         )
         self.recovery = DataLossRecovery(
             core,
@@ -250,8 +250,8 @@ class Replica:
     # --- component callbacks
 
     def _on_tick(self, _now: float) -> None:
-        """Marks the replica as ready once log replay has finished, and checks recovery progress. Runs on the driver
-        thread."""
+        """Marks the replica as ready once log replay has finished, checks recovery progress, and leaves a cluster
+        version that is not served. Runs on the driver thread."""
         if not self.admission.replayed.is_set() and self.apply_worker.applied >= self._replay_target_index:
             self.apply_worker.is_starting = False
             self.admission.replayed.set()
@@ -261,6 +261,8 @@ class Replica:
                 if self.driver.core.config.voters == {self.id} and not self.recovery.active:
                     self.driver.core.campaign()  # a single-node cluster need not wait for an election timeout
         self.recovery.check_progress()
+        if self.admission.version_gate_reason:
+            self.upgrader.maybe_upgrade(self.driver.core)
 
     def _on_status_published(self, published: PublishedStatus) -> None:
         """Propagates the Raft status to the other components. Runs on the driver thread at every tick and whenever the
@@ -278,12 +280,13 @@ class Replica:
         self._quotas.set_quorum_impairments(impairments, self.membership.get_member_name)
         self.leadership.check_pending_transfers(status.leader, published.published_at)
         self.switch.update_accept_policy(status.leader, published.published_at)
-        self.links.update_leadership(is_leader=status.role is RaftRole.LEADER)
+        self.links.update_leadership(is_leader=self.is_serving_leader())
         self.on_status(published)
 
     def _on_applied(self, index: int, clock_term: int) -> None:
         """Updates the cluster clock after entries were applied. Runs on the apply thread. Wakes the driver only during
         startup, because afterward the driver polls the applied index."""
+        self.admission.cluster_version = self._state.cluster_version.number
         replayed = self.admission.replayed.is_set()
         # Vote messages also advance the commit index, so the leader of the current term may be long gone. The leader
         # is read before the term, because the driver thread sets it after the term.
@@ -373,9 +376,10 @@ class Replica:
         ]
         return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
 
-    def is_leader(self) -> bool:
-        """Returns whether this node was the leader when the driver last published its status. Thread-safe."""
-        return self.driver.published.status.role is RaftRole.LEADER
+    def is_serving_leader(self) -> bool:
+        """Returns whether this node runs the leader's tasks: it was the leader when the driver last published its
+        status, and serves the cluster version. Thread-safe."""
+        return self.driver.published.status.role is RaftRole.LEADER and not self.admission.version_gate_reason
 
     # --- thread-safe request methods
 

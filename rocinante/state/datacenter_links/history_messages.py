@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.tables.replication_history import EPOCHS_MAX, EpochPosition, ReplicaInfo
 
 
@@ -24,11 +23,11 @@ def replica_to_message(replica: ReplicaInfo) -> pb.LinkCopy:
     return message
 
 
-def sync_position_from_message(message: pb.LinkEpoch, version: ClusterVersion) -> EpochPosition | None:
-    """Returns the position of an unfinished sync, or None if it is unset or this cluster cannot record it yet."""
-    return EpochPosition(message.id, message.index) if message.id and version.recovers_unfinished_syncs else None
+def sync_position_from_message(message: pb.LinkEpoch) -> EpochPosition | None:
+    """Returns the position of an unfinished sync, or None if it is unset."""
+    return EpochPosition(message.id, message.index) if message.id else None
 
 
-def replica_from_message(message: pb.LinkCopy, datacenter: str, version: ClusterVersion) -> ReplicaInfo:
-    sync_position = sync_position_from_message(message.sync_position, version) if message.history else None
+def replica_from_message(message: pb.LinkCopy, datacenter: str) -> ReplicaInfo:
+    sync_position = sync_position_from_message(message.sync_position) if message.history else None
     return ReplicaInfo(positions_from_messages(message.history), message.incomplete, datacenter, sync_position)

@@ -14,7 +14,7 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
-from rocinante.state.cluster_versions import ClusterVersion
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.kv import errors
 
 PUT: Final = "request_put"
@@ -42,7 +42,7 @@ def check_range_request(request: rpc_pb2.RangeRequest) -> None:
         raise errors.invalid_sort_option()
 
 
-def check_put_request(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion) -> None:
+def check_put_request(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion = LATEST_CLUSTER_VERSION) -> None:
     check_key(request.key)
     value = request.value
     if len(value) > cluster_version.value_bytes_max:
@@ -61,7 +61,7 @@ def check_compact_request(request: rpc_pb2.CompactionRequest) -> None:
     """Accepts any compaction request. Exists so that every request type has a validator."""
 
 
-def check_txn_request(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion) -> None:
+def check_txn_request(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion = LATEST_CLUSTER_VERSION) -> None:
     """Validates a transaction's keys, sizes, operation count and nesting depth, and checks that no key is written
     twice."""
     for branch in _check_txn_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, constants.TXN_DEPTH_MAX):

@@ -2,7 +2,7 @@
 
 The next package is the current one, repacked with a higher version. The bad package also has an extra line
 that aborts node startup. Everything else in it works, as with a real bug. The raised package supports a newer cluster
-version than the previous release, so that an upgrade to it can be held, even if this release adds none. The package of
+version than the current one, so that an upgrade to it can be held, even if this release adds none. The package of
 the previous release is built from the git history with that release's build script."""
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Literal
 
-from rocinante.version import DATA_FORMAT
 from tests.e2e.hosts.names import STATE_DIR, LabError, run_command
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -91,7 +90,7 @@ def _build_release(version: str, commit: str, path: Path) -> None:
 
 def build_later(name: Literal["bad", "next", "raised"]) -> None:
     """Builds rocinante_NAME.deb from rocinante_now.deb, unless it is newer."""
-    from tests.compatibility.released import HELD_RELEASE, PREVIOUS_RELEASE
+    from tests.support.node_versions import add_cluster_version
 
     current = PACKAGE_DIR / "rocinante_now.deb"
     later = PACKAGE_DIR / f"rocinante_{name}.deb"
@@ -103,8 +102,8 @@ def build_later(name: Literal["bad", "next", "raised"]) -> None:
         control = tree / "DEBIAN" / "control"
         if name != "raised":
             control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
-        elif HELD_RELEASE != PREVIOUS_RELEASE:
-            _raise_cluster_version(tree / _PYTHON_PACKAGE_DIR)
+        else:
+            add_cluster_version(tree / _PYTHON_PACKAGE_DIR)
         (tree / "DEBIAN" / "md5sums").unlink()
         if name == "bad":
             command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
@@ -112,23 +111,6 @@ def build_later(name: Literal["bad", "next", "raised"]) -> None:
             offset = text.index("    raise SystemExit(run(config")
             command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
         _build_deb(tree, later)
-
-
-def _raise_cluster_version(package: Path) -> None:
-    """Adds a cluster version without new rules, and the data format and the protocol version that belong to it."""
-    for file, pattern, replacement in (
-        (
-            "state/cluster_versions.py",
-            r"LATEST_CLUSTER_VERSION: Final = ",
-            r"_ALL_VERSIONS += (_ALL_VERSIONS[-1]._replace(number=len(_ALL_VERSIONS) + 1),)\n\g<0>",
-        ),
-        ("version.py", r"DATA_FORMAT: Final = \d+", f"DATA_FORMAT: Final = {DATA_FORMAT + 1}"),
-        ("version.py", r"PROTOCOL_VERSION_NEWEST: Final = .*", r"\g<0> + 1"),
-    ):
-        text, count = re.subn(f"(?m)^{pattern}", replacement, (package / file).read_text())
-        if count != 1:
-            raise LabError(f"cannot raise the cluster version: {file} has {count} lines that match {pattern}")
-        (package / file).write_text(text)
 
 
 @contextmanager

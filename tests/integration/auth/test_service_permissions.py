@@ -18,7 +18,6 @@ from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendState
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.state.cluster_versions import get_cluster_version
 from tests.integration.auth.service_operations import WRITE_STREAM, Http
 from tests.integration.auth.two_services import OTHER, OWN, TwoServices
 from tests.integration.grpc.transports import USE_GRPCIO
@@ -84,8 +83,7 @@ def test_packed_lookup_with_one_foreign_key_is_refused(site):
     assert site.send(FLOW + "Get", request, AGENT).code == DENIED
 
 
-@pytest.mark.parametrize("version", [7, 8])
-def test_deletion_by_filter_removes_only_own_sessions_and_listings(version):
+def test_deletion_by_filter_removes_only_own_sessions_and_listings():
     with TwoServices() as site:
         site.fill()
         lookalikes = [
@@ -93,8 +91,6 @@ def test_deletion_by_filter_removes_only_own_sessions_and_listings(version):
             FlowRecord(OWN.session.original._replace(source_port=int(StatusKind.INTENT))),
         ]
         site.admin.flows.put(lookalikes, ttl="1h")
-        machine = site.node.state_machine
-        machine._state.cluster_version = machine._applier._writer.cluster_version = get_cluster_version(version)
         count = len(site.read_records())
         assert site.connect(*AGENT).flows.delete_where(address=OWN.address).deleted == 3
         remaining = {record.key for record in site.read_records()}

@@ -24,12 +24,12 @@ def make_members(count: int, *, learners: int = 0) -> tuple[Member, ...]:
     )
 
 
-def make_fake_client(cluster_members: tuple[Member, ...], *, connected: set[int], cluster_version: int = 3) -> Any:
+def make_fake_client(cluster_members: tuple[Member, ...], *, connected: set[int]) -> Any:
     """Returns a fake client of node 1, which is connected to the peers whose IDs are in `connected`."""
     peers = [
         SimpleNamespace(id=member.id, connected=member.id in connected) for member in cluster_members if member.id != 1
     ]
-    status = SimpleNamespace(id=1, rules=cluster_version, peers=peers)
+    status = SimpleNamespace(id=1, peers=peers)
     return SimpleNamespace(
         cluster=SimpleNamespace(status=lambda: status, members=lambda: Members(cluster_members, joint=False, index=1))
     )
@@ -60,13 +60,6 @@ def test_address_change_is_rejected_when_preconditions_fail() -> None:
         _check_move_is_safe(make_fake_client(single_node, connected=set()), single_node[0], NEW_ENDPOINT)
     with pytest.raises(FailedPrecondition, match="node1 is the only voter"):
         _check_move_is_safe(make_fake_client(make_members(2, learners=1), connected={2}), single_node[0], NEW_ENDPOINT)
-    with pytest.raises(FailedPrecondition, match="upgrade all nodes first"):
-        _check_move_is_safe(
-            make_fake_client(three_nodes, connected={2, 3}, cluster_version=2), three_nodes[2], NEW_ENDPOINT
-        )
-    _check_move_is_safe(
-        make_fake_client(three_nodes, connected={2, 3}, cluster_version=2), three_nodes[2], "10.0.0.9:1"
-    )
     with pytest.raises(FailedPrecondition, match=r"node3 already has the address 10\.0\.0\.3:1"):
         _check_move_is_safe(make_fake_client(three_nodes, connected={2, 3}), three_nodes[2], "10.0.0.3:1")
 

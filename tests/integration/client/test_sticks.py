@@ -6,11 +6,10 @@ import pytest
 
 from rocinante.client import Client, EventKind
 from rocinante.client.stick_tables import StickChange
-from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfRange
+from rocinante.errors import InvalidArgument, NotFound, OutOfRange
 from rocinante.pb.v1.stick_pb2 import StickBatch
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.watch.stick_tables import split_batches
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, encode_data
 from rocinante.stick_tables import constants as stick_constants
 from rocinante.stick_tables.batch import StickEntry
@@ -190,6 +189,3 @@ def test_invalid_stick_calls_raise_specific_errors(client: Client, single_node: 
     ):
         with pytest.raises(error, match=message):
             call()
-    single_node.node.state_machine._state.cluster_version = FIRST_CLUSTER_VERSION
-    with pytest.raises(FailedPrecondition, match="upgrade"):
-        client.sticks.put(WEB, [make_entry("192.0.2.1", "")])

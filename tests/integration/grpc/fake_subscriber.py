@@ -54,7 +54,7 @@ async def pull_responses(
             incarnation=incarnation,
             prefixes=prefixes,
             step=step,
-            **request_fields,
+            **{"expiries": True, **request_fields},
         )
         await asyncio.Event().wait()
 

@@ -21,7 +21,6 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.raft.types import EntryKind, RaftEntry
 from rocinante.server.api.grpc.etcd.auth import verify_password
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.api.handlers import context
 from rocinante.server.auth.permissions import (
     ADMIN,
     ADMIN_READ_ONLY,
@@ -38,7 +37,6 @@ from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.node.consensus.log_view import describe_entry
 from rocinante.state.auth_store import encode_auth_request
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 from tests.integration.grpc.raw_client import RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.watch_client import WatchClient
@@ -389,17 +387,6 @@ def test_passwords_are_never_stored_or_logged(node: LocalNode, serve: Serve, tmp
     assert password_hash not in audit
     assert verify_password(password_hash, "correct horse") == ""
     assert hash_token(verify_password(password_hash, "battery staple")) in password_hash
-
-
-def test_partially_upgraded_cluster_rejects_user_creation(
-    node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(context, "_CLUSTER_VERSION_WAIT_S", 0.0)
-    node.state._state.cluster_version = FIRST_CLUSTER_VERSION
-    client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}"))
-    code, text = client.auth("UserAdd", name="a", password="x")
-    assert (code, "supports users and roles only when all of its nodes run" in text) == ("FAILED_PRECONDITION", True)
-    assert client.auth("UserList") == pb.AuthUserListResponse()
 
 
 def test_rejected_watch_response_has_header(node: LocalNode, serve: Serve) -> None:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import threading
-from typing import Any
 
 import pytest
 
 from rocinante import limits
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
-from rocinante.server.api.grpc.call import GrpcContext
 from rocinante.server.api.grpc.etcd.service import TIMED_OUT
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from tests.integration.grpc.kv_calls import PUT, RANGE, TXN, get, put, put_op, range_op
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
@@ -31,21 +29,12 @@ def test_put_and_range_return_value_and_full_header(grpc_client: RawGrpcClient, 
     ]
 
 
-def test_new_cluster_accepts_large_value(
-    grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+def test_largest_value_is_accepted_before_node_has_applied_cluster_version(
+    grpc_client: RawGrpcClient, node: LocalNode
 ) -> None:
-    """The put waits until all nodes have reported a version that supports large values."""
-    state, poll_until = node.state._state, GrpcContext.poll_until
-
-    async def upgrade_then_poll(*args: Any) -> bool:
-        state.cluster_version = LATEST_CLUSTER_VERSION
-        return await poll_until(*args)
-
-    monkeypatch.setattr(GrpcContext, "poll_until", upgrade_then_poll)
+    node.state._state.cluster_version = FIRST_CLUSTER_VERSION
     large = bytes(limits.VALUE_BYTES_MAX)
-    state.cluster_version = FIRST_CLUSTER_VERSION
     put(grpc_client, b"k", large)
-    state.cluster_version = FIRST_CLUSTER_VERSION
     grpc_client.call(TXN, pb.TxnRequest(success=[put_op(b"t", large)]), pb.TxnResponse)
     assert get(grpc_client, b"k").kvs[0].value == get(grpc_client, b"t").kvs[0].value == large
 

@@ -12,7 +12,6 @@ from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state import constants
-from rocinante.state.cluster_versions import get_cluster_version
 from rocinante.state.command import AppliedEntry
 from rocinante.state.kv.prev_kv import PrevKvReader
 from rocinante.state.machine import StateMachine
@@ -213,15 +212,3 @@ def test_retried_delete_ignores_keys_written_after_first_attempt(
     monkeypatch.setattr(constants, "RANGE_RESPONSE_BYTES_MAX", 1000)
     assert send_delete(grpc_client, session) == first
     assert get(grpc_client, b"k", range_end=b"l", count_only=True).count == len(KEYS)
-
-
-@for_each_delete_form
-def test_stored_result_includes_prev_kvs_during_upgrade(
-    grpc_client: RawGrpcClient, populated_state: StateMachine, session: Metadata, send_delete: DeleteFunction
-) -> None:
-    """The retry may go to a node of version 0.2.0, which only returns the stored result."""
-    cluster_version = get_cluster_version(2)
-    populated_state._state.cluster_version = populated_state._applier._writer.cluster_version = cluster_version
-    assert get_prev_values(send_delete(grpc_client, session)) == ALL_VALUES
-    grpc_client.call(COMPACT, pb.CompactionRequest(revision=populated_state.revision), pb.CompactionResponse)
-    assert get_prev_values(send_delete(grpc_client, session)) == ALL_VALUES

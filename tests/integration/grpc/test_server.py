@@ -11,7 +11,6 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -25,13 +24,9 @@ from rocinante import limits
 from rocinante.net import constants
 from rocinante.net.tokens import bearer_header
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import GrpcContext
 from rocinante.server.api.grpc.grpcio_transport import GRPC_LOGGER_NAME
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
-from rocinante.server.api.handlers import context
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
-from rocinante.state.command import CommandKind
 from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
 from tests.support.local_node import LocalNode
@@ -395,25 +390,3 @@ def test_repeated_field_limit_is_enforced_for_all_protobuf_wire_types(entry: byt
     check(entry * 20)
     with pytest.raises(Exception, match="flows: must have at most 4 entries"):
         check(entry * 21)
-
-
-def make_fake_context(node: LocalNode) -> Any:
-    return SimpleNamespace(
-        node=node, poll_until=lambda predicate, timeout_s: GrpcContext.poll_until(None, predicate, timeout_s)
-    )  # type: ignore[arg-type]
-
-
-def test_request_waits_for_initial_cluster_version(node: LocalNode) -> None:
-    state = node.state._state
-    state.cluster_version = FIRST_CLUSTER_VERSION
-
-    async def scenario() -> None:
-        pending = asyncio.create_task(
-            context.require_cluster_version(make_fake_context(node), CommandKind.LEASE_GRANT, "leases")
-        )
-        await asyncio.sleep(0)
-        assert not pending.done()
-        state.cluster_version = LATEST_CLUSTER_VERSION
-        await pending
-
-    asyncio.run(scenario())

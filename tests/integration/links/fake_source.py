@@ -53,6 +53,11 @@ class SynchronousNode(LocalNode):
         return future
 
 
+def make_first_response(**fields: Any) -> pb.PullResponse:
+    """Returns the first message of a stream from `SOURCE`."""
+    return pb.PullResponse(**{"version": "1", "source": SOURCE.name, "copy": pb.LinkCopy(), **fields})
+
+
 class ScriptedConnection:
     """A fake connection and call whose peer accepts all messages, sends `responses`, and then stops responding."""
 

@@ -23,7 +23,7 @@ from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkSourceState, encode_incarnation, encode_link_flow_changes
 from rocinante.tables.datacenter_links import LinkImportState, LinkPhase, LinkPosition
 from rocinante.tables.flow_commands import decode_expire, encode_put
-from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
+from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, make_first_response, run_subscriber
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.unit.state.link_helpers import delete_changes, flow, import_changes, linked_cluster, put_changes
 
@@ -63,7 +63,7 @@ def test_write_behind_hub_is_confirmed_only_with_flows_of_hub() -> None:
 def test_subscriber_with_free_capacity_requests_skipped_flows() -> None:
     with SynchronousNode() as node:
         node.state.links.set("dc2", LinkImportState("dc2", LinkPosition.synced(7, 8), skipped=1, incomplete=True))
-        run_subscriber(node, scripted_dial(Response(version="1", now_ms=1, place=POSITION)))
+        run_subscriber(node, scripted_dial(make_first_response(now_ms=1, place=POSITION)))
         assert node.state.imports["dc2"].link_position.phase is LinkPhase.UNSYNCED
 
 
@@ -72,7 +72,7 @@ def test_full_subscriber_imports_deletions() -> None:
         for index, events, expected in ((1, put_changes(flow(1)), 1), (2, delete_changes(flow(1)), 0)):
             changes, records = encode_link_flow_changes(events)
             position = pb.LinkPlace(incarnation=7, index=index)
-            run_subscriber(node, scripted_dial(Response(version="1", place=position, changes=changes, records=records)))
+            run_subscriber(node, scripted_dial(make_first_response(place=position, changes=changes, records=records)))
             assert node.state.count_flow_records() == expected
 
 
@@ -82,21 +82,21 @@ def test_subscriber_keeps_recovered_flow_deleted() -> None:
         for index, events in enumerate((delete_changes(flow(1, 20)), put_changes(flow(1, 10), flow(2, 10))), 1):
             changes, records = encode_link_flow_changes(events)
             position = pb.LinkPlace(incarnation=7, index=index)
-            response = Response(version="1", place=position, changes=changes, records=records, recovered=True)
+            response = make_first_response(place=position, changes=changes, records=records, recovered=True)
             run_subscriber(node, scripted_dial(response))
         assert node.state.get_flow_usage()[0] == 1
 
 
 def test_link_behind_full_hub_is_down() -> None:
     with SynchronousNode() as node:
-        response = Response(version="1", now_ms=1, place=POSITION, relay_incomplete=True)
+        response = make_first_response(now_ms=1, place=POSITION, relay_incomplete=True)
         assert run_subscriber(node, scripted_dial(response)).state is LinkState.DOWN
 
 
 def test_wiped_cluster_recovers_replica_without_history() -> None:
     changes, records = encode_link_flow_changes(put_changes(flow(1)))
     dial = scripted_dial(
-        Response(version="1", mode=Response.TABLE, copy=pb.LinkCopy()),
+        make_first_response(mode=Response.TABLE),
         Response(mode=Response.TABLE, changes=changes, records=records),
         Response(mode=Response.WHOLE, place=POSITION),
     )

@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
+from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, make_first_response, run_subscriber
 from tests.integration.links.sample_config import SOURCE
 
 
@@ -36,7 +36,7 @@ def test_subscriber_prefers_replicating_from_follower_over_leader(leaders: int) 
     async def dial(endpoint: str, **_options: object) -> Any:
         dialed.append(endpoint)
         place = pb.LinkPlace(incarnation=1, index=1)
-        return ScriptedConnection(pb.PullResponse(version="0", leads=len(dialed) <= leaders, now_ms=1, place=place))
+        return ScriptedConnection(make_first_response(leads=len(dialed) <= leaders, now_ms=1, place=place))
 
     with SynchronousNode() as node:
         metrics = run_subscriber(node, dial)

@@ -18,7 +18,6 @@ from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
 from rocinante.server.datacenter_links.subscriber_registry import DUPLICATE_AFTER_S, SubscriberRegistry
 from rocinante.server.interfaces import RemoteLogPosition
-from rocinante.state.cluster_versions import get_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,
@@ -26,14 +25,13 @@ from rocinante.state.datacenter_links.commands import (
     encode_link_flow_changes,
     encode_link_import,
 )
-from rocinante.state.datacenter_links.history_messages import replica_from_message
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover
 from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
 from rocinante.tables.flow_commands import encode_put
 from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 from tests.integration.grpc.fake_subscriber import pull_responses
-from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, run_subscriber
+from tests.integration.links.fake_source import ScriptedConnection, SynchronousNode, make_first_response, run_subscriber
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.link_data import make_flow
 from tests.support.local_node import LocalNode
@@ -77,7 +75,7 @@ def pull_first(node: LocalNode, position: pb.LinkPlace | None = None, **request:
 
 def receive_first(node: SynchronousNode, **fields: Any) -> Any:
     """Sends one live message to a subscriber, and returns the metrics of its link."""
-    response = Response(version="1", now_ms=node.now_ms(), place=pb.LinkPlace(incarnation=2, index=5), **fields)
+    response = make_first_response(now_ms=node.now_ms(), place=pb.LinkPlace(incarnation=2, index=5), **fields)
 
     async def dial(_endpoint: str, **_options: object) -> Any:
         return ScriptedConnection(response)
@@ -130,14 +128,6 @@ def test_source_recovers_from_replica_whose_unfinished_sync_it_has_lost() -> Non
         response = pull_first(node, copy=copy)
         assert response.mode == Response.CHANGED
         assert not response.HasField("sync_position")
-
-
-def test_cluster_version_7_ignores_sync_position() -> None:
-    """It could not record the merge, and would recover forever."""
-    copy = replica_at(EPOCH, 1)
-    copy.sync_position.CopyFrom(pb.LinkEpoch(id=EPOCH, index=9))
-    assert replica_from_message(copy, "dc2", get_cluster_version(7)).sync_position is None
-    assert replica_from_message(copy, "dc2", get_cluster_version(8)).sync_position == (EPOCH, 9)
 
 
 def test_source_flags_sync_of_replica_that_predates_its_recovery() -> None:
@@ -209,6 +199,14 @@ def test_source_rejects_requests_that_are_meant_for_another_datacenter() -> None
             asyncio.run(service.wait_position_replicated(SimpleNamespace(timeout_s=lambda: 30.0), request))
 
 
+def test_source_rejects_outdated_subscriber_but_not_its_probe() -> None:
+    with linked_node() as node:
+        import_flow(node, "dc2")
+        with pytest.raises(FailedPrecondition, match="'dc2' is too old for this link"):
+            pull_first(node, expiries=False)
+        assert pull_first(node, origin="dc2", expiries=False).HasField("copy")
+
+
 def is_reported_as_duplicate(inbound: LinkView, incarnation: int, active_s: float, source: str = "dc2") -> bool:
     """Lets a subscriber named dc2 send requests for `active_s`, while incarnation 2 of `source` is replicated here."""
     now_s = 0.0
@@ -248,6 +246,15 @@ def test_subscriber_rejects_response_of_another_datacenter() -> None:
         metrics = receive_first(node, source="dc3")
         assert metrics.state is LinkState.REFUSED
         assert "listed for 'dc2' belongs to 'dc3'" in metrics.problem
+        assert not node.state.imports
+
+
+@pytest.mark.parametrize("field", ["copy", "source"])
+def test_subscriber_rejects_outdated_source(field: str) -> None:
+    with linked_node() as node:
+        metrics = receive_first(node, **{field: None})
+        assert metrics.state is LinkState.REFUSED
+        assert "'dc2' is too old for this link" in metrics.problem
         assert not node.state.imports
 
 

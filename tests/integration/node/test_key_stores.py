@@ -32,11 +32,8 @@ from rocinante.state.machine import StateMachine
 from rocinante.storage import NodeIdentity, open_disk_engine
 from rocinante.storage import constants as storage_constants
 from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT
-from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
-from tests.support.tools import ROOT
 from tests.unit.state.harness import Driver, snapshot_chunks
 
 KEYS = 1_000
@@ -77,52 +74,6 @@ def test_keys_exceeding_cache_size_survive_crash_and_follower_wipe(tmp_path: Pat
         cluster.start(2)
         cluster.wait_equal_digests()
         assert count_keys(cluster, 2) == KEYS - 200
-
-
-@pytest.mark.slow
-def test_keys_migrate_to_disk_store_on_first_restart_after_upgrade(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
-        select_version(cluster, 1, extract_release("0.2.0"))
-        cluster.start()
-        cluster.wait_leader()
-        data = cluster.nodes[1].data
-        with Client(cluster.endpoints(), timeout_s=60) as client:
-            fill_keys(client)
-        cluster.stop(1)
-        select_version(cluster, 1, None)
-        for is_migrated in (False, True):
-            cluster.start(1)
-            cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
-            with Client(cluster.endpoints(), timeout_s=60) as client:
-                client.kv.put("other", "")
-                assert count_keys(cluster, 1) == KEYS
-                assert (data / "keys").exists() == is_migrated
-                client.admin.snapshot()
-            cluster.stop(1)
-
-
-@pytest.mark.slow
-def test_key_store_is_compatible_with_0_3_0(tmp_path: Path) -> None:
-    """Release 0.3.0 does not record the extent of the stored values and leaves this version's markers unchanged.
-
-    The test pins this version to the old cluster version, as happens while another member runs 0.3.0."""
-    (tmp_path / "sitecustomize.py").write_text(
-        "from rocinante.server.node.consensus.cluster_version import "
-        "ClusterVersionUpgrader\nClusterVersionUpgrader._find_common_version = lambda *_: 0\n"
-    )
-    with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS, storage={"keepEntries": 0}) as cluster:
-        for iteration, version in enumerate((extract_release("0.3.0"), None, extract_release("0.3.0"), None)):
-            select_version(cluster, 1, version)
-            if version is None:
-                cluster.nodes[1].environment = {"PYTHONPATH": os.pathsep.join(map(str, (tmp_path, ROOT)))}
-            cluster.start(1)
-            cluster.wait_leader()
-            assert count_keys(cluster, 1) == 2 * iteration
-            with Client(cluster.endpoints(), timeout_s=60) as client:
-                client.kv.put(f"key/{iteration}a", "behind the snapshot")
-                client.admin.snapshot()
-                client.kv.put(f"key/{iteration}b", "in the log")
-            cluster.kill(1)
 
 
 @pytest.mark.slow

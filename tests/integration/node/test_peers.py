@@ -104,7 +104,8 @@ EXCHANGE_CASES: list[RejectionCase] = [
         f"protocol_version: {PROTOCOL_VERSION_NEWEST + 1}",
         lambda p: hello_stream(p, protocol_version=PROTOCOL_VERSION_NEWEST + 1),
     ),
-    ("protocol version zero", REJECTED, "protocol_version: 0", lambda p: hello_stream(p, protocol_version=0)),
+    ("protocol too old", REJECTED, "protocol_version: 1", lambda p: hello_stream(p, protocol_version=1)),
+    ("release too old", REJECTED, "does not support cluster version 8", lambda p: hello_stream(p, rules=7)),
     (
         "missing hello",
         INVALID,

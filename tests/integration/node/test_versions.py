@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, wait_log
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
+from tests.support.node_versions import create_next_release, select_version
 from tests.support.tools import ROOT
 
 pytestmark = pytest.mark.slow
@@ -42,8 +41,7 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_rolling_upgrade_and_downgrade_under_writes(tmp_path: Path, next_version: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
         cluster.start()
-        # From here on, the data is in this release's format.
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        cluster.wait_leader()
         with ConcurrentWriters(cluster, 3, prefix="roll") as writers:
             for package_root, version, protocol in (
                 (next_version, NEXT_RELEASE, PROTOCOL_VERSION + 1),
@@ -61,30 +59,13 @@ def test_rolling_upgrade_and_downgrade_under_writes(tmp_path: Path, next_version
         assert not [node.name for node in cluster.nodes.values() if b"protocol_version" in node.log.read_bytes()]
 
 
-def add_cluster_version(package_root: Path) -> None:
-    """Adds a cluster version to the package at `package_root`. The data format changes when a node applies the upgrade
-    entry."""
-    path = package_root / "rocinante" / "state" / "cluster_versions.py"
-    text, anchor = path.read_text(), "\n)\nLATEST_CLUSTER_VERSION: Final"
-    assert text.count(anchor) == 1
-    path.write_text(
-        text.replace(
-            anchor,
-            f"\n    ClusterVersion({LATEST_CLUSTER_VERSION.number + 1}, *{tuple(LATEST_CLUSTER_VERSION[1:])}),{anchor}",
-        )
-    )
-
-
-def test_newer_data_format_is_rejected_and_preserved(tmp_path: Path, next_version: Path) -> None:
-    shutil.copytree(next_version, tmp_path / "next")
-    next_version = tmp_path / "next"
-    add_cluster_version(next_version)
+def test_newer_data_format_is_rejected_and_preserved(tmp_path: Path) -> None:
+    next_version = create_next_release(tmp_path / "next")
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
         select_version(cluster, 1, next_version)
         cluster.start()
         cluster.wait_leader()
         cluster.put(1, "key", "value")
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number + 1)
         assert cluster.stop(1) == 0
 
         select_version(cluster, 1, None)

@@ -16,7 +16,6 @@ from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
 from rocinante.server.interfaces import SnapshotInfo
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 from rocinante.state.machine import StateMachine
 from tests.integration.rest.harness import NO_TLS, RestHarness
 
@@ -62,17 +61,6 @@ def test_value_round_trips_unchanged(rest: RestHarness, value: bytes) -> None:
     body = rest.json("GET", "/v1/kv/k")
     decoded = base64.b64decode(body["value"]) if body["value_encoding"] == "base64" else body["value"].encode()
     assert decoded == value
-
-
-def test_new_cluster_accepts_large_value(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes of a new cluster have not yet reported that they all support large values."""
-    state = rest.node.state._state
-    monkeypatch.setattr(
-        "rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "cluster_version", LATEST_CLUSTER_VERSION)
-    )
-    for headers in ({}, {"If-None-Match": "*"}):
-        state.cluster_version = FIRST_CLUSTER_VERSION
-        rest.json("PUT", f"/v1/kv/k{len(headers)}", content=bytes(limits.VALUE_BYTES_MAX), headers=headers)
 
 
 def test_put_accepts_chunked_body(rest: RestHarness) -> None:

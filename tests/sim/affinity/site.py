@@ -25,7 +25,6 @@ from rocinante.server.api.grpc.metrics import GrpcServerMetrics
 from rocinante.server.api.grpc.router import GrpcRouter
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.node.node import Node
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.sim.cluster.host import Host
 from tests.sim.cluster.wan import PULL_PATH, Wan, WanStream
 from tests.sim.failover.plan import FLOWS_MAX, Plan
@@ -85,7 +84,7 @@ class ServingSite(Site):
     @property
     def accepts_claims(self) -> bool:
         """False for a moment after the start with an empty disk."""
-        return self.is_serving and self._host.node.state.cluster_version.number == LATEST_CLUSTER_VERSION.number
+        return self.is_serving and not self._host.node.admission.version_gate_reason
 
     @property
     def log_index(self) -> int:

@@ -122,15 +122,11 @@ class BaseClient(ABC):
         build_body: Callable[[Host], bytes],
         on_result: Callable[[Any], None],
         *,
-        min_cluster_version: int = 0,
         expected_errors: tuple[type[RocinanteError], ...] = (),
     ) -> None:
-        """Starts a write whose command is built on the receiving node. The write is rejected until that node has
-        reached `min_cluster_version`."""
+        """Starts a write whose command is built on the receiving node."""
 
         def request(host: Host, request_id: SessionRequestId | None) -> Future[Any]:
-            if host.node.state.cluster_version.number < min_cluster_version:
-                raise Unavailable("the required cluster version is not active yet")
             return host.node.propose(kind, build_body(host), session=request_id, timeout_s=ATTEMPT_TIMEOUT_S)
 
         RetryingCall(self, request, on_result, expected_errors=expected_errors).start_attempt()

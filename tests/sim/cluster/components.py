@@ -19,6 +19,7 @@ from rocinante.server.node.maintenance.worker import BackgroundWorker
 from rocinante.server.node.persistence.apply import ApplyCallback, ApplyWorker, CommittedEntries, RestoreRequest
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.server.node.persistence.snapshotter import Snapshotter
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.state.command import AppliedEntry, CommandError, LogCommand, decode_outcome_if_encoded, unpack_commands
 from rocinante.state.kv.backend import BackendFactory
 from rocinante.state.kv.disk import DiskBackend
@@ -95,6 +96,8 @@ class CheckedStateMachine(StateMachine):
             }
         except CommandError:
             self._bodies = {}
+        if self._bodies and self.cluster_version.number < OLDEST_SERVED_VERSION.number:
+            raise SimulationFailure(f"entry {index} has commands at cluster version {self.cluster_version.number}")
         applied = super().apply(index, term, data)
         executed, self._executed = self._executed, []
         host: Host = current_host()

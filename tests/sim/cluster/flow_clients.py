@@ -58,8 +58,6 @@ class TableClient(BaseClient):
         kind: CommandKind,
         build_body: Callable[[Host], bytes],
         on_done: Callable[[int], None] = lambda _index: None,
-        *,
-        min_cluster_version: int = 0,
     ) -> None:
         """Starts a write and passes its index to `on_done`. A retry that is served from the session cache reports its
         own index, which is later than the index at which the write was executed."""
@@ -69,7 +67,7 @@ class TableClient(BaseClient):
             self._check_response_index(outcome.index, min_index, kind.name)
             on_done(outcome.index)
 
-        self.write(kind, build_body, on_result, min_cluster_version=min_cluster_version)
+        self.write(kind, build_body, on_result)
 
     def start_lookup(self, lookup: Callable[[StateMachine, int], T], on_done: Callable[[int, int, T], None]) -> None:
         """Starts a lookup at the time of the node's clock. `on_done` receives the node's applied index, that time in
@@ -160,7 +158,7 @@ class FlowClient(TableClient):
             for applied in cast(Any, outcome.result).applied:
                 self.scheduler.count("conditional writes applied" if applied else "conditional writes not applied")
 
-        self.write(CommandKind.FLOW_UPDATE, build_body, on_result, min_cluster_version=5)
+        self.write(CommandKind.FLOW_UPDATE, build_body, on_result)
 
     def _build_batch(self, flows: list[FlowTuple], backend: str | None = None) -> bytes:
         now_ms = int(EPOCH_NS / 1e6 + self.scheduler.now * 1e3) + self.clock_offset_ms

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 LEASE_IDS: Final = (1, 2, 3)
 TTLS_S: Final = (2, 4, 10)
-_MIN_CLUSTER_VERSION: Final = 2
 
 
 class LeaseClient(BaseClient):
@@ -51,7 +50,6 @@ class LeaseClient(BaseClient):
             kind,
             build_body,
             self._on_result,
-            min_cluster_version=_MIN_CLUSTER_VERSION,
             expected_errors=(FailedPrecondition, NotFound),
         )
 

@@ -1,6 +1,6 @@
 """A reference model of the leases and their keys at each log index, independent of the product's implementation.
 
-From cluster version 3 on, it also checks two invariants in true time, regardless of the hosts' clocks:
+It also checks two invariants in true time, regardless of the hosts' clocks:
 
 - A lease never expires early: it gets its full TTL while there is a leader that could renew it.
 - A lease does not outlive its TTL, except for time without a leader and one second per leader change.
@@ -53,7 +53,6 @@ class LeaseModel:
         self._last_uptime_s, self._last_uptime_term = 0.0, 0
         self._excluded_s = 0.0
         """Total time that need not count toward TTLs."""
-        self.expires_by_uptime = False
         self.expired_count = 0
         """Number of leases that have expired."""
 
@@ -64,10 +63,6 @@ class LeaseModel:
     def apply(self, state: StateMachine, now_s: float, executed: Iterable[tuple[int, int, int, bytes, Any]]) -> str:
         """Applies the executed commands of an entry in order and compares the model with the resulting state. Returns a
         description of a violation, or an empty string."""
-        if state.cluster_version.expires_by_uptime and not self.expires_by_uptime:
-            self.expires_by_uptime = True
-            for lease in self._leases.values():
-                self._renew(lease, now_s, now_s)
         if state.position.term != self._term:
             self._term = state.position.term
             self._leader_periods.append((now_s, now_s))
@@ -83,9 +78,9 @@ class LeaseModel:
                 self._apply_put(pb.PutRequest.FromString(body))
             elif kind == CommandKind.LEASE_REVOKE:
                 del self._leases[pb.LeaseRevokeRequest.FromString(body).ID]
-            elif kind in (CommandKind.LEASE_EXPIRE, CommandKind.UPTIME):
+            elif kind == CommandKind.UPTIME:
                 # Ignore the uptime of an earlier leader, which can arrive before the current leader's first one.
-                is_current_uptime = kind == CommandKind.UPTIME and decode_uptime(memoryview(body))[0].term == self._term
+                is_current_uptime = decode_uptime(memoryview(body))[0].term == self._term
                 if is_current_uptime:
                     self._record_uptime(now_s)
                 violation = self._check_early_expiry(set(state.list_leases()), now_s) if result else ""
@@ -118,7 +113,7 @@ class LeaseModel:
             with_leader_s = sum(
                 max(0.0, until_s - max(from_s, lease.requested_s)) for from_s, until_s in self._leader_periods
             )
-            if self.expires_by_uptime and with_leader_s * CLOCK_RATE_MAX < lease.ttl_s:
+            if with_leader_s * CLOCK_RATE_MAX < lease.ttl_s:
                 age_s = now_s - lease.requested_s
                 return (
                     f"lease {lease_id} with a TTL of {lease.ttl_s} s expired early: after {age_s:.3f} s, "
@@ -127,7 +122,7 @@ class LeaseModel:
         return ""
 
     def _check_late_expiry(self, now_s: float) -> str:
-        for lease_id, lease in self._leases.items() if self.expires_by_uptime else ():
+        for lease_id, lease in self._leases.items():
             age_s, excluded_s = now_s - lease.renewed_s, self._excluded_s - lease.excluded_s
             if age_s > lease.ttl_s * CLOCK_RATE_MAX + excluded_s + EXPIRY_DELAY_S_MAX:
                 return (

@@ -24,7 +24,6 @@ TABLES: Final = tuple(
 KEYS: Final = tuple(number.to_bytes(4) for number in range(5))
 SOURCES: Final = ("", "lb1")
 LIFETIMES_MS: Final = (None, None, 0, 500, 60_000)
-_MIN_CLUSTER_VERSION: Final = 2
 
 
 class StickClient(TableClient):
@@ -49,9 +48,7 @@ class StickClient(TableClient):
             return
         encode_body = self._make_put_encoder(table) if operation == "put" else self._make_clear_encoder(table)
         kind = CommandKind.STICK_PUT if operation == "put" else CommandKind.STICK_CLEAR
-        self.start_write(
-            kind, lambda host: encode_body(host.wall_ms()), self._on_write, min_cluster_version=_MIN_CLUSTER_VERSION
-        )
+        self.start_write(kind, lambda host: encode_body(host.wall_ms()), self._on_write)
 
     def _make_put_encoder(self, table: StickTable) -> Callable[[int], bytes]:
         random = self.scheduler.random

@@ -8,7 +8,12 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unavailable
-from rocinante.formats.datacenter_links import LinkAction, LinkState, describe_wrong_datacenter
+from rocinante.formats.datacenter_links import (
+    LinkAction,
+    LinkState,
+    describe_outdated_datacenter,
+    describe_wrong_datacenter,
+)
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
@@ -17,7 +22,6 @@ from rocinante.server.api.grpc.link_source import LinkSource
 from rocinante.server.api.grpc.link_source_metadata import PullResponseAnnotator
 from rocinante.server.auth.permissions import ADMIN, ANY_PERMISSION, LINK, READ_ALL_KEYS
 from rocinante.server.interfaces import RemoteLogPosition
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION
 from rocinante.tables.replication_history import EpochPosition
 
 LINK_PROTOCOL_VERSION: Final = 1
@@ -48,6 +52,9 @@ class DatacenterLinkService(GrpcService):
                 f"link_version: version {first_request.link_version} is not supported, "
                 f"expected {LINK_PROTOCOL_VERSION}: upgrade the older datacenter"
             )
+        # A datacenter that only probes the replica of its own flows imports nothing, and leaves the field unset.
+        if not first_request.expiries and first_request.origin != first_request.datacenter:
+            raise FailedPrecondition(describe_outdated_datacenter(first_request.datacenter))
         # Created first, so that the round-trip time excludes the wait below.
         annotator = PullResponseAnnotator(self._shared, first_request)
         # This node may lag behind the leader and must not respond from stale state.
@@ -65,7 +72,7 @@ class DatacenterLinkService(GrpcService):
 
     def _check_remote_datacenter(self, cluster: str, datacenter: str, intended: str) -> None:
         """Checks that the caller belongs to another datacenter with the same cluster name, and `intended` to reach this
-        one. Versions before 0.6.0 do not state that. Raises FailedPrecondition with instructions otherwise."""
+        one, if it states that. Raises FailedPrecondition with instructions otherwise."""
         status = self._shared.leader.status()
         if cluster != status.cluster:
             raise FailedPrecondition(
@@ -80,10 +87,6 @@ class DatacenterLinkService(GrpcService):
     def _check_source_flows_exist(self, first_request: pb.PullRequest) -> None:
         origin = first_request.origin
         is_own = origin == self._shared.leader.status().datacenter
-        if is_own and self._state.cluster_version == FIRST_CLUSTER_VERSION:
-            raise Unavailable(
-                "the source datacenter has just started, or some of its nodes run a version without link support"
-            )
         if not is_own and origin not in self._state.imports:
             raise NotFound(f"origin: the source datacenter has no flows from {origin!r:.80}")
         # Without an incarnation there are no positions to resume from. Even so, a datacenter that lost its own flows

@@ -100,11 +100,9 @@ def _get_recovery_replica_info(shared: GrpcSharedResources, request: pb.PullRequ
     """Returns the state of the remote datacenter's replica of this datacenter's flows, or an empty state if lost flows
     cannot be recovered from that replica."""
     node = shared.node
-    replica = replica_from_message(request.copy, request.datacenter, node.state.cluster_version)
+    replica = replica_from_message(request.copy, request.datacenter)
     is_linked = any(view.datacenter == request.datacenter for view in node.links.link_statuses())
-    # It was at cluster version 5 before the rollback.
-    can_compare = node.state.cluster_version.causal_links or len(replica.history) > 1
-    return replica if is_linked and can_compare and request.origin != request.datacenter else ReplicaInfo()
+    return replica if is_linked and request.origin != request.datacenter else ReplicaInfo()
 
 
 class LinkSource:
@@ -141,8 +139,6 @@ class LinkSource:
         # Read first, so that a later change of the prefixes is detected.
         self._keys_since = self._state.prefixes_changed_index
         self._prefixes = [prefix for prefix in self._state.replicated_prefixes if prefix in request.prefixes]
-        self._encode_keys = partial(encode_key_changes, with_leases=request.key_leases)
-        self._sends_expiry_notes = request.expiries
         self._watch: NodeWatch | None = None
         self._wake = WakeupEvent()
         self._seen: WriterProgress = {}
@@ -391,7 +387,7 @@ class LinkSource:
         merge_writer_progress(self._seen, {prefix: table.seen})
         while not step.behind and (chunk := await self._shared.read_keys(read, is_cheap=False)) is not None:
             await self._send_changes_up_to(step, chunk.index)
-            await self._send_table_chunk(step, await self._shared.offload(self._encode_keys, [chunk.frame]))
+            await self._send_table_chunk(step, await self._shared.offload(encode_key_changes, [chunk.frame]))
 
     async def _stream_during_recovery(self) -> None:
         """Sends only new writes while this datacenter recovers the flows that it has lost.
@@ -474,7 +470,7 @@ class LinkSource:
     async def _take_pending_deletions(self) -> bytes:
         """Encodes the next chunk of pending key deletions. Returns b"" if there are none left."""
         frame = await self._shared.offload(self._pending_deletions.pop_frame) if self._pending_deletions else None
-        return b"" if frame is None else self._encode_keys([frame])
+        return b"" if frame is None else encode_key_changes([frame])
 
     async def _send_lost_stick_entries(self, batch: ChangeBatch) -> None:
         """Sends back the stick table entries that the subscriber wrote and then lost. They need a separate
@@ -522,7 +518,7 @@ class LinkSource:
         )
         invalidated = [self._state.encode_ended_flows(self._origin, change) for change in batch.invalidated]
         records += sum(count for _, count in invalidated)
-        keys = self._encode_keys(
+        keys = encode_key_changes(
             build_write_frames(batch.keys, self._prefixes, self._seen, self._state.key_writers, self._pending_deletions)
         )
         sticks = self._state.encode_stick_updates([*batch.sticks, *batch.lost_sticks], self._node.now_ms())
@@ -542,7 +538,7 @@ class LinkSource:
     async def _send_pull_response(self, response: pb.PullResponse) -> None:
         if self._state.prefixes_changed_index != self._keys_since:
             raise Unavailable("the replicated key prefixes have changed: reconnect")
-        if self._sends_expiry_notes and response.records:
+        if response.records:
             response.changes = self._state.add_expiry_notes(response.changes)
         response.recovered = self._sends_recovered_flows
         if self._role is SourceRole.OWNER and self._mode is not SourceMode.RECOVERING:

@@ -55,8 +55,7 @@ class PullResponseAnnotator:
             response.source = self._shared.leader.status().datacenter
             response.prefixes.extend(state.replicated_prefixes)
             response.leads = self._shared.leader.status().role == "leader"
-            if state.cluster_version.causal_links:
-                response.copy.CopyFrom(replica_to_message(state.describe_replica(self._subscriber_datacenter)))
+            response.copy.CopyFrom(replica_to_message(state.describe_replica(self._subscriber_datacenter)))
         sent_ms, received_s = self._echo
         if not sent_ms:
             return
@@ -73,9 +72,7 @@ class PullResponseAnnotator:
         Waits for a new leader to start its epoch, which it does immediately if the cluster replicates with other
         datacenters."""
         state = self._state
-        while (
-            state.cluster_version.causal_links and not state.links.history.current and self._node.links.link_statuses()
-        ):
+        while not state.links.history.current and self._node.links.link_statuses():
             await asyncio.sleep(_EPOCH_POLL_S)
         history = state.links.history
         response.place.epoch = history.current
@@ -136,7 +133,7 @@ class ReplicaCheckpointProducer:
     async def _compute(self, digest: FlowDigest) -> pb.LinkDigest:
         await digest.compute(asyncio.sleep)
         shared = None
-        if self.shared_slice is not None and self._state.cluster_version.bounded_shared_imports:
+        if self.shared_slice is not None:
             shared = await compute_shared_digest(self._node, self.shared_slice)
         return pb.LinkDigest(buckets=digest.buckets, shared=shared)
 

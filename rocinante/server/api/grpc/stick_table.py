@@ -12,9 +12,7 @@ from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedR
 from rocinante.server.api.grpc.watch.stick_tables import StickTableView, UncommittedEntries, changes_to_batches
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool
 from rocinante.server.api.handlers import stick_tables
-from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
-from rocinante.state.command import CommandKind
 from rocinante.state.stick_tables.commands import decode_table_definition
 from rocinante.stick_tables.batch import Buffer
 
@@ -39,7 +37,6 @@ class StickTableService(GrpcService):
         }
 
     async def put(self, ctx: GrpcContext, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
-        await require_cluster_version(ctx, CommandKind.STICK_PUT, "stick tables")
         batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
         definition = request.definition
         source = request.source

@@ -21,7 +21,7 @@ from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.server.api.handlers import flows
 from rocinante.server.api.handlers.backend_intents import decide_intent, is_change
 from rocinante.server.api.handlers.backend_targets import Selection, parse_targets, resolve_targets, select_backends
-from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.state.command import CommandKind
@@ -129,8 +129,6 @@ async def change_states(
     services = select_services(ctx, service, write=True)
     targets = parse_targets(backends)
     _check_options(state, reason, owner, deadline_after_ms)
-    if owner or deadline_after_ms:
-        await require_cluster_version(ctx, CommandKind.FLOW_PUT_IF, "owners and deadlines")
     targets = await resolve_targets(ctx, targets)
     caller = "" if ctx.principal is UNRESTRICTED_PRINCIPAL else ctx.principal.name
     for _ in range(_ATTEMPTS_MAX):
@@ -266,9 +264,6 @@ async def _undo_write(ctx: RequestContext, steps: Sequence[_Step]) -> None:
             and current.application_data == step.record.application_data
         }
         if not (restored := [step.previous for step in steps if step.previous.key in written]):
-            return
-        if not ctx.node.state.cluster_version.supports(CommandKind.FLOW_PUT_IF):
-            await _write_records(ctx, restored)
             return
         if await _write_records_if(ctx, restored, written):
             return

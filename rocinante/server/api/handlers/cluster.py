@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from rocinante.errors import FailedPrecondition, OutcomeUnknown
 from rocinante.formats.health import AGENT_KINDS, FLOW_DATA_KINDS
-from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import ClusterEvent, Incident, ProposalOutcome, SessionRequestId, build_member
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
@@ -39,8 +39,7 @@ async def finalize_upgrade(ctx: RequestContext) -> int:
 
 async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
     """Sets the cluster time to this host's clock, and returns the time before and after. Raises FailedPrecondition
-    during an upgrade, or if the clock differs too much from `expected_ms` (0 skips this check)."""
-    await require_cluster_version(ctx, CommandKind.CLOCK_SET, "cluster time corrections")
+    if the clock differs too much from `expected_ms` (0 skips this check)."""
     await ctx.read(linearizable=True)
     correction = ctx.node.time_correction()
     if expected_ms and abs(offset_ms := correction.correct_ms - expected_ms) > _CLOCK_OFFSET_MS_MAX:

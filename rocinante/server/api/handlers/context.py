@@ -19,7 +19,6 @@ from rocinante.state.command import CommandKind
 T = TypeVar("T")
 POLL_INTERVAL_S: Final = 0.02
 """Interval at which `RequestContext.poll_until` evaluates its predicate."""
-_CLUSTER_VERSION_WAIT_S: Final = 3.0
 
 
 class RequestContext(Protocol):
@@ -78,27 +77,14 @@ class RequestContext(Protocol):
         """Runs the work that converts a large request into a Raft command, without blocking the event loop."""
 
 
-async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
-    """Returns whether the cluster version (`state/cluster_versions.py`) is at least `version`, which requires that all
-    nodes support it.
-
-    A new cluster reaches its version within the first second, so this waits briefly. A cluster that is being upgraded
-    reaches it after its last node, or when a held upgrade is finalized."""
-    state = ctx.node.state
-    if state.cluster_version.number >= version:
-        return True
-    if ctx.node.status().upgrade_held:
-        await ctx.read(linearizable=True)  # another node may have just finalized the upgrade
-        return state.cluster_version.number >= version
-    return await ctx.poll_until(lambda: state.cluster_version.number >= version, _CLUSTER_VERSION_WAIT_S)
-
-
 async def require_cluster_version(ctx: RequestContext, kind: CommandKind, feature: str) -> None:
-    """Waits briefly for the cluster version that the command `kind` of `feature` requires. Raises FailedPrecondition if
-    a rolling upgrade is incomplete or held."""
-    version = COMMAND_MIN_VERSIONS[kind]
-    if await wait_for_cluster_version(ctx, version):
+    """Raises FailedPrecondition if the command `kind` of `feature` needs a rolling upgrade that is incomplete or held.
+    Only commands that are newer than `OLDEST_SERVED_VERSION` need this check."""
+    if not ctx.node.state.cluster_version.supports(kind):
+        await ctx.read(linearizable=True)  # this node may not have applied the upgrade yet
+    if ctx.node.state.cluster_version.supports(kind):
         return
+    version = COMMAND_MIN_VERSIONS[kind]
     status = ctx.node.status()
     if status.upgrade_held:
         raise FailedPrecondition(

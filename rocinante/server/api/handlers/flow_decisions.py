@@ -18,8 +18,8 @@ from rocinante.tables.datacenter_links import LinkImportState
 def date_decisions(
     node: NodeInterface, decisions: Sequence[FlowDecision], flow_count: int, valid_batch: Buffer = b""
 ) -> list[DecisionTimes]:
-    """Returns the times of each flow, or none if the request has no decisions or the cluster version does not support
-    them. `valid_batch` has the records of a write. Raises InvalidArgument."""
+    """Returns the times of each flow, or none if the request has no decisions. `valid_batch` has the records
+    of a write. Raises InvalidArgument."""
     if not decisions:
         return []
     check_decision_count(len(decisions), flow_count)
@@ -34,7 +34,7 @@ def date_decisions(
         decided_ms = decision.decided_ms and min(decision.decided_ms, now_ms) + skew_ms
         guessed_ms = min(complete_ms, chosen_ms[position] + skew_ms) if chosen_ms[position] else complete_ms
         times.append(date_decision(decided_ms, decision.known_ms, guessed_ms if decision.guessed else U64_MAX))
-    return times if node.state.cluster_version.dated_decisions else []
+    return times
 
 
 def _read_timestamps(valid_batch: Buffer) -> list[int]:

@@ -13,7 +13,7 @@ from rocinante.flows.batch import Buffer, peek_header
 from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.handlers.context import RequestContext, require_cluster_version
+from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.api.handlers.flow_decisions import date_decisions
 from rocinante.server.api.handlers.flows import (
     INLINE_BYTES_MAX,
@@ -76,7 +76,7 @@ class UpdateEncoder:
         """Returns the body of the command, at the node's current time."""
         put_body = encode_put_body(node, encoded_origin, valid_batch, has_ttl=self._ttl_ms > 0)
         update = self._update._replace(decisions=decisions) if decisions else self._update
-        if self._derives_deadlines and node.state.cluster_version.neutral_renewals:
+        if self._derives_deadlines:
             lifetimes = node.collect_flow_timeouts(valid_batch)
             if not self._writes_deadlines or lifetimes.lacks_deadline.any():
                 update = update._replace(lifetimes=lifetimes)
@@ -86,7 +86,7 @@ class UpdateEncoder:
     def encode_prefix(self, node: NodeInterface, encoded_origin: bytes) -> bytes:
         """Returns the result of `encode` up to the batch, or b"" if that depends on the batch. With a prefix, a batch
         lacks only its update times, because the TTL provides the deadlines."""
-        return self._encode_times(node) + self._rules + encode_put_prefix(node, encoded_origin) if self._ttl_ms else b""
+        return self._encode_times(node) + self._rules + encode_put_prefix(encoded_origin) if self._ttl_ms else b""
 
     def _encode_times(self, node: NodeInterface) -> bytes:
         now_ms = node.now_ms()
@@ -110,9 +110,8 @@ async def update(
     """Writes the flow records that satisfy the request's condition, such as `if_absent`, in a single Raft command.
 
     The arguments other than `options` and `decisions` are the same as for `flows.put`. The response has `applied` and
-    `packed` set. Raises FailedPrecondition until all nodes support the command."""
+    `packed` set."""
     encoder = _get_encoder(options)
-    await require_cluster_version(ctx, CommandKind.FLOW_UPDATE, "conditional and partial flow writes")
     prepare = partial(_build_update_body, ctx, encoder, batch, origin or ctx.datacenter, field_name, decisions)
     is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
     body = prepare() if is_inline else await ctx.prepare_command(prepare)

@@ -120,14 +120,12 @@ def build_put_body(
 
 def encode_put_body(node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer, *, has_ttl: bool = False) -> bytes:
     """Returns a FLOW_PUT body, with the missing times filled in. `has_ttl` makes all deadlines explicit."""
-    return encode_put_prefix(node, encoded_origin, None if has_ttl else valid_batch) + node.prepare_flows(valid_batch)
+    return encode_put_prefix(encoded_origin, None if has_ttl else valid_batch) + node.prepare_flows(valid_batch)
 
 
-def encode_put_prefix(node: NodeInterface, encoded_origin: bytes, valid_batch: Buffer | None = None) -> bytes:
+def encode_put_prefix(encoded_origin: bytes, valid_batch: Buffer | None = None) -> bytes:
     """Returns a FLOW_PUT body up to its batch. Without `valid_batch`, all deadlines count as explicit."""
-    sources = b""
-    if node.state.cluster_version.explicit_deadlines:
-        sources = ALL_EXPLICIT if valid_batch is None else read_deadline_sources(valid_batch)
+    sources = ALL_EXPLICIT if valid_batch is None else read_deadline_sources(valid_batch)
     return encode_deadline_sources(sources) + encoded_origin
 
 
@@ -383,7 +381,7 @@ def plan_deletion(node: NodeInterface, origin: str, target_origin: str) -> tuple
     `origin` is the requested origin, and `target_origin` the datacenter that it stands for."""
     state = node.state
     ends_everywhere = origin in ("", _ALL_ORIGINS) or origin in state.imports
-    if not (state.cluster_version.causal_links and _is_linked(node) and ends_everywhere):
+    if not (_is_linked(node) and ends_everywhere):
         return CommandKind.FLOW_DELETE, encode_origin(target_origin), target_origin
     linked_origin = origin if origin in state.imports else ""
     prefix = encode_flow_end_prefix(node.now_ms() + state.links.max_skew_ms, linked_origin)
@@ -435,7 +433,7 @@ async def delete_where(
 def _build_filtered_deletion(ctx: RequestContext, body: bytes) -> tuple[CommandKind, bytes]:
     """Returns the command for a FLOW_DELETE_WHERE body. With links, the deletion is dated like a deletion by key."""
     state = ctx.node.state
-    if state.cluster_version.neutral_renewals and _is_linked(ctx.node):
+    if _is_linked(ctx.node):
         return CommandKind.FLOW_END_WHERE, encode_end_where(ctx.node.now_ms() + state.links.max_skew_ms, body)
     return CommandKind.FLOW_DELETE_WHERE, body
 

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import JSON_SAFE_INT_MAX
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.handlers.context import RequestContext, require_cluster_version, wait_for_cluster_version
+from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import ProposalOutcome, ReadPoint
 from rocinante.state.command import CommandKind
@@ -36,8 +36,6 @@ from rocinante.state.leases import TTL_S_MAX, TTL_S_MIN, encode_lease_grant
 T = TypeVar("T")
 _CHEAP_READ_KEYS_MAX: Final = 64
 """A range read that is limited to at most this many keys is considered cheap."""
-_LARGE_VALUE_CLUSTER_VERSION: Final = 2
-"""The minimum cluster version (`state/cluster_versions.py`) that accepts large values."""
 _GENERATED_LEASE_ID_MIN: Final = JSON_SAFE_INT_MAX + 1
 """A smaller ID would be a number in JSON, which a client that has only seen strings does not expect."""
 
@@ -67,9 +65,7 @@ async def read(
 async def validate_put(ctx: RequestContext, request: pb.PutRequest) -> None:
     """Validates and authorizes a put, raising the errors that can be detected before the command is proposed."""
     state = ctx.node.state
-    if len(request.value) > state.cluster_version.value_bytes_max:
-        await wait_for_cluster_version(ctx, _LARGE_VALUE_CLUSTER_VERSION)
-    check_put_request(request, state.cluster_version)
+    check_put_request(request)
     await authorize(ctx, ctx.principal, lambda principal: check_put_permissions(principal, request, state))
 
 
@@ -104,7 +100,7 @@ async def _write_with_prev_values(
     oversized response must be rejected at that point. A retry may get an outcome without values even though few keys
     remain."""
     state = ctx.node.state
-    is_large = state.cluster_version.supports(CommandKind.KV_REFUSED) and state.kv_has_large_prev_kvs(request)
+    is_large = state.kv_has_large_prev_kvs(request)
     if is_large:
         await ctx.read(linearizable=True)
     with closing(state.kv_deleted_values(request)) as deleted:
@@ -125,12 +121,7 @@ async def transact(ctx: RequestContext, request: pb.TxnRequest, body: bytes = b"
     """Executes a transaction that may contain writes. Returns the outcome of the Raft proposal, whose result is a
     TxnResponse."""
     state = ctx.node.state
-    if (
-        state.cluster_version.number < _LARGE_VALUE_CLUSTER_VERSION
-        and request.ByteSize() > state.cluster_version.value_bytes_max
-    ):
-        await wait_for_cluster_version(ctx, _LARGE_VALUE_CLUSTER_VERSION)
-    check_txn_request(request, state.cluster_version)
+    check_txn_request(request)
     await authorize(ctx, ctx.principal, lambda principal: check_txn_permissions(principal, request, state))
     body = body or request.SerializeToString()
     if requests_range_prev_kv(request):
@@ -206,7 +197,6 @@ async def grant_lease(
     a new lease, and the first one expires."""
     if ttl_s > TTL_S_MAX:
         raise errors.lease_ttl_too_large()
-    await require_cluster_version(ctx, CommandKind.LEASE_GRANT, "leases")
     lease_id = lease_id or _GENERATED_LEASE_ID_MIN + secrets.randbits(62)
     grant_request = pb.LeaseGrantRequest(ID=lease_id, TTL=max(ttl_s, TTL_S_MIN))
     body = encode_lease_grant(ctx.node.now_ms(), grant_request.SerializeToString())

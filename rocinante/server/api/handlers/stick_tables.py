@@ -81,8 +81,7 @@ def build_put_body(
     if len(batch) > constants.BATCH_BYTES_MAX:
         raise InvalidArgument("batch", f"must be at most {constants.BATCH_BYTES_MAX} bytes, not {len(batch)}")
     check_entry_keys(decode_table_definition(definition), decode_batch(batch))
-    seen_stamp = min(seen, STAMP_MAX) if node.state.cluster_version.future_stamped_clears else 0
-    return encode_stick_put(node.now_ms(), definition, source, writer, batch, seen_stamp)
+    return encode_stick_put(node.now_ms(), definition, source, writer, batch, min(seen, STAMP_MAX))
 
 
 # --- reading
@@ -204,7 +203,7 @@ def build_clear_bodies(
         columns, key_type = decode_stick_columns(change.batch), int(change.table.key_type)
         assert columns.stamps is not None
         keys = columns.pairs()[0]
-        stamps = columns.stamps.tolist() if state.cluster_version.conditional_stick_clears else []
+        stamps = columns.stamps.tolist()
         for start in range(0, len(keys), CLEAR_KEYS_MAX):
             end = start + CLEAR_KEYS_MAX
             typed_keys = [(key_type, key) for key in keys[start:end]]

@@ -1,6 +1,14 @@
-"""Upgrades the cluster version (state/cluster_versions.py) as soon as every member reports that it supports a newer
-one, unless a member *holds* upgrades. The cluster then keeps its version, and its nodes can be rolled back, until an
-operator *finalizes* the upgrade.
+"""Upgrades the cluster version (state/cluster_versions.py).
+
+Versions below `OLDEST_SERVED_VERSION` are replayed, but never served. Every new cluster starts at one, and so do old
+data directories and backups. At such a version a node votes, replicates and applies, but its requests wait, and it runs
+no leader task or link (`AdmissionControl.version_gate_reason`). The leader proposes the newest version that the
+connected members support, and waits neither for the others nor for a hold. A new cluster therefore has all features
+before its first request completes.
+
+A served version is upgraded as soon as every member reports that it supports a newer one, unless a member *holds*
+upgrades. The cluster then keeps its version, and its nodes can be rolled back, until an operator *finalizes* the
+upgrade.
 
 The hold is a setting of each node and not replicated state, because the previous release must be able to read that
 state. One holding member is enough, since an upgrade needs the report of every member.
@@ -17,7 +25,7 @@ from rocinante.errors import FailedPrecondition, Unavailable
 from rocinante.raft.core import Raft
 from rocinante.raft.types import EntryKind, ProposalDropped, RaftRole
 from rocinante.server.peers import PeerTransport
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION, encode_cluster_version
 from rocinante.state.machine import StateMachine
 from rocinante.version import PROTOCOL_VERSION
 
@@ -40,13 +48,12 @@ class ClusterVersionUpgrader:
     @property
     def is_held(self) -> bool:
         """Whether the cluster keeps an older version until the upgrade is finalized."""
-        return self.is_pending and self._has_holding_member()
+        return self.is_pending and (self.holds_upgrades or bool(self._list_holding_peers()))
 
     @property
     def is_pending(self) -> bool:
-        """Whether this node supports a newer version. The first version does not count, because every new cluster
-        starts with it."""
-        return FIRST_CLUSTER_VERSION.number < self._state.cluster_version.number < LATEST_CLUSTER_VERSION.number
+        """Whether this node serves the cluster version, and supports a newer one."""
+        return OLDEST_SERVED_VERSION.number <= self._state.cluster_version.number < LATEST_CLUSTER_VERSION.number
 
     def list_holders(self, own_name: str) -> tuple[str, ...]:
         """Returns the names of the members that hold a pending upgrade, according to their last reports."""
@@ -55,29 +62,32 @@ class ClusterVersionUpgrader:
         own = [own_name] if self.holds_upgrades else []
         return tuple(sorted([*own, *map(self._get_name, self._list_holding_peers())]))
 
-    def _has_holding_member(self) -> bool:
-        return self.holds_upgrades or bool(self._list_holding_peers())
-
     def _list_holding_peers(self) -> list[int]:
         reports = {peer: self._transport.get_node_info(peer) for peer in self._transport.list_peer_ids()}
         return [peer for peer, info in reports.items() if info is not None and info.holds_upgrades]
 
     def maybe_upgrade(self, core: Raft) -> None:
-        """Updates the announced protocol version and, on the leader, proposes an upgrade if all members support one.
+        """Updates the announced protocol version and, on the leader, proposes an upgrade if one is due.
 
-        Runs about once per second, and whenever a peer connects or disconnects."""
+        Runs about once per second, whenever a peer connects or disconnects, and at every tick while the version is not
+        served."""
+        # Read before the version, which the apply thread may raise in between.
+        applied_index = self._state.position.index
         current_version = self._state.cluster_version.number
         # A node also understands the next protocol version, and each release adds at most one cluster version.
         self._transport.set_protocol_version(max(PROTOCOL_VERSION, current_version + 1))
         if core.role is not RaftRole.LEADER or current_version >= LATEST_CLUSTER_VERSION.number:
             return
         index, term = self._pending_proposal
-        if term == core.term and index > self._state.position.index:
+        if term == core.term and index > applied_index:
             return
         # Until a new leader has applied the entries of earlier terms, an old cluster may look like a new one.
-        if self._has_holding_member() and (self._state.position.index < core.term_start_index or self.is_held):
+        if applied_index < core.term_start_index or self.is_held:
             return
-        common_version = self._find_common_version(core)
+        peer_versions = list(self._collect_peer_versions(core).values())
+        if current_version < OLDEST_SERVED_VERSION.number:
+            peer_versions = [version for version in peer_versions if version]
+        common_version = min([LATEST_CLUSTER_VERSION.number, *peer_versions])
         if common_version <= current_version:
             return
         try:
@@ -90,7 +100,7 @@ class ClusterVersionUpgrader:
         FailedPrecondition if a member is not ready for it, or Unavailable if this node is not the leader."""
         for member, version in self._collect_peer_versions(core).items():
             name = self._get_name(member)
-            # Followers check this too, because a leader of the previous release cannot explain the problem.
+            # Followers check this too, because a leader of the previous release knows of no newer version.
             if 0 < version < LATEST_CLUSTER_VERSION.number:
                 raise FailedPrecondition(f"cannot finalize the upgrade: {name} runs an older release; upgrade it first")
             if not version and core.role is RaftRole.LEADER:
@@ -105,10 +115,6 @@ class ClusterVersionUpgrader:
         except ProposalDropped as error:
             raise Unavailable(f"cannot finalize the upgrade right now: {error.reason}", leader=core.leader) from error
 
-    def _find_common_version(self, core: Raft) -> int:
-        """Returns the newest cluster version that all members support, or 0 if any member is disconnected."""
-        return min([LATEST_CLUSTER_VERSION.number, *self._collect_peer_versions(core).values()])
-
     def _collect_peer_versions(self, core: Raft) -> dict[int, int]:
         """Returns the newest cluster version that each other member supports, or 0 for one that is disconnected."""
         config = core.config
@@ -117,5 +123,5 @@ class ClusterVersionUpgrader:
         for member in versions:
             info = self._transport.get_node_info(member)
             if info is not None and self._transport.is_connected(member):
-                versions[member] = info.rules or FIRST_CLUSTER_VERSION.number
+                versions[member] = info.rules
         return versions

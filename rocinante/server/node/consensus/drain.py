@@ -92,8 +92,7 @@ class DrainController:
         status is published.
 
         A node that has had no leader for a while also accepts clients, which can then read its local data. Some of them
-        may be peers, because nodes that run version 0.1.0 or are behind a proxy look like ordinary clients. The
-        election may depend on them."""
+        may be peers, because nodes behind a proxy look like ordinary clients. The election may depend on them."""
         server, conflict = self.server, self._admission.log_conflict
         if conflict and not self._is_halted and server is not None and server.is_serving:
             self._is_halted = True

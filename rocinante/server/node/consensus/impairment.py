@@ -8,8 +8,6 @@ from typing import Final
 from rocinante.error_fragments import Alarm
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import Impairment
-from rocinante.server.monitoring.alert_catalog import ALERT_DEFINITIONS
-from rocinante.server.monitoring.health_reports import decode_report
 
 _IMPAIRMENTS: Final = {
     Alarm.DISK_FULL: Impairment.NO_WRITES,
@@ -19,8 +17,6 @@ _IMPAIRMENTS: Final = {
 }
 """Only problems of one host belong here. A full table is the same on every node, and overload or too many connections
 would follow the leadership from node to node."""
-_REPORTING_CLUSTER_VERSION: Final = 6
-"""Nodes that support this cluster version report their impairment."""
 
 
 def classify_alarms(alarms: Iterable[str]) -> Impairment:
@@ -30,12 +26,8 @@ def classify_alarms(alarms: Iterable[str]) -> Impairment:
 
 
 def read_peer_impairment(info: pb.NodeInfo) -> Impairment:
-    """Returns a peer's impairment. For an older release, it is derived from the alerts in the peer's health report."""
-    if info.rules >= _REPORTING_CLUSTER_VERSION:
-        return Impairment(min(info.impairment, max(Impairment)))  # a later release may know more levels
-    report = decode_report(info.report)
-    alerts = report.alerts if report else ()
-    return classify_alarms(ALERT_DEFINITIONS[alert.kind].alarm for alert in alerts if alert.kind in ALERT_DEFINITIONS)
+    """Returns the impairment that a peer reports. A later release may know more levels."""
+    return Impairment(min(info.impairment, max(Impairment)))
 
 
 def describe_impairment(impairment: Impairment) -> str:

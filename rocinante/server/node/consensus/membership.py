@@ -5,11 +5,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final
 
 from rocinante import error_fragments, limits
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, Reason, StorageError, Unavailable
-from rocinante.identity import format_id, is_ip
+from rocinante.identity import format_id
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import (
@@ -37,10 +36,6 @@ from rocinante.storage.engine import SnapshotStore
 
 logger = logging.getLogger(__name__)
 
-HOSTNAME_CLUSTER_VERSION: Final = 3
-"""The first cluster version at which all nodes support hostnames as member addresses. Older nodes reject log entries
-that contain one."""
-
 
 class MembershipManager:
     """Tracks the members of the cluster and their addresses, and validates and proposes membership changes.
@@ -55,9 +50,7 @@ class MembershipManager:
         *,
         transport: PeerTransport,
         snapshots: SnapshotStore,
-        get_cluster_version: Callable[[], int] = lambda: HOSTNAME_CLUSTER_VERSION,
     ) -> None:
-        """Initializes the member list. `get_cluster_version` returns the current cluster version."""
         self._node_id = node_id
         self._transport = transport
         self._snapshots = snapshots
@@ -66,7 +59,6 @@ class MembershipManager:
         iteration."""
         self.on_confirmed_member: Callable[[], None] = lambda: None
         """A callback for when a new configuration includes this node. Runs during a driver iteration."""
-        self._get_cluster_version = get_cluster_version
         self.known_nodes = dict(members)
         """The name and address of every node ever seen in the YAML file, a snapshot or a membership change."""
         self._config = config
@@ -204,24 +196,10 @@ class MembershipManager:
                 raise AlreadyExists(f"{member.endpoint} is already a member")
             if any(existing.name == member.name for existing in self.published[0]):
                 raise AlreadyExists(f"name: {member.name!r} is already used by another member")
-        if not is_ip(member.address) and self._get_cluster_version() < HOSTNAME_CLUSTER_VERSION:
-            raise FailedPrecondition(
-                f"address: cannot use the hostname {member.address}, because {self._explain_hostname_rejection()}"
-            )
         kind = ConfigChangeKind.ADD_VOTER if voter else ConfigChangeKind.ADD_LEARNER
         return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
         )
-
-    def _explain_hostname_rejection(self) -> str:
-        """Returns why the cluster cannot yet accept a member with a hostname, and what the operator should do."""
-        for node_id in sorted(self._config.members - {self._node_id}):
-            info, name = self._transport.get_node_info(node_id), self.get_member_name(node_id)
-            if info is None or not self._transport.is_connected(node_id):
-                return f"{name} is not connected and may not support hostnames: start it or remove it"
-            if info.rules < HOSTNAME_CLUSTER_VERSION:
-                return f"{name} runs version {info.version}, which supports only IP addresses: upgrade all nodes first"
-        return "the cluster upgrade has not finished yet: try again shortly"
 
     def propose_promote_learner(self, core: Raft, node_id: int) -> tuple[int, int]:
         if node_id not in self._config.members:

@@ -42,9 +42,10 @@ from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
 from rocinante.server.peers.codec import decode_batch, decode_config
 from rocinante.server.peers.transport import INSTALL_SNAPSHOT_METHOD
 from rocinante.state import command
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.storage import is_transient_error
 from rocinante.storage.engine import SnapshotStore, SnapshotWriter
-from rocinante.version import PROTOCOL_VERSION_NEWEST, PROTOCOL_VERSION_OLDEST
+from rocinante.version import PROTOCOL_VERSION_NEWEST, PROTOCOL_VERSION_OLDEST, __version__
 
 if TYPE_CHECKING:
     from rocinante.server.node.bootstrap import StartupState
@@ -52,11 +53,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _PUBLIC_ROLE_NAMES: Final = frozenset(role.public_name for role in RaftRole)
-_IMPLIED_CLUSTER_VERSION_MAX: Final = 3
-"""The highest cluster version assumed for a peer that does not report one.
-
-Releases up to 0.3.0 do not report it. They support cluster versions up to their protocol version plus one, but none
-above this value."""
 
 
 class PeerService:
@@ -112,12 +108,17 @@ class PeerService:
             )
         if hello.to != identity.node_id:
             return f"to: {format_id(hello.to)} does not match the local node ID {format_id(identity.node_id)}"
+        if hello.rules < OLDEST_SERVED_VERSION.number:
+            return (
+                f"rules: the peer's release does not support cluster version {OLDEST_SERVED_VERSION.number}, which "
+                f"{__version__} requires: upgrade one release at a time, without skipping any"
+            )
         if not PROTOCOL_VERSION_OLDEST <= hello.protocol_version <= PROTOCOL_VERSION_NEWEST:
             return (
                 f"protocol_version: {hello.protocol_version} is outside the supported range {PROTOCOL_VERSION_OLDEST} "
                 f"to {PROTOCOL_VERSION_NEWEST}: upgrade one release at a time, without skipping any"
             )
-        if (hello.rules or min(hello.protocol_version + 1, _IMPLIED_CLUSTER_VERSION_MAX)) < cluster_version:
+        if hello.rules < cluster_version:
             return (
                 f"protocol_version: {hello.protocol_version} is too old for cluster version {cluster_version}: "
                 "install the same release as on the other nodes"

@@ -32,8 +32,6 @@ class DeadlineEnforcer:
 
     def disable_overdue(self) -> None:
         node = self._node
-        if not node.state.cluster_version.supports(CommandKind.FLOW_PUT_IF):
-            return
         try:
             node.links.check_caught_up()  # the backend may have been enabled while this datacenter was down
         except RocinanteError:

@@ -16,8 +16,7 @@ from rocinante.flows.timeouts import TimeoutTable
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
 from rocinante.state.command import CommandKind
-from rocinante.state.constants import LEASE_LEADERLESS_GAP_MS
-from rocinante.state.leases import UptimeProposal, encode_lease_ids, encode_uptime
+from rocinante.state.leases import UptimeProposal, encode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableExpire, encode_stick_expire
 from rocinante.state.stick_tables.store import ExpiredRowRange
@@ -87,7 +86,7 @@ class FlowExpiry(_ExpiryTask):
             rows_scanned += page.rows.stop - page.rows.first
             if page.flow_count:
                 origin_now_ms = self._state.origin_now_ms(page.rows.origin, now_ms)
-                has_pending_links = self._state.links.has_pending_links and self._state.cluster_version.flagged_expiries
+                has_pending_links = self._state.links.has_pending_links
                 body = encode_expire_flows(origin_now_ms, page.rows, has_pending_links=has_pending_links)
                 self._propose_expiry(CommandKind.FLOW_EXPIRE, body)
             if not page.cursor:
@@ -150,28 +149,6 @@ class ClusterUptimeCounter(_ExpiryTask):
             self._uptime_ms += min((now - self._last_check_at) * 1000, constants.UPTIME_STEP_MAX_MS)
         self._last_check_at = now
         return is_new_term
-
-
-class LeaseExpiry(_ExpiryTask):
-    """Expires leases at cluster version 2, until all nodes are upgraded. From version 3 on, `ClusterUptimeCounter` does
-    this."""
-
-    def update_as_follower(self, now_ms: int) -> None:
-        """Updates the tracking of lease deadlines without expiring any lease. Call it while this node is not the
-        leader."""
-        self._state.find_expired_leases(now_ms, 0)
-
-    def expire_leases(self, now_ms: int) -> None:
-        """Proposes the removal of expired leases. Does nothing until the state contains a time from this leader,
-        because only then is the length of the leaderless period known."""
-        if (
-            self._has_command_in_flight
-            or now_ms - self._state.now_ms > LEASE_LEADERLESS_GAP_MS
-            or not self._state.leases_count()
-        ):
-            return
-        if expired := self._state.find_expired_leases(now_ms, _LEASES_PER_COMMAND_MAX):
-            self._propose_expiry(CommandKind.LEASE_EXPIRE, encode_lease_ids(now_ms, expired))
 
 
 class StickTableExpiry(_ExpiryTask):

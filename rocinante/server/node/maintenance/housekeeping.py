@@ -19,7 +19,7 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.maintenance.expiry import ClusterUptimeCounter, FlowExpiry, LeaseExpiry, StickTableExpiry
+from rocinante.server.node.maintenance.expiry import ClusterUptimeCounter, FlowExpiry, StickTableExpiry
 from rocinante.state import time_correction
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
@@ -70,8 +70,7 @@ class Housekeeping:
         """Duration of the last expiry command."""
         task_args = state, self._propose_command, env.monotonic, self._on_expiry_done
         self.flow_expiry, self.stick_expiry = FlowExpiry(*task_args), StickTableExpiry(*task_args)
-        self._lease_expiry, self._uptime = LeaseExpiry(*task_args), ClusterUptimeCounter(*task_args)
-        """`_lease_expiry` is used at cluster version 2, and `_uptime` from version 3 on."""
+        self._uptime = ClusterUptimeCounter(*task_args)
         self.released_bytes = 0
         self.steps = 0
         """Progress counter for the health monitor. Counts iterations and the steps within long iterations."""
@@ -127,7 +126,7 @@ class Housekeeping:
         elif self._is_time_due and self._is_leader():
             self._run_leader_tasks()
         elif self._is_leader():
-            self._expire_leases()
+            self._uptime.advance_and_propose()
             self.stick_expiry.expire_next_entries(self._clock.now_ms())
             if self.flow_expiry.is_scan_incomplete:
                 self._expire_flows()
@@ -145,8 +144,6 @@ class Housekeeping:
         else:
             self._has_proposed_time = False
             self._clock.update_as_follower()
-            if not self._state.cluster_version.expires_by_uptime:
-                self._lease_expiry.update_as_follower(self._clock.now_ms())
             self._state.links.update_startup_hold(self._clock.first_sync_ms, self._clock.now_ms())
 
     def _release_memory(self) -> None:
@@ -164,24 +161,18 @@ class Housekeeping:
         self._is_time_due = False
         now_ms = self._clock.advance_as_leader()
         self._state.links.update_startup_hold(self._clock.first_sync_ms, self._clock.now_ms())
-        if self._state.cluster_version.supports(CommandKind.CLOCK_SET) and (
-            correction := self._clock.automatic_correction()
-        ):
+        if correction := self._clock.automatic_correction():
             self._propose_command(CommandKind.CLOCK_SET, correction.encode())
             return
         now = self._monotonic()
-        lease_count = self._state.leases_count()
-        # At cluster version 2, each node evaluates lease renewals against its own copy of the cluster time.
-        needs_frequent_clock = lease_count and not self._state.cluster_version.expires_by_uptime
-        interval_ms = constants.LEASE_CLOCK_INTERVAL_MS if needs_frequent_clock else constants.CLOCK_INTERVAL_MS
-        if (now >= self._time_proposed_at + interval_ms / 1000 or not self._has_proposed_time) and (
-            lease_count or self._state.sessions_count()
+        if (now >= self._time_proposed_at + constants.CLOCK_INTERVAL_MS / 1000 or not self._has_proposed_time) and (
+            self._state.leases_count() or self._state.sessions_count()
         ):
             self._propose_command(CommandKind.CLOCK, _U64.pack(now_ms))
             self._has_proposed_time, self._time_proposed_at = True, now
         self.stick_expiry.find_expired(now_ms)
         self.stick_expiry.expire_next_entries(now_ms)
-        self._expire_leases()
+        self._uptime.advance_and_propose()
         self._expire_flows()
         self._compact_keys()
 
@@ -200,12 +191,6 @@ class Housekeeping:
             and self._pause(min(self._last_expiry_duration_s, constants.EXPIRE_PAUSE_MAX_S))
         ):
             self.flow_expiry.expire_next_flows(self._clock.now_ms())
-
-    def _expire_leases(self) -> None:
-        if self._state.cluster_version.expires_by_uptime:
-            self._uptime.advance_and_propose()
-        else:
-            self._lease_expiry.expire_leases(self._clock.now_ms())
 
     def _on_expiry_done(self, duration_s: float) -> None:
         """Records the duration of a completed expiry command and wakes the thread, because more items may have

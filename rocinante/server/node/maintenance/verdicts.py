@@ -17,7 +17,6 @@ from rocinante import limits
 from rocinante.backends.verdict_planner import VerdictPlan, VerdictPlanner
 from rocinante.errors import RocinanteError
 from rocinante.flows import encode_batch
-from rocinante.raft.types import RaftRole
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.monitoring.backend_feed import StatusFeed
 from rocinante.server.node import constants
@@ -89,7 +88,7 @@ class VerdictPublisher:
         """Follows the node's role and progress, and starts a count that is due. Runs on the event loop."""
         status = published.status
         now_s = published.published_at
-        term = status.term if status.role is RaftRole.LEADER else 0
+        term = status.term if self._replica.is_serving_leader() else 0
         if term != self._term:
             self._term = term
             self._progress = ApplyProgress(status.last_index, now_s)
@@ -114,7 +113,7 @@ class VerdictPublisher:
 
     def _wake(self) -> None:
         """Schedules a count. Thread-safe: at worst, two threads schedule one each."""
-        if self._planner is not None and not self._is_scheduled and self._node.state.cluster_version.protected_status:
+        if self._planner is not None and not self._is_scheduled:
             self._is_scheduled = True
             with suppress(RuntimeError):  # the loop has closed
                 self._loop.call_soon_threadsafe(self._loop.call_later, constants.VERDICT_DELAY_S, self._start_count)

@@ -24,6 +24,7 @@ from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
 from rocinante.server.peers.codec import EncodedMessage
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.state.command import (
     FRAME_OVERHEAD_BYTES,
     CommandKind,
@@ -123,6 +124,19 @@ class AdmissionControl:
         serves those that arrive. Set this before the state that makes the node not ready."""
         self.leader = NONE
         """ID of the current leader, passed as a hint to rejected clients."""
+        self.cluster_version = OLDEST_SERVED_VERSION.number
+        """The cluster version that this node has applied."""
+
+    @property
+    def version_gate_reason(self) -> str:
+        """Reason why requests and leader tasks must wait for a newer cluster version, or "" if they need not. See
+        `server/node/consensus/cluster_version.py`."""
+        if self.cluster_version >= OLDEST_SERVED_VERSION.number:
+            return ""
+        return (
+            f"{error_fragments.NOT_READY}: it has applied cluster version {self.cluster_version}, and serves requests "
+            f"from version {OLDEST_SERVED_VERSION.number} on; retry, or finalize the upgrade if it is held"
+        )
 
     @property
     def rejection_reason(self) -> str:

@@ -346,6 +346,8 @@ class Proposer:
             return
         if core.leader == NONE:
             self._back_off(_NO_LEADER_MESSAGE)
+        elif reason := self._admission.version_gate_reason:
+            self._back_off(reason)
         elif core.role is RaftRole.LEADER:
             self._append_queued_proposals()
         else:

@@ -172,6 +172,9 @@ class ReadCoordinator:
         now = self._monotonic()
         if now < self._backoff_until:
             return
+        if reason := "there is currently no leader" if core.leader == NONE else self._admission.version_gate_reason:
+            self._back_off(reason, now)
+            return
         context = self._allocate_round_id()
         if core.role is RaftRole.LEADER:
             try:
@@ -179,9 +182,6 @@ class ReadCoordinator:
             except ReadNotPossible as error:
                 self._back_off(str(error), now)
                 return
-        elif core.leader == NONE:
-            self._back_off("there is currently no leader", now)
-            return
         elif not self._send_read_index_request(context):
             self._back_off("the leader is unreachable from this node", now)
             return

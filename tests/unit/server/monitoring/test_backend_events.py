@@ -25,11 +25,9 @@ def make_event(node, text, log_index=0, subject=A, node_id=2):
     return ClusterEvent(node_id, node.now_ms(), "node", BACKEND_STATE, HealthLevel.INFO, subject, text, log_index)
 
 
-def take_events(node, recorded=(), *, after_s=0.0, has_old_peers=False):
+def take_events(node, recorded=(), *, after_s=0.0):
     node.now_s += after_s
-    due = node.directory.state_changes.take_due_events(
-        recorded, node.now_s, node.now_ms(), is_leader=node.is_leader, has_old_peers=has_old_peers
-    )
+    due = node.directory.state_changes.take_due_events(recorded, node.now_s, node.now_ms(), is_leader=node.is_leader)
     return [make_event(node, text, log_index, subject) for log_index, subject, text in due]
 
 
@@ -114,16 +112,6 @@ def test_old_change_in_a_replayed_log_is_no_event(node):
     node.is_leader = False
     node.set_state(A, BackendState.DRAINING)
     assert take_texts(node, after_s=constants.STATE_EVENT_AGE_MS_MAX / 1000 + 1) == []
-
-
-def test_event_of_an_old_node_is_not_repeated(node):
-    earlier = make_event(node, f"backend {A} of web was drained")
-    node.now_s += 60
-    node.set_state(A, BackendState.DRAINING)
-    node.delete_intent(A)
-    assert take_texts(node, [earlier], has_old_peers=True) == []
-    recorded = [earlier, make_event(node, f"backend {A} of web was enabled by ann")]
-    assert take_texts(node, recorded, after_s=constants.STATE_EVENT_DELAY_S, has_old_peers=True) == [earlier.text]
 
 
 def load_snapshot(node):

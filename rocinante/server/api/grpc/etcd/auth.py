@@ -29,7 +29,6 @@ from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService, to_etcd_auth_error
-from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import ADMIN, ADMIN_READ_ONLY, ANY_PERMISSION, PUBLIC
 from rocinante.server.auth.policy import hash_token
 from rocinante.server.auth.principal import Principal
@@ -107,7 +106,6 @@ class AuthService(EtcdService):
         response_type: Any = GetMessageClass(self.descriptor.methods_by_name[name].output_type)
 
         async def handle_auth_change(ctx: GrpcContext, request: Any) -> Message:
-            await require_cluster_version(ctx, CommandKind.AUTH, "users and roles")
             sanitized = type(request)()
             sanitized.CopyFrom(request)
             if "password" in sanitized.DESCRIPTOR.fields_by_name:

@@ -115,7 +115,7 @@ class KvService(EtcdService):
 
     async def txn(self, ctx: GrpcContext, request: pb.TxnRequest) -> pb.TxnResponse | bytes:
         if txn_is_readonly(request):
-            check_txn_request(request, self._state.cluster_version)
+            check_txn_request(request)
             await keys.authorize(
                 ctx, ctx.principal, lambda principal: keys.check_txn_permissions(principal, request, self._state)
             )

@@ -130,7 +130,7 @@ class _WaitQueueService(EtcdService):
             lease, _ = await keys.grant_lease(ctx, DEFAULT_LEASE_TTL_S, is_multi_command=True)
         key = b"%s%x" % (start, lease)
         put = pb.PutRequest(key=key, value=value, lease=lease)
-        check_put_request(put, self._state.cluster_version)
+        check_put_request(put)
         get_op = pb.RequestOp(request_range=pb.RangeRequest(key=key))
         request = _txn_if_create_revision(key, 0, pb.RequestOp(request_put=put), get_op)
         join_task = asyncio.create_task(self._commit_idempotent_txn(ctx, request))
@@ -279,7 +279,7 @@ class ElectionService(_WaitQueueService):
         """Updates the value of the leader's key. Raises FailedPrecondition if the caller is not the leader."""
         _check_leader_key(ctx, leader)
         put = pb.PutRequest(key=leader.key, value=value, lease=leader.lease)
-        check_put_request(put, self._state.cluster_version)
+        check_put_request(put)
         if not await self._execute_if_leader(ctx, leader, pb.RequestOp(request_put=put)):
             raise FailedPrecondition("election: not leader")
 

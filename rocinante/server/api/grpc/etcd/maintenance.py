@@ -19,7 +19,6 @@ from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
-from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.audit import AuditRecord
 from rocinante.server.auth.permissions import ADMIN, ADMIN_READ_ONLY, ANY_PERMISSION
 from rocinante.server.interfaces import ClusterMember, build_member
@@ -82,7 +81,6 @@ class MaintenanceService(EtcdService):
                 return False
         policy_store = self._shared.policy_store
         principal = policy_store.authorize(ADMIN, ctx.principal)
-        await require_cluster_version(ctx, CommandKind.ETCD_ALARM, "alarms")
         subject = f"{pb.AlarmRequest.AlarmAction.Name(request.action)} {pb.AlarmType.Name(request.alarm)}"
         change = AuditRecord(
             principal,

@@ -62,7 +62,7 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
     def _build_update(self, options: bytes) -> CommandTemplate | None:
         node = self._node
         parsed = _parse_update_options(options, self._datacenter)
-        if parsed is None or not node.state.cluster_version.supports(CommandKind.FLOW_UPDATE):
+        if parsed is None:
             return None
         if parsed.awaits_links:
             node.links.check_caught_up()
