@@ -28,6 +28,7 @@ from rocinante.server.peers import MalformedPeerMessage
 from rocinante.storage import leveldb_log_format
 from rocinante.storage.types import LoadedLog
 from tests.fuzz.samples import NODE, PEER, THIRD, make_hello, raft_message
+from tests.support.local_node import with_latest_cluster_version
 from tests.unit.storage.legacy_directory import encode_entry, encode_numbers
 
 NODE_CONFIGS: Final = tuple(NodeConfig(f"node{n}", "127.0.0.1", 35000 + n, 8000 + n) for n in (1, 2, 3))
@@ -48,6 +49,7 @@ class ManualNode:
 
     def __init__(self) -> None:
         opened = load_node_storage(CONFIG, NODE_CONFIGS[0], Path(), join=False, progress=lambda *_: None)
+        with_latest_cluster_version(opened.state)  # Avoids the log entry that raises it.
         self.node = Node(CONFIG, NODE_CONFIGS[0], opened)
         # Avoids the log entry that opens the node's own session.
         self.node.replica.proposer.node_session.is_open = True

@@ -129,7 +129,7 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "E4",
         "a link sends no expiry notes",
-        ("server/api/grpc/link_source.py", "= request.expiries", "= False"),
+        ("server/api/grpc/link_source.py", "self._state.add_expiry_notes(response.changes)", "response.changes"),
         test=f"{_WRITE_TESTS}::test_deletion_reports_its_cause_in_both_datacenters",
     ),
     rule_mutant(

@@ -266,7 +266,7 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F7",
         "a takeover rewrites a linked datacenter's flows",
-        (_ADMIN, "if _is_retired(node, datacenter) or", "if True or"),
+        (_ADMIN, "if _is_retired(node, datacenter):", "if True:"),
         test="tests/integration/links/test_admin.py::test_takeover_of_linked_datacenter_writes_no_flows",
     ),
     rule_mutant(
@@ -554,7 +554,7 @@ RECOVERY_RULES: Final = (
     rule_mutant(
         "R5",
         "a replica without a history counts as empty",
-        ("server/datacenter_links/recovery.py", "bool(first_response.copy.history)", "True"),
+        ("server/datacenter_links/recovery.py", "if copy.history else", "if True else"),
         test=f"{_REPLICA_TESTS}::test_wiped_cluster_recovers_replica_without_history",
     ),
     rule_mutant(

@@ -74,7 +74,7 @@ LINK_STREAMS: Final = (
     rule_mutant(
         "D1",
         "a subscriber accepts another datacenter",
-        (_STREAM, "if name and name != self.source.name:", "if False:"),
+        (_STREAM, "if name != self.source.name:", "if False:"),
         test=f"{_TESTS}::test_subscriber_rejects_response_of_another_datacenter",
     ),
     rule_mutant(

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Mutant, linked_mutant, mutant, rule_mutant
+from tests.mutation.mutant import Mutant, linked_mutant, mutant
 
 PLACES: Final = (
     linked_mutant(
@@ -215,16 +215,6 @@ def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Mutan
 
 
 FAILOVER: Final = (
-    rule_mutant(
-        "C1",
-        "a full flow table rejects deletions received over a link",
-        (
-            "server/datacenter_links/import_stream.py",
-            "not state.cluster_version.causal_links\n            and response.records",
-            "response.records",
-        ),
-        test="tests/integration/links/test_replica_rules.py::test_full_subscriber_imports_deletions",
-    ),
     _failover_bug(
         "recovery uses only the first datacenter that responds",
         14,

@@ -106,7 +106,7 @@ REQUESTS: Final = (
     mutant(
         "a node serves linearizable reads from stale local state",
         "Jepsen: stale reads",
-        ("server/node/node.py", "        if linearizable:\n", "        if False:\n"),
+        ("server/node/node.py", "if linearizable or ", "if "),
         seed=1,
     ),
     mutant(

@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from rocinante.client import Client
 from rocinante.net.ca import read_ca
-from tests.compatibility.released import extract_release
 from tests.integration.node.helpers import (
     FAST_TIMERS,
     ConcurrentWriters,
@@ -29,7 +28,6 @@ from tests.integration.node.helpers import (
 )
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
 
 pytestmark = pytest.mark.slow
 
@@ -117,23 +115,6 @@ def test_cluster_without_a_majority_with_disk_space_serves_reads_and_deletions(t
             assert cluster.get(number, f"kept{number}") is None
         set_disk_full(cluster, low[-1], is_full=False)
         wait_put_status(cluster, 200)
-
-
-def test_leader_hands_over_to_older_nodes_once_they_have_space(tmp_path: Path) -> None:
-    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
-        for number in (2, 3):
-            select_version(cluster, number, extract_release("0.5.0"))
-        cluster.start()
-        cluster.wait_voting()
-        make_leader(cluster, 1)
-        set_disk_full(cluster, 2)
-        cluster.wait_until(lambda: "node2: the disk is nearly full" in str(cluster.status(1)), "node1 knows the alarm")
-        assert "low on disk space" in send_rest(cluster, 1, "POST", "/v1/admin/transfer", {"to": "node2"}).error[1]
-        set_disk_full(cluster, 1)
-        cluster.wait_until(lambda: has_stable_put_status(cluster, 429), "writes are rejected")
-        set_disk_full(cluster, 2, is_full=False)
-        cluster.wait_leader(other_than=1)
-        assert put(cluster, 1).status == 200
 
 
 def reissue_certificate(authority: CertificateAuthority, name: str, lifetime: timedelta) -> None:

@@ -42,8 +42,7 @@ async def deferred_go_client(
 
 
 def test_rocinante_clients_are_identified_by_http2_settings() -> None:
-    assert is_rocinante_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
-    assert is_rocinante_client({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
+    assert is_rocinante_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "node"
     assert not is_rocinante_client({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
     assert not is_rocinante_client({}), "Go client"
 

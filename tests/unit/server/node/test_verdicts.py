@@ -17,7 +17,6 @@ from rocinante.flows.timeouts import TimeoutTable
 from rocinante.raft.types import RaftRole
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.verdicts import VerdictPublisher
-from rocinante.state.machine import StateMachine
 from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, StatusNode
 
 STEP_S = 0.025
@@ -28,10 +27,11 @@ RESUME_WAIT_S = WAIT_S + RECONNECT_WAIT_MS / 1000
 class Leader(StatusNode):
     """Also stands in for the replica, the event loop and the `verdicts` thread."""
 
-    def __init__(self, state=None):
-        super().__init__(state)
+    def __init__(self):
+        super().__init__()
         self.config = SimpleNamespace(datacenter="dc1", timers=SimpleNamespace(tick_ms=20))
         self.role = RaftRole.LEADER
+        self.serves_version = True
         self.term = 1
         self.unapplied = 0
         """The number of entries in the log after the applied one. If there are any, nothing counts as applied."""
@@ -45,6 +45,9 @@ class Leader(StatusNode):
         self.proposer = self
         self.admission = SimpleNamespace(stopping=SimpleNamespace(is_set=bool))
         self.publisher = VerdictPublisher(self, self.directory.feed, self, self, self.submit, lambda: self.now_s)
+
+    def is_serving_leader(self):
+        return self.role is RaftRole.LEADER and self.serves_version
 
     def prepare_flows(self, batch):
         return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=1000, bytes_max=1 << 20)
@@ -197,8 +200,9 @@ def test_node_without_records_sets_no_timer():
     assert leader.attempts == 0
 
 
-def test_no_verdict_is_written_before_the_upgrade_is_finalized():
-    leader = Leader(StateMachine())
+def test_no_verdict_is_written_at_a_cluster_version_that_is_not_served():
+    leader = Leader()
+    leader.serves_version = False
     leader.report(1, {A: UP})
     leader.run(1)
     assert leader.verdict is None
