@@ -89,7 +89,7 @@ def build_package(
         "etc/default/rocinante": "",
         "opt/rocinante/bin/python3": f'#!/bin/sh\n[ "{fault}" != config ] || ! echo "$5: unknown key" >&2\n',
         "opt/rocinante/lib/python3.11/site-packages/rocinante.pth": "/opt/rocinante/lib/python3\n",
-        "opt/rocinante/lib/python3/rocinante/version.py": "DATA_FORMAT: Final = 7\n",
+        "opt/rocinante/lib/python3/rocinante/version.py": "DATA_FORMAT: Final = 11\n",
         "usr/bin/rocinante": command.replace("SERVES", "false" if fault == "serve" else "true"),
         "usr/share/doc/rocinante/CHANGELOG.md.gz": "",
     }
@@ -182,7 +182,7 @@ def overlay_host(directory: Path) -> Iterator[OverlayHost]:
         assert namespace_process.stdout.readline() == b"ready\n"
         host = OverlayHost(namespace_process.pid, shared, stack)
         host.write_file("/usr/local/bin/systemctl", FAKE_SYSTEMCTL)
-        state = {"state": "active", "rules": "4", "peers": "0.14.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
+        state = {"state": "active", "rules": "8", "peers": "0.14.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
         for name, text in state.items():
             host.write_file(f"/run/test/{name}", text)
         # Hide the local package lists, as on an offline host, because apt takes seconds to read them.

@@ -228,6 +228,18 @@ def test_upgrade_rejects_skipped_release(node: OverlayHost, version: str, peers:
     assert "changed=0" in output
 
 
+def test_upgrade_rejects_cluster_that_is_held_at_a_version_that_is_not_served(node: OverlayHost) -> None:
+    node.write_file("/run/test/rules", "7")
+    tasks = [{"import_role": {"name": "gate"}}, {"import_role": {"name": "install", "tasks_from": "plan"}}]
+    status, output = node.run_playbook(
+        [{"hosts": "a", "roles": ["facts"], "tasks": tasks}],
+        rocinante_package=str(build_package(node.directory, NEW_VERSION)),
+    )
+    assert status != 0
+    assert f"is at cluster version 7, and {NEW_VERSION} serves requests only from version 8 on" in last_error(output)
+    assert "changed=0" in output
+
+
 def test_rollback_rejects_unreadable_configuration_before_stopping_node(node: OverlayHost) -> None:
     node.sh("mkdir -p /etc/rocinante; touch /etc/rocinante/rocinante.yaml")
     status, output = run_upgrade(node, build_package(node.directory, "0.13.0", fault="config"))
@@ -303,7 +315,7 @@ def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str,
 
 
 def test_failed_upgrade_keeps_package_after_cluster_version_change(node: OverlayHost) -> None:
-    node.write_file("/run/test/on-start", "echo 5 >rules")
+    node.write_file("/run/test/on-start", "echo 9 >rules")
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION, fault="start"))
     assert (status != 0, node.package_status()) == (True, f"installed {NEW_VERSION}"), output
     assert f"{OLD_VERSION} can no longer read the data" in last_error(output)

@@ -239,7 +239,7 @@ INSTALL_PLAYBOOK: Final = """\
   connection: local
   gather_facts: false
   tasks:
-    - ansible.builtin.set_fact: {gate_rules: 3, facts_node: {name: none}}
+    - ansible.builtin.set_fact: {gate_rules: 8, facts_node: {name: none}}
     - ansible.builtin.include_role: {name: install, tasks_from: ENTRY}
 """
 DEV_VERSION: Final = "0.14.0~dev0.202612231200"
@@ -248,20 +248,20 @@ DEV_VERSION: Final = "0.14.0~dev0.202612231200"
 @pytest.mark.parametrize(
     ("entry", "installed", "package", "data_format", "rejected", "message"),
     [
-        ("main", DEV_VERSION, DEV_VERSION, 5, False, "ok="),
-        ("main", "0.13.0", DEV_VERSION, 5, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
-        ("main", "0.14.0", DEV_VERSION, 5, True, "which is older: set rocinante_package in the inventory"),
+        ("main", DEV_VERSION, DEV_VERSION, 10, False, "ok="),
+        ("main", "0.13.0", DEV_VERSION, 10, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
+        ("main", "0.14.0", DEV_VERSION, 10, True, "which is older: set rocinante_package in the inventory"),
         (
             "plan",
             "0.14.0~dev0.202612231159",
             DEV_VERSION,
-            5,
+            10,
             False,
             f"0.14.0~dev0.202612231159 will be replaced with {DEV_VERSION}",
         ),
-        ("plan", DEV_VERSION, DEV_VERSION, 5, False, f"{DEV_VERSION} is already running: nothing to do"),
-        ("plan", DEV_VERSION, "0.13.0", 5, False, f"{DEV_VERSION} will be replaced with 0.13.0"),
-        ("plan", DEV_VERSION, "0.11.0", 4, True, "cannot read the data that dc1 now has"),
+        ("plan", DEV_VERSION, DEV_VERSION, 10, False, f"{DEV_VERSION} is already running: nothing to do"),
+        ("plan", DEV_VERSION, "0.13.0", 10, False, f"{DEV_VERSION} will be replaced with 0.13.0"),
+        ("plan", DEV_VERSION, "0.11.0", 9, True, "cannot read the data that dc1 now has"),
     ],
 )
 def test_install_compares_versions_by_debian_rules(
