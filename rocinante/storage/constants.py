@@ -26,12 +26,8 @@ LOG_EXTENT_BYTES: Final = 1 * MIB
 """Approximate size of each read when log entries that are no longer cached are read from disk."""
 LOG_PROGRESS_ENTRIES: Final = 2048
 """Number of entries between progress reports while the log is loaded."""
-
-# --- legacy LevelDB log (data formats 2 and 3)
 LOG_COPY_BYTES: Final = 4 * MIB
-"""Payload size of each write batch when the legacy log is copied into WAL segments."""
-LEGACY_LOG_CACHE_BYTES: Final = 1 * MIB
-"""Block cache size for the legacy log. The log is read only once, so a larger cache would waste memory."""
+"""Payload size of each batch when a whole log is read or copied."""
 
 # --- LevelDB key store
 KEYS_WRITE_BUFFER_BYTES: Final = 8 * MIB

@@ -9,7 +9,7 @@
     before-*/       previous contents, if the directory is a mount point
 
 Before data format 5, the keys are stored in the snapshots. Before data format 4, `log/` is a LevelDB database with the
-file `mark` next to it, and `log.new/` is the segmented log that it is being migrated to (migrate_v3.py). The migration
+file `mark` next to it, and `log.new/` is the segmented log that it is being migrated to (migration/). The migration
 takes effect when identity.json records the new format.
 
 A node claims a new directory by first writing an `identity.json` that is not `complete`. Once all other files are

@@ -21,7 +21,7 @@ from rocinante.storage.directory import (
     format_os_error,
 )
 from rocinante.storage.leveldb import KeyStoreManager
-from rocinante.storage.migrate_v3 import migrate_log
+from rocinante.storage.migration.leveldb_log import migrate_log
 from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshotStore, FileSnapshotWriter
 from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, ProgressCallback, SnapshotFile
 from rocinante.storage.wal import SegmentLog, open_wal

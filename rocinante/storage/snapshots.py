@@ -6,7 +6,7 @@
         32 bytes BLAKE2b-256 of the content         version 2: zeros if not computed
         u32 CRC-32 of the content and its digest    absent in version 1
 
-Integers are big-endian, and leveldb_log_format.py defines the metadata. The lengths are filled in last, before the
+Integers are big-endian, and record_format.py defines the metadata. The lengths are filled in last, before the
 sync, so a renamed file is always complete. Temporary file names start with a dot, and the next open removes those
 files.
 
@@ -35,7 +35,7 @@ from rocinante.files import sync_directory
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import constants
-from rocinante.storage.leveldb_log_format import CorruptionError, decode_snapshot_meta, encode_snapshot_meta
+from rocinante.storage.record_format import CorruptionError, decode_snapshot_meta, encode_snapshot_meta
 from rocinante.storage.types import SnapshotFile
 
 VERSION: Final = 2

@@ -35,7 +35,7 @@ from rocinante.storage.directory import (
     classify_startup_error,
     format_os_error,
 )
-from rocinante.storage.leveldb_log_format import CorruptionError, encode_snapshot_meta
+from rocinante.storage.record_format import CorruptionError, encode_snapshot_meta
 from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, ProgressCallback, SnapshotFile
 from rocinante.storage.wal_files import SegmentFile, WalDirectory, WalHighWaterMark
 from rocinante.storage.wal_format import HEADER_BYTES, SegmentHeader, WalState

@@ -15,7 +15,7 @@ from zlib import crc32
 
 from rocinante.files import sync_directory
 from rocinante.storage.directory import LOCK_FILE, MARK_FILE, OLD_CONTENTS_PREFIX, lock_shared
-from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.snapshots import get_directory_size
 
 _UNSUPPORTED_ERRNOS: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}

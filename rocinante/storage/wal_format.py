@@ -9,7 +9,7 @@
     body   = u32 format | u64 oldest | u64 first | u64 last | u64 term | u64 vote | u64 commit
              | u32 length | snapshot metadata | u32 count | count x (u64 term | u8 kind | u64 length) | payloads
 
-leveldb_log_format.py defines the identity and the snapshot metadata. Each crc is zlib's CRC-32 of the bytes that follow
+record_format.py defines the identity and the snapshot metadata. Each crc is zlib's CRC-32 of the bytes that follow
 it. A frame's first crc covers only the next 32 bytes, up to and including the body's crc.
 
 - `number` counts segments, and `sequence` counts writes to the log. A header stores the sequence number of the
@@ -32,7 +32,7 @@ from rocinante import native
 from rocinante.native import crc32
 from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import constants
-from rocinante.storage.leveldb_log_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity
+from rocinante.storage.record_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity
 from rocinante.storage.types import NodeIdentity
 
 HEADER_BYTES: Final = 4096

@@ -21,7 +21,7 @@ from typing import Final
 from rocinante.errors import StorageError
 from rocinante.raft.types import RaftEntry
 from rocinante.storage import constants, wal_format
-from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.types import NodeIdentity, ProgressCallback
 from rocinante.storage.wal_files import WalDirectory
 from rocinante.storage.wal_format import HEADER_BYTES, SegmentHeader, WalFrame, WalState

@@ -25,7 +25,8 @@ from rocinante.server.node.consensus.recovery import CatchUpMarker
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 from rocinante.server.peers import MalformedPeerMessage
-from rocinante.storage import leveldb_log_format
+from rocinante.storage import record_format
+from rocinante.storage.migration import leveldb_log_format
 from rocinante.storage.types import LoadedLog
 from tests.fuzz.samples import NODE, PEER, THIRD, make_hello, raft_message
 from tests.support.local_node import with_latest_cluster_version
@@ -164,7 +165,7 @@ class ManualNode:
         assert leveldb_log_format.decode_hard_state(encode_numbers(loaded.hard_state)) == loaded.hard_state
         for entry in loaded.entries:
             assert leveldb_log_format.decode_entry(encode_entry(entry)) == entry
-        meta = leveldb_log_format.decode_snapshot_meta(leveldb_log_format.encode_snapshot_meta(loaded.snapshot))
+        meta = record_format.decode_snapshot_meta(record_format.encode_snapshot_meta(loaded.snapshot))
         assert meta == loaded.snapshot
         create_raft_core(_make_startup_state(self.node, loaded), NODE, build_raft_options(CONFIG), Random(0))
 

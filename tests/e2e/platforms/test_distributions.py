@@ -24,7 +24,7 @@ PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu":
 """The system that builds the package for each target. The oldest and the newest systems build for each other."""
 SELECTED_TESTS: Final = (
     "test_leveldb.py",
-    "test_migrate_v3.py",
+    "test_migration.py",
     "test_wheel.py",
     "test_wal_writer.py",
     "test_etcdctl.py",

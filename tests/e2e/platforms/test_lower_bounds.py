@@ -38,7 +38,7 @@ TESTS_BY_LIBRARY: Final = {
     "crossplane": ("tests/unit/agents/affinity/test_nginx_check.py",),
     "jinja2": ("tests/golden/test_outputs.py",),
     "inotify-simple": ("tests/unit/agents/test_config_watcher.py",),
-    "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migrate_v3.py"),
+    "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migration.py"),
     "psutil": ("tests/integration/dev/test_process.py",),
     "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "each_option_combination"),
     "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "playbooks_pass_syntax_check or example_inventory"),

@@ -29,8 +29,9 @@ from rocinante.server.node.persistence.snapshot_stream import encode_members, sp
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import MAGIC, SnapshotError, frame_sections, parse_sections
 from rocinante.state.snapshot.format import VERSION as STATE_VERSION
-from rocinante.storage import leveldb_log_format, wal_format
-from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage import record_format, wal_format
+from rocinante.storage.migration import leveldb_log_format
+from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshotStore, format_file_name
 from rocinante.storage.types import NodeIdentity
 from tests.fuzz.samples import sample_machine
@@ -44,12 +45,12 @@ Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 CODECS: Final[list[Codec]] = [
     (leveldb_log_format.decode_entry, encode_entry),
     (leveldb_log_format.decode_format_version, encode_format),
-    (leveldb_log_format.decode_identity, leveldb_log_format.encode_identity),
+    (record_format.decode_identity, record_format.encode_identity),
     (leveldb_log_format.decode_log_bounds, encode_numbers),
     (leveldb_log_format.decode_hard_state, encode_numbers),
     (
-        lambda value: leveldb_log_format.decode_snapshot_meta(leveldb_log_format.verify_checksum(value)),
-        lambda meta: leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(meta)),
+        lambda value: record_format.decode_snapshot_meta(record_format.verify_checksum(value)),
+        lambda meta: record_format.add_checksum(record_format.encode_snapshot_meta(meta)),
     ),
 ]
 
@@ -60,7 +61,7 @@ def fuzz_record(data: bytes) -> None:
     if not data:
         return
     decode, encode = CODECS[data[0] % len(CODECS)]
-    value = data[1:] if data[0] & 0x80 else leveldb_log_format.add_checksum(data[1:])
+    value = data[1:] if data[0] & 0x80 else record_format.add_checksum(data[1:])
     try:
         decoded = decode(value)
     except CorruptionError:
@@ -76,11 +77,11 @@ def record_seeds() -> list[bytes]:
         (0, encode_entry(RaftEntry(7, 3, EntryKind.NORMAL, b"data"))),
         (0, encode_entry(RaftEntry(8, 3, EntryKind.CONFIG, b""))),
         (1, encode_format(1)),
-        (2, leveldb_log_format.encode_identity(NodeIdentity(1, 2, "dc1"))),
+        (2, record_format.encode_identity(NodeIdentity(1, 2, "dc1"))),
         (3, encode_numbers(leveldb_log_format.LegacyLogBounds(1, 9, 4))),
         (4, encode_numbers(HardState(3, 2, 9))),
-        (5, leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(SnapshotMeta(9, 3, CONFIG)))),
-        (5, leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(SnapshotMeta(9, 3, JOINT)))),
+        (5, record_format.add_checksum(record_format.encode_snapshot_meta(SnapshotMeta(9, 3, CONFIG)))),
+        (5, record_format.add_checksum(record_format.encode_snapshot_meta(SnapshotMeta(9, 3, JOINT)))),
     ]
     return [bytes((kind,)) + value[4:] for kind, value in values] + [
         bytes((0x80 + (kind - 0x80) % len(CODECS),)) + value for kind, value in values
@@ -105,15 +106,15 @@ def fuzz_wal_frame(data: bytes) -> None:
     """Decodes the input as the body of a WAL frame with valid checksums."""
     head = FRAME.pack(b"FRAM", SEGMENT_SALT, 1, len(data), zlib.crc32(data))
     try:
-        frame = wal_format.decode_frame(leveldb_log_format.add_checksum(head) + data, 0, SEGMENT_SALT, 1)
+        frame = wal_format.decode_frame(record_format.add_checksum(head) + data, 0, SEGMENT_SALT, 1)
         assert frame is not None
-        entries = list(wal_format.decode_entries(leveldb_log_format.add_checksum(head) + data, frame))
+        entries = list(wal_format.decode_entries(record_format.add_checksum(head) + data, frame))
     except CorruptionError:
         return
     assert len(entries) == frame.entry_count
     reencoded = b"".join(
         wal_format.encode_frame(
-            SEGMENT_SALT, 1, frame.state, leveldb_log_format.encode_snapshot_meta(frame.state.snapshot), tuple(entries)
+            SEGMENT_SALT, 1, frame.state, record_format.encode_snapshot_meta(frame.state.snapshot), tuple(entries)
         )
     )
     decoded = wal_format.decode_frame(reencoded, 0, SEGMENT_SALT, 1)
@@ -124,7 +125,7 @@ def fuzz_wal_frame(data: bytes) -> None:
 def frame_seeds() -> list[bytes]:
     entries = RaftEntry(8, 3, EntryKind.NORMAL, b"data"), RaftEntry(9, 3, EntryKind.CONFIG, b"")
     state = wal_format.WalState(4, 1, 5, 9, HardState(3, 2, 8), SnapshotMeta(7, 3, JOINT))
-    meta = leveldb_log_format.encode_snapshot_meta(state.snapshot)
+    meta = record_format.encode_snapshot_meta(state.snapshot)
     return [
         b"".join(wal_format.encode_frame(SEGMENT_SALT, 1, state, meta, subset))[36:]
         for subset in (entries, entries[1:], ())
@@ -206,7 +207,7 @@ def _repair_checksums(content: bytes) -> bytes:
 def snapshot_file_seeds() -> list[bytes]:
     seeds = []
     for version, content in ((1, b""), (1, b"content " * 20), (2, b""), (2, b"content " * 20)):
-        meta = leveldb_log_format.encode_snapshot_meta(META)
+        meta = record_format.encode_snapshot_meta(META)
         body = _PREFIX.pack(b"ROCISNAP", version, len(meta)) + meta + bytes(12) + content + bytes(DIGEST_BYTES + 4)
         seeds += [b"\x01" + body, b"\x00" + _repair_checksums(body)]
     return seeds

@@ -20,7 +20,7 @@ from rocinante.storage import wal_format
 from rocinante.storage.directory import classify_startup_error
 from rocinante.storage.engine import LogStore, MemorySnapshotStore, NodeStorage, SnapshotStore
 from rocinante.storage.leveldb import KeyStoreManager
-from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.types import LogWrite, NodeIdentity
 from rocinante.storage.wal import PreparedWalWrite, SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES, WalState

@@ -13,8 +13,9 @@ import plyvel
 
 from rocinante.identity import format_id
 from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import leveldb_log_format
-from rocinante.storage.leveldb_log_format import LegacyLogBounds
+from rocinante.storage import record_format
+from rocinante.storage.migration import leveldb_log_format
+from rocinante.storage.migration.leveldb_log_format import LegacyLogBounds
 from rocinante.storage.snapshots import FileSnapshotStore
 from rocinante.storage.wal_files import WalHighWaterMark
 from tests.unit.storage.helpers import NODE_IDENTITY
@@ -23,15 +24,15 @@ LEGACY_FORMAT: Final = 2
 
 
 def encode_entry(entry: RaftEntry) -> bytes:
-    return leveldb_log_format.add_checksum(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
+    return record_format.add_checksum(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
 
 
 def encode_format(number: int) -> bytes:
-    return leveldb_log_format.add_checksum(struct.pack(">I", number))
+    return record_format.add_checksum(struct.pack(">I", number))
 
 
 def encode_numbers(numbers: HardState | LegacyLogBounds) -> bytes:
-    return leveldb_log_format.add_checksum(struct.pack(">QQQ", *numbers))
+    return record_format.add_checksum(struct.pack(">QQQ", *numbers))
 
 
 def create_legacy_directory(
@@ -59,10 +60,10 @@ def create_legacy_directory(
         plyvel.DB(str(path / "log"), create_if_missing=True, compression=None, write_buffer_size=1 << 16)
     ) as db:
         db.put(leveldb_log_format.KEY_FORMAT, encode_format(LEGACY_FORMAT))
-        db.put(leveldb_log_format.KEY_IDENTITY, leveldb_log_format.encode_identity(NODE_IDENTITY))
+        db.put(leveldb_log_format.KEY_IDENTITY, record_format.encode_identity(NODE_IDENTITY))
         db.put(
             leveldb_log_format.KEY_SNAPSHOT,
-            leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(snapshot or SnapshotMeta())),
+            record_format.add_checksum(record_format.encode_snapshot_meta(snapshot or SnapshotMeta())),
         )
         db.put(leveldb_log_format.KEY_HARD_STATE, encode_numbers(hard or HardState()))
         db.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))

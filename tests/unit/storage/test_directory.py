@@ -18,10 +18,10 @@ from rocinante.storage import (
     LogWrite,
     NodeIdentity,
     directory,
-    leveldb_log_format,
     open_disk_engine,
 )
 from rocinante.storage.directory import LockedDataDirectory
+from rocinante.storage.migration import leveldb_log_format
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_files import WalHighWaterMark
 from tests.unit.storage.fixtures import populated_dir

@@ -15,7 +15,7 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.storage import NodeStorage, constants, open_disk_engine, open_memory_engine
-from rocinante.storage.leveldb_log_format import encode_snapshot_meta
+from rocinante.storage.record_format import encode_snapshot_meta
 from rocinante.storage.snapshots import FileSnapshotStore, FileSnapshotWriter, format_file_name
 from tests.unit.storage.helpers import (
     NODE_IDENTITY,

@@ -13,13 +13,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import plyvel
 
 from rocinante.errors import StorageError
+from rocinante.limits import MIB
 from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import constants, leveldb_log_format
+from rocinante.storage import constants, record_format
 from rocinante.storage.directory import (
     LockedDataDirectory,
     check_data_format,
@@ -28,13 +29,17 @@ from rocinante.storage.directory import (
     classify_startup_error,
     format_os_error,
 )
-from rocinante.storage.leveldb_log_format import CorruptionError, LegacyLogBounds
+from rocinante.storage.migration import leveldb_log_format
+from rocinante.storage.migration.leveldb_log_format import LegacyLogBounds
+from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.snapshots import FileSnapshotStore
 from rocinante.storage.types import LogWrite, NodeIdentity
 from rocinante.storage.wal import SegmentLog, make_corruption_error, open_wal
 from rocinante.storage.wal_files import WalHighWaterMark
 
 _LOG = logging.getLogger(__name__)
+_CACHE_BYTES: Final = 1 * MIB
+"""Block cache size for the LevelDB log. It is read only once, so a larger cache would waste memory."""
 
 
 def migrate_log(data_dir: LockedDataDirectory, identity: NodeIdentity) -> None:
@@ -61,9 +66,7 @@ def _build_new_log(data_dir: LockedDataDirectory, identity: NodeIdentity, acknow
     try:
         # The new directory contains no snapshots. The existing ones are not moved.
         new_log = open_wal(path, identity, FileSnapshotStore(path), create=True)
-        db = plyvel.DB(
-            str(data_dir.log), paranoid_checks=True, lru_cache_size=constants.LEGACY_LOG_CACHE_BYTES, compression=None
-        )
+        db = plyvel.DB(str(data_dir.log), paranoid_checks=True, lru_cache_size=_CACHE_BYTES, compression=None)
         try:
             new_log.load()
             legacy_log = LegacyLogReader(data_dir.log, db, identity, acknowledged)
@@ -100,7 +103,7 @@ class LegacyLogReader:
             path, leveldb_log_format.decode_format_version(self._read_record(leveldb_log_format.KEY_FORMAT))
         )
         check_identity(
-            path, leveldb_log_format.decode_identity(self._read_record(leveldb_log_format.KEY_IDENTITY)), identity
+            path, record_format.decode_identity(self._read_record(leveldb_log_format.KEY_IDENTITY)), identity
         )
         self.log_bounds: LegacyLogBounds = leveldb_log_format.decode_log_bounds(
             self._read_record(leveldb_log_format.KEY_BOUNDS)
@@ -108,8 +111,8 @@ class LegacyLogReader:
         self.hard_state: HardState = leveldb_log_format.decode_hard_state(
             self._read_record(leveldb_log_format.KEY_HARD_STATE)
         )
-        self.snapshot: SnapshotMeta = leveldb_log_format.decode_snapshot_meta(
-            leveldb_log_format.verify_checksum(self._read_record(leveldb_log_format.KEY_SNAPSHOT))
+        self.snapshot: SnapshotMeta = record_format.decode_snapshot_meta(
+            record_format.verify_checksum(self._read_record(leveldb_log_format.KEY_SNAPSHOT))
         )
         if self.log_bounds.sequence < acknowledged:
             raise CorruptionError(

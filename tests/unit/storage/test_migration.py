@@ -15,7 +15,7 @@ from rocinante.errors import DirectoryUnavailableError
 from rocinante.raft.types import EntryKind, HardState, RaftEntry
 from rocinante.storage import LoadedLog, constants, open_disk_engine
 from rocinante.storage.directory import SEGMENTS_FORMAT, LockedDataDirectory
-from rocinante.storage.migrate_v3 import migrate_log
+from rocinante.storage.migration.leveldb_log import migrate_log
 from tests.unit.storage.crash_fs import PowerLoss
 from tests.unit.storage.helpers import (
     NODE_IDENTITY,

@@ -1,0 +1,1 @@
+"""Converts the logs of old data formats at startup. Nothing else in the package reads those formats."""
