@@ -11,7 +11,6 @@ import typer
 
 from rocinante.cli.common import ClusterCliGroup, YesOption, confirm_action, get_settings, print_result, subcommand
 from rocinante.cli.output import format_duration
-from rocinante.errors import FailedPrecondition
 
 app = typer.Typer(cls=ClusterCliGroup, help="Show or correct the cluster time.")
 _SYNC_TOLERANCE_MS: Final = 1000
@@ -31,8 +30,6 @@ def show_time(ctx: typer.Context) -> None:
     JSON output: `{now_ms, offset_ms}`."""
     with get_settings(ctx).connect() as client:
         now_ms = client.cluster.status().now_ms
-    if not now_ms:
-        raise FailedPrecondition("the node does not report the cluster time: upgrade the node")
     offset_ms = now_ms - _wall_clock_ms()
     offset_text = f"{format_duration(abs(offset_ms))} {'ahead of' if offset_ms > 0 else 'behind'}"
     relation = "in sync with" if abs(offset_ms) < _SYNC_TOLERANCE_MS else offset_text

@@ -50,8 +50,6 @@ from rocinante.errors import InvalidArgument, NotFound, ResourceExhausted
 from rocinante.formats.agents import AgentView, agent_from_json
 from rocinante.pb.v1 import cluster_pb2
 
-__all__ = ["RestClient", "RestFlows", "RestKv"]
-
 
 def _parse_base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     """Validates the base URLs and returns them without trailing slashes. Raises InvalidArgument."""
@@ -132,7 +130,7 @@ class RestKv:
         Raises OutOfRange."""
         request = RestRequest("GET", _build_key_path(key), build_query(revision=revision, serializable=serializable))
         try:
-            return key_from_json(self._connection.read(HTTP, request, timeout_s))
+            return _key_from_json(self._connection.read(HTTP, request, timeout_s))
         except NotFound:
             return None
 
@@ -171,7 +169,7 @@ class RestKv:
                 page = reduce_page_size(page, error)
                 continue
             revision = revision or int(response["revision"])
-            yield from map(key_from_json, response["keys"])
+            yield from map(_key_from_json, response["keys"])
             cursor = response["cursor"]
             if not cursor:
                 return
@@ -253,7 +251,7 @@ def _build_key_path(key: bytes | str) -> str:
     return f"/v1/kv/{key_path(name)}"
 
 
-def key_from_json(item: dict[str, Any]) -> KeyValue:
+def _key_from_json(item: dict[str, Any]) -> KeyValue:
     """Converts a key from the REST API's JSON to a `KeyValue`."""
     return KeyValue(
         key=bytes_from_json(item, "key"),

@@ -29,11 +29,6 @@ from rocinante.client.key_types import (
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 
-__all__ = [
-    "Condition", "Operation", "Txn", "create_revision", "delete", "get", "mod_revision", "nested", "put", "value",
-    "version",
-]  # fmt: skip
-
 Operation = rpc_pb2.RequestOp
 Condition = rpc_pb2.Compare
 

@@ -36,10 +36,9 @@ class ExpiredFlowCounter:
 
     @cached_property
     def _skew_ms(self) -> int:
-        """How far the cluster time is ahead of the local clock, or 0 if the node does not report its time."""
+        """How far the cluster time is ahead of the local clock, or 0 if no node responds."""
         with suppress(RocinanteError):  # the write itself reports an unreachable cluster
-            if cluster_ms := self._client.cluster.status().now_ms:
-                return cluster_ms - _now_ms()
+            return self._client.cluster.status().now_ms - _now_ms()
         return 0
 
     def add(self, records: Iterable[FlowRecord]) -> None:

@@ -48,12 +48,9 @@ def replace_disk(fleet: Fleet, disk: Disk) -> None:
     fleet.run(5)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_affinity_without_mirror_keeps_only_its_flows(fleet: Fleet, is_old_node: bool) -> None:
+def test_affinity_without_mirror_keeps_only_its_flows(fleet: Fleet) -> None:
     other = start(fleet)
     balancer = fleet.add_balancer(mirror=False)
-    if is_old_node:
-        balancer.network.ignored_watch_fields = ("reassignments", "heartbeats", "merged", "history", "holder")
     assert balancer.start()
     for client in range(5):
         other.assign(client, A)

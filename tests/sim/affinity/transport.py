@@ -238,8 +238,6 @@ class SimTransport:
         """The number of calls by method name. A request on the write stream counts like a separate call."""
         self.is_cut = False
         self.blocks_streams = False
-        self.ignored_watch_fields: tuple[str, ...] = ()
-        """Request fields that the node does not see, as if it were older."""
         self.has_dead_node = False
         """Whether the host of one follower is down."""
         self.response_delay_s = scheduler.random.choice((0.0005, 0.02))
@@ -274,10 +272,7 @@ class SimTransport:
         self._connect(endpoint, connect_timeout_s or CLIENT_CONNECT_TIMEOUT_S)
         if self.blocks_streams:
             raise AttemptFailed(Unavailable("not ready"), RetryAction.TRY_OTHER_NODE)
-        request = copy(request)
-        for name in self.ignored_watch_fields:
-            request.ClearField(name)
-        return self._start(endpoint, method, request, metadata, self._stream_delay_s)
+        return self._start(endpoint, method, copy(request), metadata, self._stream_delay_s)
 
     def open_pipeline(self, method: ClientMethod[Any, Any], attempt: AttemptParams) -> SimPipeline:
         endpoint = attempt.endpoint

@@ -48,7 +48,7 @@ _INTERNAL_NAMES: Final = re.compile(
     r"""\.(
         after_fork | finish | iter_responses | move_to_leader | stream
         | RateLimitClient\.(exchange|now_ms|decide|credit|refused) | WriterCounters\.count_batch
-        | FlowLookupResult\.decoder | _CompareOperand\.\w+ | errors\.EXIT_\w+
+        | FlowLookupResult\.decoder | RestConnection | _CompareOperand\.\w+ | errors\.EXIT_\w+
     )$""",
     re.VERBOSE,
 )

@@ -73,7 +73,7 @@ def test_failed_count_blocks_a_drain(fleet):
     assert fleet.is_safe("lb2")
 
 
-def test_old_agent_causes_a_warning_and_an_unknown_count(fleet):
+def test_balancer_without_counts_causes_a_warning_and_an_unknown_count(fleet):
     fleet.confirm(2, UP, counts_connections=False)
     assert fleet.is_safe()
     assert fleet.describe().warnings == (f"{LB2}: does not count open connections",)
