@@ -76,7 +76,7 @@ ALLOWED = {
     "agents.gateway": "agents backends client flows",
     "kubernetes": "client config",
     "tools.dev": "agents client config flows",
-    "tools.netns": "agents",
+    "tools.netns": "agents config",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (

@@ -15,12 +15,10 @@ Its workload is one of:
 `short` and `mix` hold a fixed rate until the tables stop growing, measure consecutive windows, and end with a failover.
 The systems are:
 
-    agent                the defaults
-    agent-delayed        with `--sync-delay 1s`
-    earlier              the agent and the node of the commit that --against names
-    conntrackd           FTFW mode with large buffers, filters in the kernel, and only `assured` and `destroy` events
-    conntrackd-untuned   with all events, and without UDP
-    conntrackd-cached    like `conntrackd`, but the standby installs the connections only at the failover"""
+    agent           the defaults
+    agent-delayed   with `--sync-delay 1s`
+    earlier         the agent and the node of the commit that --against names
+    conntrackd      tuned as in `rocinante bench conntrack`"""
 
 from __future__ import annotations
 
@@ -28,31 +26,25 @@ import argparse
 import itertools
 import json
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
 from tests.benchmarks.earlier_commit import build_commit
+from tests.benchmarks.gateway_deployment import Deployment
 from tests.benchmarks.gateway_disable import DisableResult, measure_disable
-from tests.benchmarks.gateway_pair import AgentLab, ConntrackdLab, PairLab
-from tests.benchmarks.gateway_sites import SitesLab
+from tests.benchmarks.gateway_pair import deploy_agents, deploy_conntrackd
+from tests.benchmarks.gateway_sites import deploy_sites
 from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun, format_range
 from tests.benchmarks.harness import comma_separated, create_parser
 from tests.support.tools import ROOT
 
 _AGENT_OPTIONS: Final = {"agent": (), "agent-delayed": ("--sync-delay", "1s"), "earlier": ()}
-_CONNTRACKD_OPTIONS: Final = {
-    "conntrackd": {"is_tuned": True},
-    "conntrackd-untuned": {"is_tuned": False},
-    "conntrackd-cached": {"is_tuned": True, "has_kernel_copies": False},
-}
 _CHOICES: Final = {
     "topology": ("pair", "routed"),
     "workload": ("short", "mix", "disable"),
-    "system": (*_AGENT_OPTIONS, *_CONNTRACKD_OPTIONS),
+    "system": (*_AGENT_OPTIONS, "conntrackd"),
 }
 _DEFAULT_SYSTEMS: Final = ("agent", "agent-delayed", "conntrackd")
 _DISABLE_ROUNDS: Final = 3
@@ -69,7 +61,7 @@ class Case(NamedTuple):
     @property
     def is_supported(self) -> bool:
         if self.workload == "disable":
-            return self.topology == "pair" and self.system not in ("agent-delayed", "conntrackd-cached")
+            return self.topology == "pair" and self.system != "agent-delayed"
         return self.topology == "pair" or self.system in _AGENT_OPTIONS
 
 
@@ -115,25 +107,25 @@ def list_runs(options: argparse.Namespace) -> list[Case]:
     return runs
 
 
-def create_lab(case: Case, directory: Path, options: argparse.Namespace) -> PairLab | SitesLab:
-    if case.system in _CONNTRACKD_OPTIONS:
-        return ConntrackdLab(directory, **_CONNTRACKD_OPTIONS[case.system])
-    tree = build_commit(options.against) if case.system == "earlier" else ROOT
-    if case.topology == "pair":
-        return AgentLab(directory, tree, _AGENT_OPTIONS[case.system])
-    return SitesLab(directory, tree, _AGENT_OPTIONS[case.system], options.rate * options.time_wait)
-
-
 def measure(case: Case, options: argparse.Namespace) -> SteadyResult | DisableResult:
-    with tempfile.TemporaryDirectory() as directory, create_lab(case, Path(directory), options) as lab:
-        deployment = lab.deploy()
-        pids = ", ".join(f"{name} {process.pid}" for name, process in deployment.processes.items())
-        print(f"{case}: started with the PIDs {pids}; logs are in {directory}", file=sys.stderr, flush=True)
+    tree = build_commit(options.against) if case.system == "earlier" else ROOT
+    settings = Settings(options.rate, options.time_wait, options.seconds, options.windows, options.tolerance / 100)
+    if case.topology == "routed":
+        with deploy_sites(tree, _AGENT_OPTIONS[case.system], options.rate * options.time_wait) as deployment:
+            print_start(case, deployment)
+            return SteadyRun(deployment, case.workload, settings).measure()
+    with (
+        deploy_conntrackd() if case.system == "conntrackd" else deploy_agents(tree, _AGENT_OPTIONS[case.system]) as pair
+    ):
+        print_start(case, pair.deployment)
         if case.workload == "disable":
-            assert isinstance(lab, PairLab)
-            return measure_disable(lab, deployment, options.flows)
-        settings = Settings(options.rate, options.time_wait, options.seconds, options.windows, options.tolerance / 100)
-        return SteadyRun(deployment, case.workload, settings).measure()
+            return measure_disable(pair, options.flows)
+        return SteadyRun(pair.deployment, case.workload, settings).measure()
+
+
+def print_start(case: Case, deployment: Deployment) -> None:
+    pids = ", ".join(f"{name} {process.pid}" for name, process in deployment.processes.items())
+    print(f"{case}: started with the PIDs {pids}; logs are in {deployment.directory}", file=sys.stderr, flush=True)
 
 
 def print_summary(results: Mapping[Case, Sequence[SteadyResult | DisableResult]]) -> None:
@@ -144,7 +136,7 @@ def print_summary(results: Mapping[Case, Sequence[SteadyResult | DisableResult]]
     print("medians and ranges:")
     for case, own in values.items():
         text = f"{format_range(own, '.2f')} s" if case.workload == "disable" else f"{format_range(own, '.0f')} µs"
-        for baseline in (*_CONNTRACKD_OPTIONS, "earlier"):
+        for baseline in ("conntrackd", "earlier"):
             theirs = values.get(case._replace(system=baseline))
             if theirs and median(theirs) and case.system in _AGENT_OPTIONS and case.system != baseline:
                 text += f", {median(own) / median(theirs):.2f} × {baseline}"

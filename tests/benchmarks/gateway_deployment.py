@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import psutil
 
-from rocinante.tools.netns.network import NamespaceHost, run_command
+from rocinante.tools.netns.network import NamespaceHost
 from tests.benchmarks import gateway_load
 from tests.benchmarks.gateway_load import CLOSING_PORT, ECHO_PORT
 
@@ -29,8 +29,6 @@ class Deployment:
     """The processes that replicate connections, by name."""
     fail_over: Callable[[], None]
     count_wan_bytes: Callable[[], int] | None = None
-    has_kernel_copies: bool = True
-    """Whether the last gateway installs the connections before a failover."""
 
     def set_time_wait(self, seconds: int) -> None:
         for gateway in self.gateways:
@@ -50,12 +48,6 @@ def describe_load_services(service: str, backends: Sequence[str]) -> dict[str, A
         "stream": describe("tcp", ECHO_PORT),
         "datagram": describe("udp", ECHO_PORT) | {"check": {"send": "?"}},
     }
-
-
-def find_node_process(host: NamespaceHost) -> psutil.Process:
-    """Returns the only process of a node's host."""
-    (pid,) = run_command("ip", "netns", "pids", host.namespace).split()
-    return psutil.Process(int(pid))
 
 
 def read_cpu_s(process: psutil.Process) -> float:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import socket
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -23,10 +22,11 @@ from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.control_client import send_control_request
 from rocinante.limits import MIB
 from rocinante.tools.bench.gateway_load import build_entry
+from rocinante.tools.netns.topology import GatewayLab
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import Deployment, count_entries
 from tests.benchmarks.gateway_long_flows import LongFlows
-from tests.benchmarks.gateway_pair import BACKENDS, AgentLab
+from tests.benchmarks.gateway_pair import BACKENDS, deploy_agents
 from tests.benchmarks.harness import create_parser
 from tests.e2e.layer4.echo import TCP, UDP
 from tests.support.namespaces import enter_namespace
@@ -49,7 +49,7 @@ for source_port in itertools.cycle(range(2000, 60000)):
 
 @dataclass
 class Observer:
-    lab: AgentLab
+    lab: GatewayLab
     deployment: Deployment
     long_flows: LongFlows
     standby_table: CtnetlinkClient
@@ -121,15 +121,15 @@ def fill_table(observer: Observer, count: int) -> None:
 
 
 def measure(tree: Path, load: str, entries: int, seconds: float) -> dict[str, object]:
-    with tempfile.TemporaryDirectory() as directory, AgentLab(Path(directory), tree) as lab:
-        deployment = lab.deploy()
+    with deploy_agents(tree) as pair:
+        deployment = pair.deployment
         for gateway in deployment.gateways:
             gateway.run("sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout_stream=30")
         with enter_namespace(deployment.gateways[-1]):
             table = CtnetlinkClient()
         with closing(table), LongFlows(deployment) as long_flows:
             tuples = [describe(long_flows.open(kind)) for kind in _LONG_FLOWS]
-            observer = Observer(lab, deployment, long_flows, table, tuples)
+            observer = Observer(pair.lab, deployment, long_flows, table, tuples)
             observer.watch(_KEEPALIVE_INTERVAL_S + 2)  # the second datagram makes a UDP flow assured
             observer.missing_max = 0
             result: dict[str, object] = {}

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -24,7 +23,7 @@ import psutil
 
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import count_entries
-from tests.benchmarks.gateway_pair import AgentLab
+from tests.benchmarks.gateway_pair import deploy_agents
 from tests.benchmarks.harness import comma_separated, create_parser
 from tests.support.tools import ROOT
 
@@ -88,16 +87,16 @@ def observe(process_bytes: Mapping[psutil.Process, int], entries: int, seconds: 
 
 
 def measure(tree: Path, table: str, entries: int, seconds: float) -> dict[str, ProcessResult]:
-    with tempfile.TemporaryDirectory() as directory, AgentLab(Path(directory), tree) as lab:
-        deployment = lab.deploy()
+    with deploy_agents(tree) as pair:
+        deployment = pair.deployment
         active, standby = deployment.gateways
         deployment.set_time_wait(_TIME_WAIT_S)
         process_bytes = {process: process.memory_info().rss for process in deployment.processes.values()}
         established = int(_ESTABLISHED_SHARES[table] * entries)
         for mode, count in (("churn", entries - established), ("fill", established)):
-            lab.run_client(mode, str(count), *deployment.sources)
-        lab.wait_until("the standby has the connections", lambda: count_entries(standby) >= established)
-        lab.wait_until_idle()
+            pair.run_client(mode, str(count), *deployment.sources)
+        pair.lab.wait_until("the standby has the connections", lambda: count_entries(standby) >= established)
+        pair.wait_until_idle()
         results = observe(process_bytes, entries, seconds)
         if (remaining := count_entries(active)) < entries:
             raise SystemExit(f"only {remaining} of {entries} entries stayed in the table: lower --entries or --seconds")

@@ -129,7 +129,7 @@ class SteadyRun:
                 if time.monotonic() > keepalive_s:
                     keepalive_s += _KEEPALIVE_INTERVAL_S
                     self._long_flows.send_keepalives()
-                if self._is_measuring and self._deployment.has_kernel_copies:
+                if self._is_measuring:
                     ages_s.append(self._long_flows.measure_copy_age_s())
 
         with ThreadPoolExecutor(1) as pool:

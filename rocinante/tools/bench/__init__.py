@@ -1,6 +1,6 @@
 """Implementation of `rocinante bench`: load generators, and wrappers for the clusters and other programs under test.
 
-Shared infrastructure:
+Shared infrastructure, which the comparisons in tests/benchmarks use too:
 - options: how a benchmark declares its command-line options
 - harness: the cluster under load, and measurement stages
 - worker_pool: the processes that generate load
@@ -9,6 +9,7 @@ Shared infrastructure:
 - payloads, synthetic_flows: the flow records that all loads use
 - stats: percentiles, node metrics and reports
 - clusters: local clusters and helper processes
+- gateway_pairs: gateways that replicate with the agent or with conntrackd
 
 Benchmarks:
 - throughput, lookup, watch, mirror, kv: a single cluster

@@ -54,6 +54,11 @@ def summarize_latency(seconds: Sequence[float] | NDArray[np.float64]) -> Latency
     return {name: round(1000 * float(value), 3) for name, value in {**quantiles, "mean_ms": values.mean()}.items()}
 
 
+def process_cpu_s(pid: int) -> float:
+    """Returns the CPU time used by a process, read from the kernel's per-process CPU clock."""
+    return time.clock_gettime((~pid << 3) | 2)
+
+
 def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> float:
     """Returns the longest gap between events that starts in [`begin_s`, `end_s`).
 

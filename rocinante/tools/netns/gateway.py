@@ -11,9 +11,12 @@ fd00:1:: and fd00:2::. The gateway also forwards port 8080 of its LAN address to
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
+from rocinante.agents.control_client import send_control_request
+from rocinante.agents.errors import AgentError
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
 
 SERVER: Final = "10.2.0.9"
@@ -22,6 +25,7 @@ FORWARDED_PORT: Final = 8080
 VIRTUAL_ADDRESSES: Final = ("10.1.0.1", "10.2.0.1", "fd00:1::1", "fd00:2::1")
 """The virtual addresses: the users' default gateway on the LAN, and the source address of NATed connections on the
 WAN."""
+_REQUEST_TIMEOUT_S: Final = 2.0
 _PID_FILES: Final = ("pid", "vrrp_pid", "checkers_pid")
 VRRP_ADVERT_INTERVAL_S: Final = 0.1
 _NFTABLES_RULES: Final = """
@@ -115,6 +119,14 @@ def add_server_host(network: NamespaceNetwork) -> NamespaceHost:
     return host
 
 
+def add_backend_host(network: NamespaceNetwork, address: str) -> NamespaceHost:
+    """Adds a host on the WAN whose default route is the active gateway."""
+    host = network.add_host(f"backend{address.rpartition('.')[2]}", eth0=("wan", f"{address}/24"))
+    _disable_arp_locktime(host)
+    host.run_ip_batch(f"route add default via {VIRTUAL_ADDRESSES[1]}")
+    return host
+
+
 def _disable_arp_locktime(host: NamespaceHost) -> None:
     """Makes a host accept a new owner of an IP address immediately.
 
@@ -151,6 +163,28 @@ class LabGateway:
     def active(self) -> bool:
         """Whether this gateway holds the virtual address."""
         return f" {VIRTUAL_ADDRESSES[0]}/" in self.host.run("ip", "-4", "address", "show", "dev", "lan0")
+
+    @property
+    def is_agent_ready(self) -> bool:
+        try:
+            return send_control_request(self.control_socket, "GET", "/ready", _REQUEST_TIMEOUT_S)[0] == HTTPStatus.OK
+        except AgentError:
+            return False
+
+    def hold_addresses(self, *, is_holding: bool) -> None:
+        """Adds or removes the virtual addresses, as keepalived would."""
+        self.host.run_ip_batch(
+            *(
+                f"address replace {address}/{'64 nodad' if ':' in address else 24} dev {device}"
+                if is_holding
+                else f"address flush dev {device} to {address}"
+                for address, device in zip(VIRTUAL_ADDRESSES, ("lan0", "wan0") * 2, strict=True)
+            )
+        )
+
+    def disable_source_nat(self) -> None:
+        """Lets backends see the clients' addresses."""
+        self.host.run("nft", "flush", "chain", "inet", "gateway", "sources")
 
     def start_keepalived(self, *, track_agent: bool = False) -> None:
         """Starts keepalived. With `track_agent`, VRRP prefers a gateway whose conntrack agent has replicated the other

@@ -7,69 +7,54 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, Self
 
-import yaml
-
-from rocinante.agents.control_client import send_control_request
-from rocinante.agents.errors import AgentError
-from rocinante.tools.netns.gateway import LabGateway, add_client_host, add_server_host
+from rocinante.config import StorageEngine
+from rocinante.tools.netns.gateway import LabGateway, add_backend_host, add_client_host, add_server_host
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork, NetnsError
+from rocinante.tools.netns.node import LabNode
 
 _READY_TIMEOUT_S: Final = 60.0
 """Time allowed for a node or agent to become ready, even on a busy machine."""
-_REQUEST_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.02
-_NODE_ADDRESS_FORMAT: Final = "10.9.0.{}"
-NODE_PORT: Final = 35_001
 
 
-class GatewayLab:
+class GatewayLab(ExitStack):
     """A context manager that builds a network of a client, a server, gateways and cluster nodes in network namespaces.
     Logs and configuration files are written to `directory`."""
 
     def __init__(self, directory: Path) -> None:
+        super().__init__()
         self.directory = directory
-        self._network = NamespaceNetwork()
         self.gateways: list[LabGateway] = []
-        self._nodes: dict[str, NamespaceHost] = {}
+        self.nodes: dict[str, LabNode] = {}
+        """The node of each datacenter."""
+        self.backends: dict[str, NamespaceHost] = {}
+        """The backend hosts by address."""
 
     def __enter__(self) -> Self:
-        self._network.__enter__()
+        self.network = self.enter_context(NamespaceNetwork())
         try:
-            self._network.add_bridges("lan", "wan", "admin")
-            self._user, self._server = add_client_host(self._network), add_server_host(self._network)
+            self.network.add_bridges("lan", "wan", "admin")
+            self.client = add_client_host(self.network)
+            self.server = add_server_host(self.network)
         except BaseException:
-            self._network.close()
+            self.close()
             raise
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._network.close()
-
     def add_datacenters(self, *names: str) -> None:
         """Starts a single-node cluster for each datacenter and links the clusters to each other."""
-        addresses = {name: _NODE_ADDRESS_FORMAT.format(number) for number, name in enumerate(names, 1)}
+        addresses = {name: f"10.9.0.{number}" for number, name in enumerate(names, 1)}
         for name, address in addresses.items():
-            others = [
-                {"name": other, "controllers": [{"address": other_address, "port": NODE_PORT}]}
-                for other, other_address in addresses.items()
-                if other != name
-            ]
-            cluster = {
-                "name": "demo",
-                "datacenter": name,
-                "controllers": [{"address": address, "port": NODE_PORT, "rest": 8001}],
-                "storage": {"engine": "memory", "dataDir": str(self.directory / name)},
-                "datacenters": others,
-            }
-            config = self.directory / f"{name}.yaml"
-            config.write_text(yaml.safe_dump({"artifact": {"cluster": cluster}}))
-            host = self._nodes[name] = self._network.add_host(name, eth0=("admin", f"{address}/24"))
-            host.start_python(
-                "-m", "rocinante.cli.main", "node", "--config", str(config), log=self.directory / f"{name}.log"
-            )
+            host = self.network.add_host(name, eth0=("admin", f"{address}/24"))
+            self.nodes[name] = LabNode(host, self.directory, addresses, engine=StorageEngine.MEMORY)
+
+    def add_backend(self, address: str) -> NamespaceHost:
+        self.backends[address] = add_backend_host(self.network, address)
+        return self.backends[address]
 
     def add_gateways(
         self,
@@ -85,12 +70,12 @@ class GatewayLab:
         If `keepalived` is false, keepalived is not started. With `track_agent`, keepalived checks whether the agent is
         ready."""
         numbers = range(len(self.gateways) + 1, len(self.gateways) + len(datacenters) + 1)
-        new_gateways = [LabGateway(self._network, number, self.directory) for number in numbers]
+        new_gateways = [LabGateway(self.network, number, self.directory) for number in numbers]
         self.gateways += new_gateways
         if agents:
             for gateway, datacenter in zip(new_gateways, datacenters, strict=True):
-                gateway.start_agent(self.endpoint(datacenter), *options)
-            self.wait_until("the agents are ready", lambda: all(map(is_agent_ready, new_gateways)))
+                gateway.start_agent(self.nodes[datacenter].endpoint, *options)
+            self.wait_until("the agents are ready", lambda: all(item.is_agent_ready for item in new_gateways))
         if not keepalived:
             return new_gateways
         for gateway in new_gateways:
@@ -102,8 +87,17 @@ class GatewayLab:
         )
         return new_gateways
 
-    def endpoint(self, datacenter: str) -> str:
-        return f"{_NODE_ADDRESS_FORMAT.format(1 + list(self._nodes).index(datacenter))}:{NODE_PORT}"
+    def move_addresses(self, target: LabGateway) -> None:
+        """Moves the virtual addresses to `target` without keepalived."""
+        for gateway in self.gateways:
+            if gateway.alive:
+                gateway.hold_addresses(is_holding=gateway is target)
+        self.flush_neighbors()
+
+    def flush_neighbors(self) -> None:
+        """Makes the hosts find the new holder of their gateway's address."""
+        for host in (self.client, self.server, *self.backends.values()):
+            host.run_ip_batch("neighbor flush dev eth0")
 
     def remove_gateways(self) -> None:
         while self.gateways:
@@ -119,10 +113,3 @@ class GatewayLab:
                     f"logs are in {self.directory}"
                 )
             time.sleep(POLL_S)
-
-
-def is_agent_ready(gateway: LabGateway) -> bool:
-    try:
-        return send_control_request(gateway.control_socket, "GET", "/ready", _REQUEST_TIMEOUT_S)[0] == 200
-    except AgentError:
-        return False

@@ -11,10 +11,16 @@ import tempfile
 from pathlib import Path
 
 from rocinante.tools.netns.network import NetnsError
+from rocinante.tools.netns.topology import GatewayLab
 from tests.e2e.demo import balancers
 from tests.e2e.demo.drain import DrainScene
 from tests.e2e.demo.routed import run_route_move
-from tests.e2e.demo.scenes import DemoLab, FailoverResult, Transfer
+from tests.e2e.demo.scenes import (
+    FailoverResult,
+    Transfer,
+    run_failover,
+    start_download_server,
+)
 from tests.e2e.demo.screen import DemoScreen
 
 _INTRODUCTION = """\
@@ -58,7 +64,8 @@ def main() -> int:
 def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
     """Runs the gateway scenarios, which require root. Returns whether all ended as expected."""
     screen.print_line(_INTRODUCTION)
-    with DemoLab(directory) as lab:
+    with GatewayLab(directory) as lab:
+        start_download_server(lab)
         scenarios = (run_without_agents, run_with_agents, run_drain)
         outcomes = [scenario(lab, screen) for scenario in scenarios]
     outcomes += [run_routed(directory, screen, has_agents=has_agents) for has_agents in (False, True)]
@@ -69,12 +76,12 @@ def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
     return all(outcomes)
 
 
-def run_without_agents(lab: DemoLab, screen: DemoScreen) -> bool:
+def run_without_agents(lab: GatewayLab, screen: DemoScreen) -> bool:
     """Kills a gateway that runs no agent. Returns whether all connections broke, as expected."""
     screen.start_scenario("3  Without Rocinante, a gateway is killed")
     first, _ = lab.add_gateways("", "", agents=False)
-    result = lab.run_failover(
-        first.power_off, megabytes=_DOWNLOAD_MB, idle_timeout_s=3.0, on_progress=screen.print_progress
+    result = run_failover(
+        lab, first.power_off, megabytes=_DOWNLOAD_MB, idle_timeout_s=3.0, on_progress=screen.print_progress
     )
     broken = [transfer for transfer in result.transfers if not transfer.is_complete]
     text = (
@@ -86,11 +93,11 @@ def run_without_agents(lab: DemoLab, screen: DemoScreen) -> bool:
     return len(broken) == len(result.transfers)
 
 
-def run_with_agents(lab: DemoLab, screen: DemoScreen) -> bool:
+def run_with_agents(lab: GatewayLab, screen: DemoScreen) -> bool:
     screen.start_scenario("4  With Rocinante's agent, a gateway is killed")
     lab.add_datacenters("dc1")
     first, *_ = lab.add_gateways("dc1", "dc1")
-    result = lab.run_failover(first.power_off, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
+    result = run_failover(lab, first.power_off, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
     return _report_survival(result, screen, "gateway2")
 
 
@@ -113,7 +120,7 @@ def run_routed(directory: Path, screen: DemoScreen, *, has_agents: bool) -> bool
     return has_survived == has_agents
 
 
-def run_drain(lab: DemoLab, screen: DemoScreen) -> bool:
+def run_drain(lab: GatewayLab, screen: DemoScreen) -> bool:
     screen.start_scenario("5  A gateway balances, and a backend is drained (0.2 s per character)")
     lab.remove_gateways()
     result = DrainScene(lab, "dc1", screen.print_progress).run(_DOWNLOAD_MB)

@@ -14,8 +14,13 @@ from typing import Final
 import yaml
 
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES
-from rocinante.tools.netns.topology import POLL_S
-from tests.e2e.demo.scenes import DemoLab, Transfer, TransferSpec
+from rocinante.tools.netns.topology import POLL_S, GatewayLab
+from tests.e2e.demo.scenes import (
+    Transfer,
+    TransferSpec,
+    serve_downloads,
+    start_transfer,
+)
 
 BACKENDS: Final = ("10.2.0.21", "10.2.0.22")
 _PORT: Final = "8000"
@@ -50,17 +55,15 @@ class DrainResult:
 class DrainScene:
     """Adds the backends and a gateway to a lab that has no gateway."""
 
-    def __init__(self, lab: DemoLab, datacenter: str, on_progress: Callable[[DrainResult], None] = lambda _: None):
-        self._lab, self._datacenter, self._on_progress = lab, datacenter, on_progress
-        self._hosts = {address: lab.add_backend_host(address) for address in BACKENDS}
-        for address, host in self._hosts.items():
-            host.run_ip_batch(f"route add default via {VIRTUAL_ADDRESSES[1]}")
-            lab.serve_downloads(host, address, _PORT)
+    def __init__(self, lab: GatewayLab, datacenter: str, on_progress: Callable[[DrainResult], None] = lambda _: None):
+        self._lab, self._node, self._on_progress = lab, lab.nodes[datacenter], on_progress
+        for address in BACKENDS:
+            serve_downloads(lab, lab.add_backend(address), address, _PORT)
         backends = [f"{address}:{_PORT}" for address in BACKENDS]
         service = {"protocol": "tcp", "listen": f"{VIRTUAL_ADDRESSES[0]}:{_PORT}", "backends": backends}
         (services := lab.directory / "services.yaml").write_text(yaml.safe_dump({"services": {"downloads": service}}))
         (gateway,) = lab.add_gateways(datacenter, options=("--services", str(services)))
-        gateway.host.run("nft", "flush", "chain", "inet", "gateway", "sources")  # the backends see the client's address
+        gateway.disable_source_nat()
         lab.wait_until(
             "the backends are in service", lambda: all(self._has_status(name, "gets_new_sessions") for name in BACKENDS)
         )
@@ -72,7 +75,7 @@ class DrainScene:
         self._start_downloads(megabytes)
         # The downloads come from one address, so they have the same backend.
         result.backend = result.served_by[0]
-        command = self._lab.start_command(self._datacenter, "backend", "drain", result.backend, "--wait", "60s")
+        command = self._node.start_command("backend", "drain", result.backend, "--wait", "60s")
         self._watch_until(
             lambda: command.poll() is not None or self._has_status(result.backend, "changed_ms"), _STATUS_POLL_S
         )
@@ -80,7 +83,7 @@ class DrainScene:
         self._start_downloads(megabytes)
         self._watch_until(lambda: command.poll() is not None)
         result.exit_status = command.returncode
-        self._hosts[result.backend].kill()
+        self._lab.backends[result.backend].kill()
         result.states.append((self._elapsed_s, "stopped"))
         self._watch_until(lambda: all(transfer.end is not None for _, transfer in result.transfers))
         return result
@@ -90,14 +93,14 @@ class DrainScene:
         return time.monotonic() - self._started_s
 
     def _has_status(self, address: str, name: str) -> bool:
-        return any(status[name] for status in self._lab.read_confirmed_status(self._datacenter, address))
+        return any(status[name] for status in self._node.read_backend(address))
 
     def _start_downloads(self, megabytes: float) -> None:
         """Starts two downloads, and finds their backends."""
         result = self._result
         numbers = [len(result.transfers) + 1, len(result.transfers) + 2]
         specs = [TransferSpec(f"download {number}", VIRTUAL_ADDRESSES[0], _PORT) for number in numbers]
-        transfers = [self._lab.start_transfer(spec, megabytes, _IDLE_TIMEOUT_S) for spec in specs]
+        transfers = [start_transfer(self._lab, spec, megabytes, _IDLE_TIMEOUT_S) for spec in specs]
         result.transfers += [(self._elapsed_s, transfer) for transfer in transfers]
         self._watch_until(lambda: all(transfer.end or any(transfer.bytes) for transfer in transfers))
         log = (self._lab.directory / "server.log").read_text()

@@ -11,13 +11,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
-from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL_ADDRESSES, LabGateway
+from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL_ADDRESSES
 from rocinante.tools.netns.network import NamespaceHost
-from rocinante.tools.netns.topology import POLL_S
+from rocinante.tools.netns.topology import POLL_S, GatewayLab
 from tests.e2e.demo import transfer
-from tests.support.balancer_lab import BalancerLab
 
 _SCRIPT: Final = transfer.__file__
 
@@ -95,65 +94,38 @@ class FailoverResult:
         return max(float(download.end["gap_s"]) for download in self.transfers if download.end is not None)
 
 
-class DemoLab(BalancerLab):
-    """A gateway lab whose server host serves downloads."""
+def serve_downloads(lab: GatewayLab, host: NamespaceHost, address: str, port: str) -> None:
+    host.start_python("-I", "-S", _SCRIPT, "serve", address, port, log=lab.directory / "server.log")
 
-    def __enter__(self) -> Self:
-        super().__enter__()
-        for address, port in ((SERVER, "80"), (SERVER_V6, "80"), (SERVER, "u53")):
-            self.serve_downloads(self._server, address, port)
-        return self
 
-    def serve_downloads(self, host: NamespaceHost, address: str, port: str) -> None:
-        host.start_python("-I", "-S", _SCRIPT, "serve", address, port, log=self.directory / "server.log")
+def start_download_server(lab: GatewayLab) -> None:
+    """Serves `TRANSFER_SPECS` on the lab's server."""
+    for address, port in ((SERVER, "80"), (SERVER_V6, "80"), (SERVER, "u53")):
+        serve_downloads(lab, lab.server, address, port)
 
-    def start_transfer(self, spec: TransferSpec, megabytes: float, idle_timeout_s: float) -> Transfer:
-        return Transfer(self._user, spec, megabytes, idle_timeout_s, self.directory / "user.log")
 
-    def route_asymmetrically(self, outbound: LabGateway, inbound: LabGateway) -> None:
-        """Routes client packets through one gateway and responses through another, without moving the virtual address.
+def start_transfer(lab: GatewayLab, spec: TransferSpec, megabytes: float, idle_timeout_s: float) -> Transfer:
+    return Transfer(lab.client, spec, megabytes, idle_timeout_s, lab.directory / "user.log")
 
-        This simulates asymmetric routing."""
-        for host, gateway, network, destinations in (
-            (self._user, outbound, 1, ("default", "::/0", f"{VIRTUAL_ADDRESSES[0]}/32")),
-            (self._server, inbound, 2, (f"{VIRTUAL_ADDRESSES[1]}/32", f"{VIRTUAL_ADDRESSES[3]}/128")),
-        ):
-            host_number = 10 + gateway.number
-            next_hops = {
-                destination: f"fd00:{network}::{host_number}" if ":" in destination else f"10.{network}.0.{host_number}"
-                for destination in destinations
-            }
-            host.run_ip_batch(
-                *(f"route replace {destination} via {next_hop}" for destination, next_hop in next_hops.items())
-            )
 
-    def restart_gateway(self, number: int, datacenter: str) -> LabGateway:
-        """Restarts a failed gateway, starting keepalived and the agent at the same time."""
-        gateway = self.gateways[number - 1] = LabGateway(self._network, number, self.directory)
-        gateway.start_keepalived(track_agent=True)
-        gateway.start_agent(self.endpoint(datacenter))
-        return gateway
+def run_failover(
+    lab: GatewayLab,
+    inject_failure: Callable[[], None],
+    *,
+    specs: Sequence[TransferSpec] = TRANSFER_SPECS,
+    megabytes: float = 2.0,
+    after_s: float = 1.5,
+    idle_timeout_s: float = 4.0,
+    on_progress: Callable[[FailoverResult], None] = lambda _: None,
+) -> FailoverResult:
+    """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each has
+    completed or failed."""
 
-    def kill_datacenter(self, name: str) -> None:
-        self._network.remove_host(self._nodes[name])
+    def find_owner() -> str:
+        return next((gateway.name for gateway in lab.gateways if gateway.alive and gateway.active), "")
 
-    def run_failover(
-        self,
-        inject_failure: Callable[[], None],
-        *,
-        specs: Sequence[TransferSpec] = TRANSFER_SPECS,
-        megabytes: float = 2.0,
-        after_s: float = 1.5,
-        idle_timeout_s: float = 4.0,
-        on_progress: Callable[[FailoverResult], None] = lambda _: None,
-    ) -> FailoverResult:
-        """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each
-        has completed or failed."""
-        transfers = [self.start_transfer(spec, megabytes, idle_timeout_s) for spec in specs]
-        return watch_failover(transfers, inject_failure, self._find_owner, after_s, on_progress)
-
-    def _find_owner(self) -> str:
-        return next((gateway.name for gateway in self.gateways if gateway.alive and gateway.active), "")
+    transfers = [start_transfer(lab, spec, megabytes, idle_timeout_s) for spec in specs]
+    return watch_failover(transfers, inject_failure, find_owner, after_s, on_progress)
 
 
 def watch_failover(

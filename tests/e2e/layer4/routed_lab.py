@@ -12,7 +12,7 @@ import json
 import re
 import shlex
 import subprocess
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +20,7 @@ from typing import Any, Final
 import yaml
 
 from rocinante.tools.netns.network import NamespaceHost
+from rocinante.tools.netns.node import build_command
 from tests.e2e.layer4.echo import EchoServer, describe_services
 from tests.e2e.layer4.sites import (
     SERVICE,
@@ -28,7 +29,6 @@ from tests.e2e.layer4.sites import (
     Gateway,
     Node,
     SiteLab,
-    build_command,
     drop_packets,
     enable_forwarding,
     pass_packets,
@@ -116,10 +116,8 @@ class RoutedLab(SiteLab):
     def build(self) -> None:
         bridges = (f"{name}{site}" for site in (1, 2) for name in ("up", "back", "gate", "node"))
         self.network.add_bridges("users", "wan", *bridges)
-        self.clients = self._add_host("clients", "users", f"{CLIENT_PREFIX}2")
-        others = (
-            self._add_host(name, "users", f"{CLIENT_PREFIX}{n}") for n, name in enumerate(("home", "office"), 251)
-        )
+        self.clients = self.add_host("clients", "users", f"{CLIENT_PREFIX}2")
+        others = (self.add_host(name, "users", f"{CLIENT_PREFIX}{n}") for n, name in enumerate(("home", "office"), 251))
         self.surround_clients(self.clients, *others)
         uplinks = {f"up{site}": _attach(f"up{site}", f"10.{site}.8.1") for site in (1, 2)}
         self.internet = self.network.add_host("internet", lan0=_attach("users", f"{CLIENT_PREFIX}1"), **uplinks)
@@ -135,11 +133,11 @@ class RoutedLab(SiteLab):
             self._configure_router(site)
         addresses = {f"dc{site}": f"10.{site}.2.10" for site in (1, 2)}
         self.nodes = {
-            site: Node(self._add_host(name, f"node{site}", address), self.directory, addresses, self._software[site])
+            site: Node(self.add_host(name, f"node{site}", address), self.directory, addresses, self._software[site])
             for site, (name, address) in enumerate(addresses.items(), 1)
         }
 
-    def _add_host(self, name: str, bridge: str, address: str) -> NamespaceHost:
+    def add_host(self, name: str, bridge: str, address: str) -> NamespaceHost:
         host = self.network.add_host(name, eth0=_attach(bridge, address))
         router = f"{address.rpartition('.')[0]}.1"
         host.run_ip_batch(f"route add default via {router}", f"route add ::/0 via {to_ipv6(router)}")
@@ -186,7 +184,7 @@ class RoutedLab(SiteLab):
     def add_backends(self) -> None:
         for site in (1, 2):
             hosts = {
-                f"10.{site}.0.{n}": self._add_host(f"backend{site}{n}", f"back{site}", f"10.{site}.0.{n}")
+                f"10.{site}.0.{n}": self.add_host(f"backend{site}{n}", f"back{site}", f"10.{site}.0.{n}")
                 for n in (21, 22)
             }
             self.surround_backends(hosts)
@@ -197,7 +195,7 @@ class RoutedLab(SiteLab):
         address = f"10.{site}.1.1{number}"
         *_, option, own = shlex.split(read_commands("/etc/default/rocinante-conntrack on a routed gateway"))
         own = own.replace(".1.1", f".{site}.{number}")
-        host = self._add_host(f"gateway{site}{number}", f"gate{site}", address)
+        host = self.add_host(f"gateway{site}{number}", f"gate{site}", address)
         gateway = Gateway(
             host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)], self._software[site]
         )
@@ -221,10 +219,13 @@ class RoutedLab(SiteLab):
         self.announcers[gateway.host.name].wait(TIMEOUT_S)
         self._start_announcer(gateway)
 
-    def start_gateways(self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0) -> None:
+    def start_gateways(
+        self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0, options: Sequence[str] = ()
+    ) -> None:
         """Starts all gateways with the services of their site, and waits until the traffic goes to dc1."""
         for site, number in GATEWAYS:
             gateway = self.add_gateway(site, number)
+            gateway.options += options
             gateway.write_services(describe_services(site))
             if timeouts_s:
                 gateway.shorten_timeouts(timeouts_s)

@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
@@ -17,6 +16,7 @@ from typing import Any, Final, Self
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
 from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
+from rocinante.tools.netns.node import LabNode, build_command
 from tests.e2e.layer4.surroundings import PLAIN, End, Nat, Surroundings
 from tests.support.doc_examples import ROOT, read_example
 from tests.support.polling import wait_until
@@ -42,11 +42,6 @@ def print_logs(directory: Path) -> None:
         print(f"--- {log}", *tail, sep="\n", file=sys.stderr)
 
 
-def build_command(software: Path, *arguments: str) -> list[str]:
-    """Returns a command line that runs the `rocinante` package in this directory."""
-    return ["env", f"--chdir={software}", sys.executable, "-m", "rocinante", *arguments]
-
-
 def enable_forwarding(host: NamespaceHost) -> None:
     settings = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.ipv4.conf.all.rp_filter=2")
     host.run("sysctl", "-qw", *settings)
@@ -66,47 +61,8 @@ def pass_packets(host: NamespaceHost, name: str) -> None:
     host.run("nft", f"delete table inet {name}")
 
 
-class Node:
-    """The one node of a datacenter. `addresses` has those of all datacenters, by name."""
-
-    def __init__(
-        self, host: NamespaceHost, directory: Path, addresses: Mapping[str, str], software: Path = ROOT
-    ) -> None:
-        self.host = host
-        self.software = software
-        self.address = addresses[host.name]
-        self.endpoint = f"{self.address}:35001"
-        self._directory = directory
-        others = {name: address for name, address in addresses.items() if name != host.name}
-        cluster = {
-            "name": "lab",
-            "datacenter": host.name,
-            "controllers": [{"address": self.address, "port": 35001, "rest": 8001}],
-            "storage": {"dataDir": str(directory / host.name)},
-            "datacenters": [
-                {"name": name, "controllers": [{"address": others[name], "port": 35001}]} for name in others
-            ],
-        }
-        (directory / f"{host.name}.yaml").write_text(json.dumps({"artifact": {"cluster": cluster}}))
-        self.start()
-
-    def start(self) -> None:
-        base = self._directory / self.host.name
-        self.host.start(*build_command(self.software, "node", f"--config={base}.yaml"), log=base.with_suffix(".log"))
-
-    def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:
-        log = self._directory / "commands.log"
-        return self.host.start_python("-m", "rocinante", "-c", self.endpoint, *arguments, log=log)
-
-    def get(self, path: str) -> Any:
-        """Returns a response of the REST API, or an empty one after an error."""
-        command = self.host.wrap_command("curl", "-fs", "--noproxy", "*", f"http://{self.address}:8001/v1/{path}")
-        return json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}")
-
-    def read_backend(self, host: str) -> list[Any]:
-        """Returns the status of a backend host in each service whose balancers have all confirmed its states."""
-        services = [item for item in self.get("backends/status").get("services", ()) if not item["unconfirmed"]]
-        return [item for service in services for item in service["backends"] if item["address"].startswith(f"{host}:")]
+class Node(LabNode):
+    """Adds the queries that the tests of the echo service need."""
 
     def read_health(self, host: str) -> list[str]:
         return [item["health"] for item in self.read_backend(host)]
@@ -133,6 +89,7 @@ class Gateway:
         for path in (*self.directory.glob("control*"), *self.directory.glob("*.pid")):
             path.unlink()
         self.control = self.directory / "control"
+        self.services_file = self.directory / "services.yaml"
         self.node = node
         self.options = list(options)
         self.reload_firewall()
@@ -160,10 +117,10 @@ class Gateway:
 
     def write_services(self, services: Mapping[str, Any]) -> None:
         (self.directory / "new").write_text(json.dumps({"services": services}))
-        (self.directory / "new").replace(self.directory / "services.yaml")
+        (self.directory / "new").replace(self.services_file)
 
     def start_agent(self) -> None:
-        files = [f"--control={self.control}", f"--services={self.directory}/services.yaml"]
+        files = [f"--control={self.control}", f"--services={self.services_file}"]
         options = ["--quiet", f"--state-dir={self.directory}/state", *files, *self.options]
         self.agent = self.host.start(
             *("unshare", "--uts", "sh", "-c", f'echo {self.host.name} >/proc/sys/kernel/hostname && exec "$@"', "-"),
@@ -183,8 +140,10 @@ class Gateway:
         self.set_sysctls(read_example("gateway/sysctl.conf"))
         self.start_agent()
 
-    def start_keepalived(self, priority: int) -> None:
+    def start_keepalived(self, priority: int, *, is_tracking: bool = True) -> None:
         text = read_example("gateway/keepalived.conf").replace("/run/rocinante-conntrack/control", str(self.control))
+        if not is_tracking:
+            text = re.sub(r"track_script \{[^}]*\}", "", text)
         # On a busy machine, a shorter interval would cause takeovers of its own.
         text = text.replace("priority 110", f"priority {priority}").replace("advert_int 0.1", "advert_int 0.5")
         (self.directory / "keepalived.conf").write_text(text)
@@ -197,6 +156,12 @@ class Gateway:
         with suppress(AgentError):
             return send_control_request(self.control, "GET", "/status", TIMEOUT_S)[1]
         return {"healthy": False, "problem": "the agent is not running", "balancer": {}}
+
+    @property
+    def is_ready(self) -> bool:
+        with suppress(AgentError):
+            return send_control_request(self.control, "GET", "/ready", TIMEOUT_S)[0] == 200
+        return False
 
     @property
     def is_healthy(self) -> bool:

@@ -18,7 +18,7 @@ from tests.e2e.layer4.echo import (
     open_flows,
     open_flows_at_all_ends,
 )
-from tests.e2e.layer4.lab import KINDS, Backend, Clients
+from tests.e2e.layer4.example_services import KINDS, Backend, Clients
 from tests.e2e.layer4.routed_lab import (
     CLIENT_PREFIX,
     SOURCES,

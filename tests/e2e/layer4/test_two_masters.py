@@ -11,7 +11,8 @@ import pytest
 
 from rocinante.tools.netns.network import NamespaceNetwork
 from tests.e2e.layer4.echo import describe_services
-from tests.e2e.layer4.sites import SERVICE, Gateway, Node, SiteLab, drop_packets, pass_packets
+from tests.e2e.layer4.pair_lab import PairLab
+from tests.e2e.layer4.sites import SERVICE, Gateway, drop_packets, pass_packets
 from tests.support.doc_examples import ROOT
 from tests.support.ipvs_kernel import FakeKernel
 from tests.support.tools import requires
@@ -34,62 +35,59 @@ INSTANCE = """vrrp_instance v{number} {{
 """
 
 
-class TwoHosts(SiteLab):
-    def build(self):
-        self.network.add_bridges("lan", "wan")
-        self.node = Node(
-            self.network.add_host("dc1", eth0=("lan", "192.0.2.9/24")), self.directory, {"dc1": "192.0.2.9"}
-        )
-        self.hosts = [
-            self.network.add_host(f"lb{n}", lan0=("lan", f"192.0.2.1{n}/24"), wan0=("wan", f"198.51.100.1{n}/24"))
-            for n in (1, 2)
-        ]
+def start_agent(lab, host, *arguments):
+    script = f'echo {host.name} >/proc/sys/kernel/hostname && cd {ROOT} && exec "$@"'
+    command = ["unshare", "--uts", "sh", "-c", script, "-", sys.executable, "-m", *arguments]
+    host.start(*command, log=lab.directory / f"{host.name}-agent.log")
 
-    def start_agent(self, host, *arguments):
-        script = f'echo {host.name} >/proc/sys/kernel/hostname && cd {ROOT} && exec "$@"'
-        command = ["unshare", "--uts", "sh", "-c", script, "-", sys.executable, "-m", *arguments]
-        host.start(*command, log=self.directory / f"{host.name}-agent.log")
 
-    def start_keepalived(self, host, priorities):
-        """Starts one VRRP instance for each address."""
-        base = self.directory / host.name
-        items = enumerate(priorities.items(), 1)
-        text = "".join(INSTANCE.format(number=n, address=address, priority=value) for n, (address, value) in items)
-        base.with_suffix(".conf").write_text(text)
-        files = [f"--{name}={base}-{name}.pid" for name in ("pid", "vrrp_pid")]
-        host.start("keepalived", "-nlP", f"--use-file={base}.conf", *files, log=base.with_suffix(".log"))
+def start_keepalived(lab, host, priorities):
+    """Starts one VRRP instance for each address."""
+    base = lab.directory / host.name
+    items = enumerate(priorities.items(), 1)
+    text = "".join(INSTANCE.format(number=n, address=address, priority=value) for n, (address, value) in items)
+    base.with_suffix(".conf").write_text(text)
+    files = [f"--{name}={base}-{name}.pid" for name in ("pid", "vrrp_pid")]
+    host.start("keepalived", "-nlP", f"--use-file={base}.conf", *files, log=base.with_suffix(".log"))
 
-    def run_cli(self, *arguments):
-        output = self.node.host.run(sys.executable, "-m", "rocinante", "-c", self.node.endpoint, *arguments)
-        return " ".join(output.split())
 
-    def list_agents(self):
-        return [item for item in self.node.get("agents").get("agents", ()) if item["kind"] != "balancer"]
+def run_cli(lab, *arguments):
+    output = lab.node.host.run(sys.executable, "-m", "rocinante", "-c", lab.node.endpoint, *arguments)
+    return " ".join(output.split())
 
-    def wait_for_problem(self, text):
-        self.wait_for(text, lambda: [text in item["problem"] for item in self.list_agents()] == [True, True])
 
-    def wait_for_holders(self, address, *expected):
-        def list_holders():
-            return tuple(host for host in self.hosts if host.run("ip", "-o", "address", "show", "to", address))
+def list_agents(lab):
+    return [item for item in lab.node.get("agents").get("agents", ()) if item["kind"] != "balancer"]
 
-        self.wait_for(f"{address} has settled", lambda: list_holders() == expected)
 
-    def assert_no_conflict_so_far(self):
-        """Waits until each agent has reported over a longer time than a conflict needs."""
-        self.wait_for("both agents report", lambda: len(self.list_agents()) == 2)
-        due_ms = [item["up_ms"] + item["heard_ms"] + 12_000 for item in self.list_agents()]
-        self.wait_for(
-            "more reports", lambda: all(a["up_ms"] > ms for a, ms in zip(self.list_agents(), due_ms, strict=True))
-        )
-        logs = [path.read_text() for path in self.directory.rglob("*agent.log")]
-        assert len(logs) == 2
-        assert not any(CONFLICT in log for log in logs)
+def wait_for_problem(lab, text):
+    lab.wait_for(text, lambda: [text in item["problem"] for item in list_agents(lab)] == [True, True])
+
+
+def wait_for_holders(lab, hosts, address, *expected):
+    def list_holders():
+        return tuple(host for host in hosts if host.run("ip", "-o", "address", "show", "to", address))
+
+    lab.wait_for(f"{address} has settled", lambda: list_holders() == expected)
+
+
+def assert_no_conflict_so_far(lab):
+    """Waits until each agent has reported over a longer time than a conflict needs."""
+    lab.wait_for("both agents report", lambda: len(list_agents(lab)) == 2)
+    due_ms = [item["up_ms"] + item["heard_ms"] + 12_000 for item in list_agents(lab)]
+    lab.wait_for("more reports", lambda: all(a["up_ms"] > ms for a, ms in zip(list_agents(lab), due_ms, strict=True)))
+    logs = [path.read_text() for path in lab.directory.rglob("*agent.log")]
+    assert len(logs) == 2
+    assert not any(CONFLICT in log for log in logs)
 
 
 @pytest.fixture
 def lab(tmp_path_factory):
-    return TwoHosts(tmp_path_factory.mktemp("lab"))
+    return PairLab(tmp_path_factory.mktemp("lab"))
+
+
+def add_hosts(lab):
+    return [lab.add_balancer_host(number, "lb") for number in (1, 2)]
 
 
 def kill_keepalived(gateway):
@@ -109,68 +107,71 @@ def test_gateway_pair_reports_a_killed_keepalived_but_no_takeover(lab):
         return [(item["state"], KILLED in item["reason"]) for service in services for item in service["balancers"]]
 
     with lab:
+        hosts = add_hosts(lab)
         options = [f"--virtual-address={SERVICE}", f"--virtual-address={INNER}"]
-        first, second = lab.gateways = [Gateway(host, lab.directory, lab.node, options) for host in lab.hosts]
+        first, second = lab.gateways = [Gateway(host, lab.directory, lab.node, options) for host in hosts]
         for gateway in lab.gateways:
-            gateway.write_services(describe_services(["192.0.2.9"], check=False))
+            gateway.write_services(describe_services(["198.51.100.21"], check=False))
             gateway.start_agent()
         second.start_keepalived(100)
-        lab.wait_for_holders(SERVICE, second.host)
-        lab.assert_no_conflict_so_far()
+        wait_for_holders(lab, hosts, SERVICE, second.host)
+        assert_no_conflict_so_far(lab)
         first.start_keepalived(110)
-        lab.wait_for_holders(SERVICE, first.host)
-        lab.assert_no_conflict_so_far()
+        wait_for_holders(lab, hosts, SERVICE, first.host)
+        assert_no_conflict_so_far(lab)
 
         kill_keepalived(first)
-        lab.wait_for_problem(KILLED)
+        wait_for_problem(lab, KILLED)
         lab.wait_for("both are degraded", lambda: list_balancers() == [("degraded", True)] * 2)
-        lab.wait_for("the alarm", lambda: f"is not ready: {KILLED}" in lab.run_cli("status"))
-        assert KILLED in lab.run_cli("failover", "status")
+        lab.wait_for("the alarm", lambda: f"is not ready: {KILLED}" in run_cli(lab, "status"))
+        assert KILLED in run_cli(lab, "failover", "status")
         assert KILLED in (first.directory / "agent.log").read_text()
 
         first.start_keepalived(110)
         lab.wait_for("the pair is ready", lambda: list_balancers() == [("active", False), ("standby", False)])
-        assert all(item["ready"] for item in lab.list_agents())
+        assert all(item["ready"] for item in list_agents(lab))
 
 
 @pytest.mark.extended
 def test_firewalls_that_share_the_load_report_only_blocked_vrrp(lab):
     with lab:
-        for host, priorities in zip(lab.hosts, [(110, 100), (100, 110)], strict=True):
+        hosts = add_hosts(lab)
+        for host, priorities in zip(hosts, [(110, 100), (100, 110)], strict=True):
             options = [
                 f"--virtual-address={SERVICE}",
-                "--virtual-address=192.0.2.3",
+                "--virtual-address=192.0.2.5",
                 f"--control={lab.directory / host.name}",
             ]
-            lab.start_keepalived(host, dict(zip([SERVICE, "192.0.2.3"], priorities, strict=True)))
-            lab.start_agent(host, "rocinante", "-c", lab.node.endpoint, "agent", "conntrack", *options)
-        lab.wait_for_holders(SERVICE, lab.hosts[0])
-        lab.wait_for_holders("192.0.2.3", lab.hosts[1])
-        lab.assert_no_conflict_so_far()
+            start_keepalived(lab, host, dict(zip([SERVICE, "192.0.2.5"], priorities, strict=True)))
+            start_agent(lab, host, "rocinante", "-c", lab.node.endpoint, "agent", "conntrack", *options)
+        wait_for_holders(lab, hosts, SERVICE, hosts[0])
+        wait_for_holders(lab, hosts, "192.0.2.5", hosts[1])
+        assert_no_conflict_so_far(lab)
 
-        drop_packets(lab.hosts[1], "vrrp", arriving="ip protocol 112")
-        lab.wait_for_problem(BLOCKED)
-        assert BLOCKED in lab.run_cli("agent", "list")
-        pass_packets(lab.hosts[1], "vrrp")
-        lab.wait_for("both are ready", lambda: all(item["ready"] for item in lab.list_agents()))
+        drop_packets(hosts[1], "vrrp", arriving="ip protocol 112")
+        wait_for_problem(lab, BLOCKED)
+        assert BLOCKED in run_cli(lab, "agent", "list")
+        pass_packets(hosts[1], "vrrp")
+        lab.wait_for("both are ready", lambda: all(item["ready"] for item in list_agents(lab)))
 
 
 @pytest.mark.extended
 def test_directors_report_blocked_vrrp_but_not_an_address_on_lo(lab):
     """IPVS is a model, and the addresses and keepalived are real."""
     with lab:
-        for host, priority in zip(lab.hosts, (110, 100), strict=True):
+        hosts = add_hosts(lab)
+        for host, priority in zip(hosts, (110, 100), strict=True):
             model = lab.enter_context(closing(FakeKernel(lab.directory / f"{host.name}-proc")))
             model.set_servers("198.51.100.21", virtual=SERVICE)
             ipvs = model.ipvs
             host.run_ip_batch(f"address add {SERVICE}/32 dev lo")
-            lab.start_keepalived(host, {SERVICE: priority})
+            start_keepalived(lab, host, {SERVICE: priority})
             kernel = [str(item) for item in (ipvs.proc, ipvs.master_port, ipvs.backup_port)]
             command = ["-c", lab.node.endpoint, "agent", "ipvs", f"--control={ipvs.proc}/control"]
-            lab.start_agent(host, "tests.support.ipvs_agent", *kernel, *command)
-        lab.assert_no_conflict_so_far()
-        drop_packets(lab.hosts[1], "vrrp", arriving="ip protocol 112")
-        lab.wait_for_problem(BLOCKED)
+            start_agent(lab, host, "tests.support.ipvs_agent", *kernel, *command)
+        assert_no_conflict_so_far(lab)
+        drop_packets(hosts[1], "vrrp", arriving="ip protocol 112")
+        wait_for_problem(lab, BLOCKED)
 
 
 TRACK = """

@@ -7,21 +7,19 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, Self
 
 from rocinante.tools.netns.gateway import SERVER, LabGateway
 from rocinante.tools.netns.network import NamespaceHost, NetnsError
-from rocinante.tools.netns.topology import is_agent_ready
-from tests.e2e.demo.scenes import DemoLab
+from rocinante.tools.netns.topology import GatewayLab
 from tests.e2e.layer4.surroundings import REALISTIC, Nat, locate
 from tests.e2e.operator import traffic
 
 from .scenario import UserVisibleFailure
 
-_ADDRESSES: Final = {"lan0": ("10.1.0.1/24",), "wan0": ("10.2.0.1/24",)}
 _CLIENT: Final = "10.1.0.2"
 _SCRIPT: Final = traffic.__file__
 _CONNECTION_KINDS: Final = ("chat", "chat", "load", "call")
@@ -32,30 +30,22 @@ _REPLICATION_S: Final = 1.5
 """Time for a new connection to reach the other gateways on a busy host."""
 
 
-class _OperatorLab(DemoLab):
-    """A gateway lab without keepalived."""
+def _start_traffic(lab: GatewayLab, random: Random) -> subprocess.Popen[bytes]:
+    """Starts the server and the client program, each behind NAT or a firewall, and returns the client process."""
 
-    def flush_neighbors(self) -> None:
-        """Flushes the neighbor caches, so that hosts resolve the new owner of the virtual addresses."""
-        for host in (self._user, self._server):
-            host.run_ip_batch("neigh flush dev eth0")
+    def surround(host: NamespaceHost, address: str, *published_ports: int) -> tuple[NamespaceHost, str]:
+        REALISTIC.add_delay(lab, lab.network, host)
+        if random.random() < 0.5:
+            return locate(REALISTIC.add_firewall(host), address)
+        nat = Nat(lab.network, host, published_ports)
+        nat.translate([address])
+        return locate(nat, address)
 
-    def start_traffic(self, stack: ExitStack, random: Random) -> subprocess.Popen[bytes]:
-        """Starts the server and the client program, each behind NAT or a firewall, and returns the client process."""
-
-        def surround(host: NamespaceHost, address: str, *published_ports: int) -> tuple[NamespaceHost, str]:
-            REALISTIC.add_delay(stack, self._network, host)
-            if random.random() < 0.5:
-                return locate(REALISTIC.add_firewall(host), address)
-            nat = Nat(self._network, host, published_ports)
-            nat.translate([address])
-            return locate(nat, address)
-
-        log = self.directory / "users.log"
-        server, address = surround(self._server, SERVER, *traffic.PORTS.values())
-        server.start_python("-I", "-S", _SCRIPT, "serve", address, log=log)
-        client, _ = surround(self._user, _CLIENT)
-        return client.start_python("-I", "-S", _SCRIPT, "use", SERVER, log=log, pipe=True)
+    log = lab.directory / "users.log"
+    server, address = surround(lab.server, SERVER, *traffic.PORTS.values())
+    server.start_python("-I", "-S", _SCRIPT, "serve", address, log=log)
+    client, _ = surround(lab.client, _CLIENT)
+    return client.start_python("-I", "-S", _SCRIPT, "use", SERVER, log=log, pipe=True)
 
 
 class GatewayDeployment:
@@ -64,8 +54,7 @@ class GatewayDeployment:
 
     def __init__(self, random: Random, directory: Path) -> None:
         self._random = random
-        self._stack = ExitStack()
-        self._lab = _OperatorLab(directory)
+        self._lab = GatewayLab(directory)
         self._options = random.choice(((), ("--install", "always")))
         self._active: LabGateway
         self._opened_count = 0
@@ -93,22 +82,22 @@ class GatewayDeployment:
         )
 
     def __enter__(self) -> Self:
-        self._stack.enter_context(self._lab)
+        self._lab.__enter__()
         try:
             self._lab.add_datacenters("dc1")
             gateways = self._lab.add_gateways("dc1", "dc1", keepalived=False, options=self._options)
             self._move_addresses(gateways[0])
-            self._client_process = self._lab.start_traffic(self._stack, self._random)
+            self._client_process = _start_traffic(self._lab, self._random)
             self._lab.wait_until("the server listens", lambda: bool(self._send_client_command("open first chat")))
             for _ in range(6):
                 self._open_connection()
         except BaseException:
-            self._stack.close()
+            self._lab.close()
             raise
         return self
 
     def __exit__(self, *_: Any) -> None:
-        self._stack.close()
+        self._lab.close()
 
     def perform_action(self) -> str:
         return self._random.choice(self._actions)()
@@ -120,7 +109,7 @@ class GatewayDeployment:
         for resume in self._resume_callbacks.values():
             resume()
         self._resume_callbacks.clear()
-        self._lab.wait_until("the agents are ready", lambda: all(map(is_agent_ready, self._lab.gateways)))
+        self._lab.wait_until("the agents are ready", lambda: all(item.is_agent_ready for item in self._lab.gateways))
         time.sleep(_SETTLE_S)
         self._check_connections()
 
@@ -171,7 +160,11 @@ class GatewayDeployment:
         if self._resume_callbacks or self._cut:
             return self._open_connection()
         source = f"{_CLIENT}:{self._send_client_command('port first')}"
-        if self._lab.start_command("dc1", "flow", "cut", "--yes", f"--address={source}").wait(_RESPONSE_TIMEOUT_S):
+        if (
+            self._lab.nodes["dc1"]
+            .start_command("flow", "cut", "--yes", f"--address={source}")
+            .wait(_RESPONSE_TIMEOUT_S)
+        ):
             raise UserVisibleFailure("`flow cut` of the first connection has failed")
         self._cut.add("first")
         time.sleep(_REPLICATION_S)
@@ -210,14 +203,8 @@ class GatewayDeployment:
     def _move_addresses(self, target: LabGateway) -> str:
         self._lost |= self._unpublished
         self._unpublished.clear()
-        for gateway in self._lab.gateways:
-            operation = "replace" if gateway is target else "del"
-            for device, addresses in _ADDRESSES.items():
-                for address in addresses:
-                    with suppress(Exception):  # The gateway may not have the address.
-                        gateway.host.run_ip_batch(f"address {operation} {address} dev {device}")
+        self._lab.move_addresses(target)
         self._active = target
-        self._lab.flush_neighbors()
         return f"{target.name} has the virtual addresses"
 
     def _stop_agent(self, gateway: LabGateway, signal_number: signal.Signals) -> None:
@@ -225,8 +212,8 @@ class GatewayDeployment:
         self._lab.wait_until("the agent has exited", lambda: not Path(f"/proc/{gateway.agent_pid}/exe").exists())
 
     def _start_agent(self, gateway: LabGateway) -> None:
-        gateway.start_agent("10.9.0.1:35001", *self._options)
-        self._lab.wait_until("the agent is ready", lambda: is_agent_ready(gateway))
+        gateway.start_agent(self._lab.nodes["dc1"].endpoint, *self._options)
+        self._lab.wait_until("the agent is ready", lambda: gateway.is_agent_ready)
         self._killed_agents.discard(gateway.name)
         if gateway is self._active:
             self._unpublished.clear()

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from tests.benchmarks.gateway_long_flows import LongFlows
-from tests.benchmarks.gateway_pair import AgentLab
+from tests.benchmarks.gateway_pair import deploy_agents
 from tests.benchmarks.gateway_scans import find_passes_s
 from tests.e2e.layer4.echo import TCP
 from tests.support.tools import ROOT, requires
@@ -42,7 +42,6 @@ def read_results(module, *options):
         "pair short agent",
         "pair short agent-delayed",
         "pair short conntrackd",
-        "pair short conntrackd-cached",
         "routed short agent",
     ],
 )
@@ -52,7 +51,7 @@ def test_steady_run_reports_copies_and_survivors(case):
     (run,) = read_results("gateway", *SHORT_RUN, *options)[case]
     assert len(run["cpu_us"]) == 2
     assert run["survivors"] >= 100
-    assert bool(run["copy_ages_s"]) == (system != "conntrackd-cached")
+    assert run["copy_ages_s"]
     assert bool(run["wan_bytes_per_s"]) == (topology == "routed")
 
 
@@ -63,9 +62,9 @@ def test_steady_run_fails_if_the_rate_is_not_held():
     assert "the rate was not held" in process.stderr
 
 
-def test_flow_without_a_copy_does_not_count_as_a_survivor(tmp_path):
-    with AgentLab(tmp_path) as lab, LongFlows(deployment := lab.deploy()) as flows:
-        lab.wait_until("a connection has been copied", lambda: flows.measure_copy_age_s() < float("inf"))
+def test_flow_without_a_copy_does_not_count_as_a_survivor():
+    with deploy_agents() as pair, LongFlows(deployment := pair.deployment) as flows:
+        pair.lab.wait_until("a connection has been copied", lambda: flows.measure_copy_age_s() < float("inf"))
         copied = len(flows)
         deployment.processes["active"].kill()
         flows.open(TCP)

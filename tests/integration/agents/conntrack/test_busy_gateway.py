@@ -17,7 +17,7 @@ from rocinante.cli.main import run
 from rocinante.flows import TcpState
 from rocinante.tools.bench.gateway_load import build_entry
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES
-from tests.e2e.demo.scenes import DemoLab
+from rocinante.tools.netns.topology import GatewayLab
 from tests.support.namespaces import enter_namespace
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
@@ -39,7 +39,7 @@ def open_in(gateway, kind):
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
-    with DemoLab(tmp_path_factory.mktemp("lab")) as lab:
+    with GatewayLab(tmp_path_factory.mktemp("lab")) as lab:
         lab.add_datacenters("dc1")
         options = "--install", "always", "--sync-delay", "10s"
         active, standby = lab.add_gateways("dc1", "dc1", keepalived=False, options=options)

@@ -27,7 +27,8 @@ from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance
 from rocinante.flows import parse_address
 from rocinante.tools.netns.network import NamespaceHost
-from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab
+from rocinante.tools.netns.topology import GatewayLab
+from tests.integration.agents.conntrack.socket_traffic import CLIENTS_V4, CLIENTS_V6, SocketTraffic
 from tests.support.gateway_plans import FakeGateway, parse_backend, plan_service
 from tests.support.namespaces import enter_namespace
 from tests.support.polling import wait_until
@@ -52,13 +53,18 @@ both_families = pytest.mark.parametrize("family", [IPV4, IPV6], ids=["ipv4", "ip
 
 
 @pytest.fixture(scope="module")
-def lab() -> Iterator[BalancingLab]:
-    with BalancingLab() as lab:
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayLab]:
+    with GatewayLab(tmp_path_factory.mktemp("lab")) as lab:
         yield lab
 
 
 @pytest.fixture(scope="module")
-def gateway(lab: BalancingLab) -> NamespaceHost:
+def traffic(lab: GatewayLab) -> SocketTraffic:
+    return SocketTraffic(lab)
+
+
+@pytest.fixture(scope="module")
+def gateway(lab: GatewayLab) -> NamespaceHost:
     host = lab.network.add_host(
         "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")
     )
@@ -88,34 +94,34 @@ def list_entries() -> list[ConntrackEntry]:
 
 @both_families
 def test_clients_are_spread_by_weight_and_keep_one_host_on_all_ports(
-    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family
 ) -> None:
     plan = family.plan({family.first: 3, family.second: 1}, extra_ports=(4500,))
     plane.apply(plan)
     extra = family.frontend.replace(":80", ":4500")
     backends = Counter[object]()
     for source in family.clients:
-        backend = lab.connect(source, family.frontend).backend
+        backend = traffic.connect(source, family.frontend).backend
         backends[backend] += 1
-        assert lab.exchange(lab.open_client(socket.SOCK_DGRAM, source, family.frontend)) == backend
-        assert lab.exchange(lab.open_client(socket.SOCK_DGRAM, source, extra)) == (backend.host, 4500)
+        assert traffic.exchange(traffic.open_client(socket.SOCK_DGRAM, source, family.frontend)) == backend
+        assert traffic.exchange(traffic.open_client(socket.SOCK_DGRAM, source, extra)) == (backend.host, 4500)
     assert backends[family.first] > 1.5 * backends[family.second] > 0
     assert plane.count_connections(plan) == {"tcp": backends, "udp": backends + backends}
 
 
 @both_families
 def test_drained_backend_keeps_its_flows_and_counts_until_they_close(
-    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family
 ) -> None:
     plane.apply(family.plan({family.first: 1}))
-    connection = lab.connect(family.clients[0], family.frontend)
-    client = lab.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend)
-    lab.exchange(client)
+    connection = traffic.connect(family.clients[0], family.frontend)
+    client = traffic.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend)
+    traffic.exchange(client)
     plane.apply(plan := family.plan({family.second: 1}, kept=[family.first]))
     assert plane.cut(plan) == 0
     connection.assert_works()
-    assert lab.exchange(client) == family.first
-    assert lab.connect(family.clients[0], family.frontend).backend == family.second
+    assert traffic.exchange(client) == family.first
+    assert traffic.connect(family.clients[0], family.frontend).backend == family.second
     assert plane.count_connections(plan)["tcp"] == {family.first: 1, family.second: 1}
     connection.client.close()
     connection.server.close()
@@ -124,16 +130,16 @@ def test_drained_backend_keeps_its_flows_and_counts_until_they_close(
 
 @pytest.mark.parametrize(("family", "flushes"), [(IPV4, 8), (IPV4, 0), (IPV6, 8)], ids=["flush", "deletions", "ipv6"])
 def test_cut_resets_idle_tcp_clients_and_moves_udp_clients(
-    lab: BalancingLab, plane: NftablesDataPlane, family: Family, flushes: int, monkeypatch: pytest.MonkeyPatch
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family, flushes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(constants, "FILTERED_FLUSHES_MAX", flushes)
     other = {"other": plan_service("tcp", [family.frontend + "80"], {family.first: 1})}
     plane.apply({**family.plan({family.first: 1, family.second: 1}, extra_ports=(4500,)), **other})
-    connections = [lab.connect(source, family.frontend) for source in family.clients]
-    bystander = lab.connect(family.clients[0], family.frontend + "80")
+    connections = [traffic.connect(source, family.frontend) for source in family.clients]
+    bystander = traffic.connect(family.clients[0], family.frontend + "80")
     extra = family.frontend.replace(":80", ":4500")
-    clients = [lab.open_client(socket.SOCK_DGRAM, source, extra) for source in family.clients]
-    assert len(set(map(lab.exchange, clients))) == 2
+    clients = [traffic.open_client(socket.SOCK_DGRAM, source, extra) for source in family.clients]
+    assert len(set(map(traffic.exchange, clients))) == 2
     plane.apply(plan := {**family.plan({family.second: 1}, ending=[family.first], extra_ports=(4500,)), **other})
     ending = [connection for connection in connections if connection.backend == family.first]
     assert plane.cut(plan) == 2 * len(ending)
@@ -143,42 +149,42 @@ def test_cut_resets_idle_tcp_clients_and_moves_udp_clients(
                 end.recv(1)
     for connection in {*connections, bystander} - set(ending):
         connection.assert_works()
-    assert {lab.exchange(client).host for client in clients} == {parse_backend(family.second).host}
+    assert {traffic.exchange(client).host for client in clients} == {parse_backend(family.second).host}
 
 
 @both_families
 def test_service_without_backend_refuses_clients_and_pins_none(
-    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family
 ) -> None:
     with socket.create_server(("", 80), family=socket.AF_INET6, dualstack_ipv6=True):  # must not get the clients
         plane.apply(family.plan({}, ending=[family.first]))
         with pytest.raises(ConnectionRefusedError):
-            lab.open_client(socket.SOCK_STREAM, family.clients[0], family.frontend)
-    client = lab.open_client(socket.SOCK_DGRAM, family.clients[1], family.frontend)
+            traffic.open_client(socket.SOCK_STREAM, family.clients[0], family.frontend)
+    client = traffic.open_client(socket.SOCK_DGRAM, family.clients[1], family.frontend)
     client.send(b"request")
     with pytest.raises(ConnectionRefusedError):
         client.recv(1)
     plane.apply(family.plan({family.first: 1}))
-    assert lab.exchange(client) == family.first
+    assert traffic.exchange(client) == family.first
 
 
 @both_families
 def test_flush_ruleset_breaks_no_flow_and_pins_no_early_client(
-    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
 ) -> None:
     plane.apply(plan := family.plan({family.first: 1}))
-    connection = lab.connect(family.clients[0], family.frontend)
+    connection = traffic.connect(family.clients[0], family.frontend)
     gateway.run("nft", "flush", "ruleset")
     assert not plane.is_intact()
     assert not plane.has_rules()
     connection.assert_works()
-    client = lab.open_client(socket.SOCK_DGRAM, family.clients[2], family.frontend)
+    client = traffic.open_client(socket.SOCK_DGRAM, family.clients[2], family.frontend)
     client.send(b"too early")
     with pytest.raises(ConnectionRefusedError):
         client.recv(1)
     plane.apply(plan)
     assert plane.is_intact()
-    assert lab.exchange(client) == family.first
+    assert traffic.exchange(client) == family.first
     connection.assert_works()
 
 
@@ -191,7 +197,7 @@ def test_flush_ruleset_breaks_no_flow_and_pins_no_early_client(
     ],
 )
 def test_foreign_edit_is_undone_and_other_tables_are_ignored(
-    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, edit: str
+    traffic: SocketTraffic, gateway: NamespaceHost, plane: NftablesDataPlane, edit: str
 ) -> None:
     gateway.run("nft", "add table inet rocinante; add chain inet rocinante firewall")  # as in docs/operations.md
     plane.apply(plan := IPV4.plan({IPV4.first: 1}))
@@ -203,7 +209,7 @@ def test_foreign_edit_is_undone_and_other_tables_are_ignored(
     assert not plane.is_intact()
     plane.apply(plan)
     assert sorted(gateway.run("nft", "list", "ruleset").splitlines()) == before
-    assert lab.connect(CLIENTS_V4[0], IPV4.frontend).backend == IPV4.first
+    assert traffic.connect(CLIENTS_V4[0], IPV4.frontend).backend == IPV4.first
 
 
 def test_partial_updates_give_the_same_table_as_a_replacement(gateway: NamespaceHost, plane: NftablesDataPlane) -> None:
@@ -217,22 +223,22 @@ def test_partial_updates_give_the_same_table_as_a_replacement(gateway: Namespace
 
 
 def test_packet_that_precedes_its_entry_does_not_break_the_connection(
-    lab: BalancingLab, plane: NftablesDataPlane
+    traffic: SocketTraffic, plane: NftablesDataPlane
 ) -> None:
     plane.apply(IPV4.plan({IPV4.first: 1}))
-    connection = lab.connect(CLIENTS_V4[0], IPV4.frontend)
+    connection = traffic.connect(CLIENTS_V4[0], IPV4.frontend)
     plane.apply(IPV4.plan({IPV4.second: 1}, kept=[IPV4.first]))
     with closing(CtnetlinkClient()) as kernel:
         entries = [item for item in list_entries() if item.source_port == connection.client.getsockname()[1]]
         kernel.delete(entries)
         connection.client.sendall(b"y")
-        lab.connect(CLIENTS_V4[0], IPV4.frontend)  # passes the gateway after that packet
+        traffic.connect(CLIENTS_V4[0], IPV4.frontend)  # passes the gateway after that packet
         assert not kernel.create(entries)
     assert connection.server.recv(1) == b"y"
 
 
 def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
-    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane
+    traffic: SocketTraffic, gateway: NamespaceHost, plane: NftablesDataPlane
 ) -> None:
     with closing(create_plane()) as previous:
         assert not gateway.run("nft", "list", "ruleset")
@@ -240,7 +246,7 @@ def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
         with pytest.raises(DataPlaneError, match="run only one agent with --services"):
             plane.apply(plan)
     assert gateway.run("nft", "list", "tables") == "table inet rocinante_services\n"
-    connection = lab.connect(CLIENTS_V4[0], IPV4.frontend)
+    connection = traffic.connect(CLIENTS_V4[0], IPV4.frontend)
     assert plane.has_rules()
     plane.apply(plan)
     connection.assert_works()
@@ -248,22 +254,22 @@ def test_rules_outlast_the_agent_and_only_one_agent_may_own_them(
 
 @both_families
 def test_connections_of_one_client_are_spread_only_on_request(
-    lab: BalancingLab, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family
 ) -> None:
     plan = family.plan({family.first: 1, family.second: 1})
     for balance, count in ((Balance.CLIENT, 1), (Balance.CONNECTION, 2)):
         plane.apply({name: replace(item, config=replace(item.config, balance=balance)) for name, item in plan.items()})
-        assert len({lab.connect(family.clients[0], family.frontend).backend for _ in range(30)}) == count
-        clients = [lab.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend) for _ in range(30)]
-        assert len(set(map(lab.exchange, clients))) == count
+        assert len({traffic.connect(family.clients[0], family.frontend).backend for _ in range(30)}) == count
+        clients = [traffic.open_client(socket.SOCK_DGRAM, family.clients[0], family.frontend) for _ in range(30)]
+        assert len(set(map(traffic.exchange, clients))) == count
 
 
 @both_families
 def test_ends_that_miss_the_cut_are_reset_when_they_return(
-    lab: BalancingLab, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
+    traffic: SocketTraffic, gateway: NamespaceHost, plane: NftablesDataPlane, family: Family
 ) -> None:
     plane.apply(family.plan({family.first: 1}))
-    connection = lab.connect(family.clients[0], family.frontend)
+    connection = traffic.connect(family.clients[0], family.frontend)
     rules = "type filter hook prerouting priority -500; meta l4proto tcp counter drop;"
     gateway.run("nft", "-f", "-", text=f"table inet outage {{ chain arrivals {{ {rules} }}; }}")
     plane.apply(plan := family.plan({family.second: 1}, ending=[family.first]))
@@ -307,12 +313,12 @@ def list_sampled_tuples():
 
 @both_families
 @pytest.mark.usefixtures("plane")
-def test_next_agent_learns_when_balanced_connections_have_closed_without_one(lab, family):
+def test_next_agent_learns_when_balanced_connections_have_closed_without_one(traffic, family):
     plan = family.plan({family.first: 1})
     with closing(create_plane()) as previous:
         previous.apply(plan)
-        early, finished, aborted, late = (lab.connect(source, family.frontend) for source in family.clients[:4])
-        unbalanced = lab.connect(family.clients[4], family.first)
+        early, finished, aborted, late = (traffic.connect(source, family.frontend) for source in family.clients[:4])
+        unbalanced = traffic.connect(family.clients[4], family.first)
         send_fin(early)
     tuples = {get_tuple(finished.client), get_tuple(aborted.server)}
     started_s = time.monotonic()
@@ -337,9 +343,9 @@ def test_next_agent_learns_when_balanced_connections_have_closed_without_one(lab
 
 
 @both_families
-def test_segment_of_a_connection_without_an_entry_is_sampled(lab, plane, family):
+def test_segment_of_a_connection_without_an_entry_is_sampled(traffic, plane, family):
     plane.apply(family.plan({family.first: 1}))
-    connection = lab.connect(family.clients[0], family.frontend)
+    connection = traffic.connect(family.clients[0], family.frontend)
     connection.assert_works()
     assert not list_segments()
     with closing(CtnetlinkClient()) as kernel:
@@ -350,12 +356,14 @@ def test_segment_of_a_connection_without_an_entry_is_sampled(lab, plane, family)
 
 @both_families
 @pytest.mark.parametrize("has_data", [True, False], ids=["data", "fin"])
-def test_dead_backends_clients_are_sampled_when_they_send_more_than_keepalives(lab, gateway, plane, family, has_data):
+def test_dead_backends_clients_are_sampled_when_they_send_more_than_keepalives(
+    traffic, gateway, plane, family, has_data
+):
     plane.apply(family.plan({family.first: 1}))
-    idle, busy = (lab.connect(source, family.frontend) for source in family.clients[:2])
+    idle, busy = (traffic.connect(source, family.frontend) for source in family.clients[:2])
     plan = family.plan({family.second: 1}, kept=[family.first])
     plane.apply({name: replace(item, dead=frozenset({parse_backend(family.first)})) for name, item in plan.items()})
-    lab.connect(family.clients[2], family.frontend).assert_works()
+    traffic.connect(family.clients[2], family.frontend).assert_works()
     rules = f"type filter hook forward priority 0; tcp sport {idle.client.getsockname()[1]} counter;"
     gateway.run("nft", "-f", "-", text=f"table inet keepalives {{ chain forwarded {{ {rules} }}; }}")
     idle.client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)

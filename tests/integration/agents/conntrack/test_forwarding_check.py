@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,8 @@ from rocinante.agents.gateway.forwarding_check import ForwardingCheck
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.upkeep_thread import SystemQueries
-from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, CLIENTS_V6, BalancingLab
+from rocinante.tools.netns.topology import GatewayLab
+from tests.integration.agents.conntrack.socket_traffic import CLIENTS_V4, CLIENTS_V6, SocketTraffic
 from tests.support.gateway_plans import plan_service
 from tests.support.namespaces import enter_namespace
 from tests.support.polling import wait_until
@@ -30,8 +32,9 @@ ESTABLISHED = "ct state established accept;"
 class Gateway:
     """Has three clients of each family."""
 
-    def __init__(self, lab: BalancingLab) -> None:
+    def __init__(self, lab: GatewayLab) -> None:
         self.lab = lab
+        self.traffic = SocketTraffic(lab)
         self.host = lab.network.add_host(
             "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")
         )
@@ -42,11 +45,11 @@ class Gateway:
         self.table.update(build_ruleset(PLAN))
         self.clients = {version: self.open_clients(version, 0) for version in FRONTENDS}
         for client in (*self.clients[4], *self.clients[6]):
-            lab.exchange(client)
+            self.traffic.exchange(client)
 
     def open_clients(self, version: int, first: int) -> list[socket.socket]:
         sources = SOURCES[version][first : first + 3]
-        return [self.lab.open_client(socket.SOCK_DGRAM, source, FRONTENDS[version]) for source in sources]
+        return [self.traffic.open_client(socket.SOCK_DGRAM, source, FRONTENDS[version]) for source in sources]
 
     def add_firewall(self, rules: str) -> None:
         self.host.run("nft", f"table inet other {{ chain a {{ type filter hook forward priority 0; {rules} }}; }}")
@@ -64,8 +67,8 @@ class Gateway:
 
 
 @pytest.fixture
-def gateway() -> Iterator[Gateway]:
-    with BalancingLab() as lab:
+def gateway(tmp_path: Path) -> Iterator[Gateway]:
+    with GatewayLab(tmp_path) as lab:
         yield Gateway(lab)
 
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.control_client import send_control_request
+from rocinante.tools.netns.topology import GatewayLab
 from tests.e2e.demo.drain import DrainScene
 from tests.e2e.demo.routed import run_route_move
-from tests.e2e.demo.scenes import TRANSFER_SPECS, DemoLab
+from tests.e2e.demo.scenes import TRANSFER_SPECS, run_failover, start_download_server
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
 
@@ -19,16 +20,17 @@ pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl")]
 
 def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
     """Runs the scenarios of `make demo`. As a control, every connection must break without the agent."""
-    with DemoLab(tmp_path) as stage:
-        stage.add_datacenters("dc1")
-        first, _ = stage.add_gateways("", "", agents=False)
-        result = stage.run_failover(
-            first.power_off, specs=TRANSFER_SPECS[:3], megabytes=8.0, after_s=0.5, idle_timeout_s=1.5
+    with GatewayLab(tmp_path) as lab:
+        start_download_server(lab)
+        lab.add_datacenters("dc1")
+        first, _ = lab.add_gateways("", "", agents=False)
+        result = run_failover(
+            lab, first.power_off, specs=TRANSFER_SPECS[:3], megabytes=8.0, after_s=0.5, idle_timeout_s=1.5
         )
         assert not any(transfer.is_complete for transfer in result.transfers), "connections survived without the agent"
-        stage.remove_gateways()
+        lab.remove_gateways()
 
-        first, second = stage.add_gateways("dc1", "dc1")
+        first, second = lab.add_gateways("dc1", "dc1")
 
         def count_replicated() -> int:
             return int(send_control_request(second.control_socket, "GET", "/status", TIMEOUT_S)[1]["others"])
@@ -37,13 +39,13 @@ def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
             wait_until(lambda: count_replicated() >= len(TRANSFER_SPECS), second.read_agent_log)
             first.power_off()
 
-        result = stage.run_failover(fail_after_replication, megabytes=0.9, after_s=0.5, idle_timeout_s=30.0)
+        result = run_failover(lab, fail_after_replication, megabytes=0.9, after_s=0.5, idle_timeout_s=30.0)
         assert all(transfer.is_complete for transfer in result.transfers), [
             transfer.end for transfer in result.transfers
         ] + [second.read_agent_log()]
-        stage.remove_gateways()
+        lab.remove_gateways()
 
-        drain = DrainScene(stage, "dc1").run(megabytes=1.2)
+        drain = DrainScene(lab, "dc1").run(megabytes=1.2)
         assert drain.is_as_expected, (drain, [transfer.end for _, transfer in drain.transfers])
 
 

@@ -9,22 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.tools.netns.gateway import add_client_host, add_server_host
-from rocinante.tools.netns.network import NamespaceNetwork
+from rocinante.tools.netns.topology import GatewayLab
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft")]
 
 
 @pytest.mark.parametrize("test_file", ["netns_agent.py", "netns_extensions.py", "netns_addresses.py"])
-def test_netns_suite_passes_with_real_kernel(test_file: str) -> None:
-    with NamespaceNetwork() as network:
-        network.add_bridges("lan", "wan")
-        hosts = {
-            f"ROCINANTE_TEST_{endpoint.name.upper()}": endpoint.namespace
-            for endpoint in (add_client_host(network), add_server_host(network))
-        }
-        host = network.add_host(
+def test_netns_suite_passes_with_real_kernel(tmp_path: Path, test_file: str) -> None:
+    with GatewayLab(tmp_path) as lab:
+        hosts = {f"ROCINANTE_TEST_{endpoint.name.upper()}": endpoint.namespace for endpoint in (lab.client, lab.server)}
+        host = lab.network.add_host(
             "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")
         )
         command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "--tb=short"]

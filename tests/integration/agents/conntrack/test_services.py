@@ -19,7 +19,8 @@ from rocinante.agents.errors import AgentError
 from rocinante.flows.key import zone_for_group
 from rocinante.server.auth.policy import hash_token
 from rocinante.tools.netns.network import NamespaceHost
-from tests.integration.agents.conntrack.balancing_lab import CLIENTS_V4, BalancingLab
+from rocinante.tools.netns.topology import GatewayLab
+from tests.integration.agents.conntrack.socket_traffic import CLIENTS_V4, SocketTraffic
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
 
@@ -44,7 +45,7 @@ UNIT_CAPABILITIES = ("setpriv", "--bounding-set=-all,+net_admin,+net_raw", "--no
 
 
 class ServiceGateway:
-    def __init__(self, lab: BalancingLab, number: int, directory: Path) -> None:
+    def __init__(self, lab: GatewayLab, number: int, directory: Path) -> None:
         self._lab = lab
         self.host = lab.network.add_host(
             f"gateway{number}",
@@ -77,22 +78,23 @@ class ServiceGateway:
 
 
 @pytest.fixture
-def lab() -> Iterator[BalancingLab]:
-    with BalancingLab() as lab:
+def lab(tmp_path: Path) -> Iterator[GatewayLab]:
+    with GatewayLab(tmp_path) as lab:
         yield lab
 
 
 @pytest.fixture
-def node(lab: BalancingLab, tmp_path: Path) -> NamespaceHost:
-    host = lab.network.add_host("node", eth0=("admin", "10.9.0.1/24"))
-    (tmp_path / "node.yaml").write_text(NODE.format(directory=tmp_path / "data"))
-    host.start(*ROCINANTE[:3], "node", "--config", str(tmp_path / "node.yaml"), log=tmp_path / "node.log")
-    return host
+def traffic(lab: GatewayLab) -> SocketTraffic:
+    return SocketTraffic(lab)
 
 
-def start_gateways(
-    lab: BalancingLab, directory: Path
-) -> tuple[ServiceGateway, ServiceGateway, subprocess.Popen[bytes]]:
+@pytest.fixture
+def node(lab: GatewayLab) -> NamespaceHost:
+    lab.add_datacenters("dc1")
+    return lab.nodes["dc1"].host
+
+
+def start_gateways(lab: GatewayLab, directory: Path) -> tuple[ServiceGateway, ServiceGateway, subprocess.Popen[bytes]]:
     """Returns the active gateway, the standby, and the active gateway's agent."""
     (directory / "services.yaml").write_text(SERVICES)
     active, standby = (ServiceGateway(lab, number, directory) for number in (1, 2))
@@ -107,20 +109,20 @@ def start_gateways(
 
 
 def test_gateways_cut_disabled_backend_also_when_they_take_over(
-    lab: BalancingLab, node: NamespaceHost, tmp_path: Path
+    lab: GatewayLab, traffic: SocketTraffic, node: NamespaceHost, tmp_path: Path
 ) -> None:
     active, standby, agent = start_gateways(lab, tmp_path)
-    wait_until(lambda: len({lab.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]}) == 2)
-    connections = [lab.connect(source, FRONTEND) for source in CLIENTS_V4[:8]]
-    clients = [lab.open_client(socket.SOCK_DGRAM, source, FRONTEND) for source in CLIENTS_V4[:8]]
-    assert list(map(lab.exchange, clients)) == [connection.backend for connection in connections]
+    wait_until(lambda: len({traffic.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]}) == 2)
+    connections = [traffic.connect(source, FRONTEND) for source in CLIENTS_V4[:8]]
+    clients = [traffic.open_client(socket.SOCK_DGRAM, source, FRONTEND) for source in CLIENTS_V4[:8]]
+    assert list(map(traffic.exchange, clients)) == [connection.backend for connection in connections]
     assert "rocinante_balancing_" in active.request("/metrics")[1]
 
     active.host.run("nft", "flush", "ruleset")
     wait_until(lambda: "table inet rocinante_services\n" in active.list_tables())
     agent.send_signal(signal.SIGTERM)
     assert agent.wait(TIMEOUT_S) == 0, active.log.read_text()
-    lab.connect(CLIENTS_V4[0], FRONTEND).assert_works()
+    traffic.connect(CLIENTS_V4[0], FRONTEND).assert_works()
 
     node.run(*ROCINANTE, "backend", "disable", FIRST)
     wait_until(lambda: "10.2.0.21" not in standby.host.run("nft", "list", "ruleset"), poll_s=0.1)
@@ -132,7 +134,7 @@ def test_gateways_cut_disabled_backend_also_when_they_take_over(
                 connection.client.recv(1)
         else:
             connection.assert_works()
-    assert set(map(lab.exchange, clients)) == {SECOND}
+    assert set(map(traffic.exchange, clients)) == {SECOND}
 
     node.run(*ROCINANTE, "flow", "cut", "--backend", SECOND, "--yes")
     for connection in connections:
@@ -142,7 +144,7 @@ def test_gateways_cut_disabled_backend_also_when_they_take_over(
 
 
 def test_gateway_follows_backend_states_with_a_token_for_its_group_and_services(
-    lab: BalancingLab, tmp_path: Path
+    lab: GatewayLab, traffic: SocketTraffic, tmp_path: Path
 ) -> None:
     permissions = {
         "gateway": [f"flows: write zone {zone_for_group('edge')}", "sessions: write db", "sessions: write voice"],
@@ -178,14 +180,14 @@ def test_gateway_follows_backend_states_with_a_token_for_its_group_and_services(
         return [(report["ready"], report["problem"]) for report in reports if report["kind"] == "conntrack"]
 
     wait_until(lambda: list_reports() == [(True, "")], gateway.log.read_text)
-    wait_until(lambda: len({lab.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]}) == 2)
+    wait_until(lambda: len({traffic.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]}) == 2)
     wait_until(lambda: query("gateway", "flow", "list", f"--zone={zone_for_group('edge')}"))
-    connections = (lab.connect(source, FRONTEND) for source in CLIENTS_V4[:8])
+    connections = (traffic.connect(source, FRONTEND) for source in CLIENTS_V4[:8])
     connection = next(item for item in connections if item.backend == FIRST)
     query("deploy", "backend", "disable", FIRST)
     with pytest.raises(ConnectionResetError):
         connection.client.recv(1)
-    assert {lab.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]} == {SECOND}
+    assert {traffic.connect(source, FRONTEND).backend for source in CLIENTS_V4[:8]} == {SECOND}
     assert "permission" not in gateway.log.read_text()
 
     # The Ansible collection tolerates this problem, which it recognizes by its text.
@@ -193,7 +195,7 @@ def test_gateway_follows_backend_states_with_a_token_for_its_group_and_services(
     wait_until(lambda: list_reports() == [(False, "db: no backend accepts connections")], lambda: str(list_reports()))
 
 
-def test_agent_without_services_changes_no_rule(lab: BalancingLab, node: NamespaceHost, tmp_path: Path) -> None:
+def test_agent_without_services_changes_no_rule(lab: GatewayLab, node: NamespaceHost, tmp_path: Path) -> None:
     gateway = ServiceGateway(lab, 1, tmp_path)
     gateway.start_agent()
     gateway.wait_ready()

@@ -1,4 +1,4 @@
-"""The site of docs/tcp-udp.md in network namespaces: clients, two balancers in two datacenters, and the backends."""
+"""The MQTT and TURN services of docs/tcp-udp.md: their backends and their clients."""
 
 from __future__ import annotations
 
@@ -7,26 +7,20 @@ import shlex
 import subprocess
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple
 
 import yaml
 
-from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES, LabGateway
+from rocinante.identity import format_endpoint, split_endpoint
 from rocinante.tools.netns.network import NamespaceHost
 from tests.e2e.layer4 import clients
-from tests.e2e.layer4.sites import RESET_TIMEOUT_S, TIMEOUT_S, print_logs
-from tests.support.balancer_lab import BalancerLab
+from tests.e2e.layer4.pair_lab import BACKENDS, PairLab
+from tests.e2e.layer4.sites import RESET_TIMEOUT_S, SERVICE, TIMEOUT_S, Gateway
 from tests.support.doc_examples import read_commands, read_example
 from tests.support.polling import wait_until
 
-SERVICES_PATH: Final = "/etc/rocinante/services.yaml"
 KINDS: Final = ("mqtt", "turn")
 """The names of the example's services, and the kinds of clients."""
-_POLL_S: Final = 0.2
-
-
-def use_lab_addresses(example: str) -> str:
-    return example.replace("192.0.2.", "10.1.0.").replace("198.51.100.", "10.2.0.")
 
 
 class ClientState(NamedTuple):
@@ -141,78 +135,48 @@ class Backend:
         self._host.kill()
 
 
-class ServiceLab(BalancerLab):
-    """Starts the clusters of dc1 and dc2, and the example's backends. The test adds a balancer in each datacenter."""
+class ExampleServices:
+    """Runs the example's services in a lab with two datacenters. The operator works in dc2."""
 
-    def __enter__(self) -> Self:
-        super().__enter__()
-        try:
-            self.add_datacenters("dc1", "dc2")
-            self.services_file = self.directory / "services.yaml"
-            self.services_file.write_text(use_lab_addresses(read_example("gateway/services.yaml")))
-            entries = yaml.safe_load(self.services_file.read_text())["services"]["mqtt"]["backends"]
-            self.backends = [self._start_backend(entry.partition(":")[0]) for entry in entries]
-            self.clients = Clients(self._user, self.directory / "clients.log", VIRTUAL_ADDRESSES[0], "10.1.0.")
-        except BaseException:
-            super().__exit__()
-            raise
-        return self
+    def __init__(self, lab: PairLab) -> None:
+        self._lab = lab
+        self.node = lab.nodes[1]
+        self._services = yaml.safe_load(read_example("gateway/services.yaml"))["services"]
+        self.backends = [self._start_backend(*item) for item in zip(lab.backends, BACKENDS, strict=True)]
+        lab.clients.run_ip_batch(f"route add default via {SERVICE}")  # for the responses of the TURN clients' peer
+        self.clients = Clients(lab.clients, lab.directory / "clients.log", SERVICE, "192.0.2.")
 
-    def __exit__(self, *error: object) -> None:
-        super().__exit__(*error)
-        if any(error):
-            print_logs(self.directory)
-
-    def _start_backend(self, address: str) -> Backend:
-        backend = Backend(
-            self.add_backend_host(address),
-            address,
-            self.directory / address,
-            use_lab_addresses(read_commands("on a backend")),
-        )
+    def _start_backend(self, host: NamespaceHost, address: str) -> Backend:
+        backend = Backend(host, address, self._lab.directory / address, read_commands("on a backend"))
         backend.start()
         return backend
 
-    def add_backend(self, address: str) -> None:
-        """Starts a backend, and adds it to both services in the file."""
-        self.backends.append(self._start_backend(address))
-        document = yaml.safe_load(self.services_file.read_text())
-        for service in document["services"].values():
-            service["backends"].append(f"{address}:{service['listen'].partition(':')[2]}")
-        (temporary := self.directory / "new.yaml").write_text(yaml.safe_dump(document))
-        temporary.replace(self.services_file)
-        self.wait_for_backends()
-
-    def add_balancer_host(self, number: int) -> LabGateway:
-        """Adds a host without firewall rules, or replaces the one that had this number. It belongs to the datacenter
-        with the same number."""
-        gateway = LabGateway(self._network, number, self.directory)
-        gateway.host.run("nft", "flush", "ruleset")
-        self.gateways[number - 1 : number] = [gateway]
+    def add_balancer(self, number: int) -> Gateway:
+        """Boots a host with the services file, but starts no process."""
+        gateway = self._lab.add_gateway(number)
+        gateway.write_services(self._services)
         return gateway
 
-    def lose_dc1(self) -> None:
-        self._network.remove_host(self._nodes["dc1"])
-        self.gateways[0].power_off()
+    def add_backend(self, address: str) -> None:
+        """Starts a backend, and adds it to both services on all balancers."""
+        self.backends.append(self._start_backend(self._lab.add_backend_host(address), address))
+        for service in self._services.values():
+            service["backends"].append(format_endpoint(address, split_endpoint(service["listen"])[1]))
+        for gateway in self._lab.gateways:
+            gateway.write_services(self._services)
+        self.wait_for_backends()
 
-    def wait_for_active(self, gateway: LabGateway) -> None:
-        self.wait_for(
-            f"only {gateway.name} has the virtual address",
-            lambda: [other for other in self.gateways if other.alive and other.active] == [gateway],
-        )
-
-    def start_example_command(self, line: str) -> subprocess.Popen[bytes]:
+    def start_command(self, line: str) -> subprocess.Popen[bytes]:
         program, *arguments = shlex.split(line)
         assert program == "rocinante"
-        return self.start_command("dc2", *arguments)
+        return self.node.start_command(*arguments)
 
     def wait_for_status(self, addresses: Iterable[str], **expected: object) -> None:
         for address in addresses:
             self.wait_for(
                 f"{address} has {expected} in both services",
                 lambda address=address: (
-                    sum(expected.items() <= status.items() for status in self.read_confirmed_status("dc2", address))
-                    == len(KINDS)
+                    sum(expected.items() <= status.items() for status in self.node.read_backend(address)) == len(KINDS)
                 ),
             )
 
@@ -222,6 +186,4 @@ class ServiceLab(BalancerLab):
         self.wait_for_status(addresses, gets_new_sessions=True, observers=2, datacenters=["dc1", "dc2"])
 
     def wait_for(self, description: str, condition: Callable[..., object]) -> None:
-        wait_until(
-            condition, lambda: f"{description}: {self.read_services('dc2')}", timeout_s=TIMEOUT_S, poll_s=_POLL_S
-        )
+        wait_until(condition, lambda: f"{description}: {self.node.read_services()}", timeout_s=TIMEOUT_S, poll_s=0.2)

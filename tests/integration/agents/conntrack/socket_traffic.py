@@ -1,14 +1,13 @@
-"""Clients and backends in network namespaces, whose sockets all belong to the test's own thread."""
+"""Clients and backends in the gateway lab, whose sockets all belong to the test's own thread."""
 
 from __future__ import annotations
 
 import select
 import socket
-from contextlib import ExitStack
 from typing import Final, NamedTuple
 
 from rocinante.flows import Backend
-from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
+from rocinante.tools.netns.topology import GatewayLab
 from tests.support.gateway_plans import parse_backend
 from tests.support.namespaces import enter_namespace
 from tests.support.polling import TIMEOUT_S
@@ -33,25 +32,26 @@ class Connection(NamedTuple):
             assert receiver.recv(1) == b"x"
 
 
-class BalancingLab(ExitStack):
-    """The clients use 10.1.0.1 and fd00:1::1 as their gateway, and the backends 10.2.0.1 and fd00:2::1. Each backend
-    host serves TCP and UDP on the ports 8000 and 4500."""
+class SocketTraffic:
+    """Gives the lab's client host the addresses of many clients, and its server those of the backends. Each backend
+    serves TCP and UDP on the ports 8000 and 4500."""
 
-    def __enter__(self) -> BalancingLab:
-        self.network = self.enter_context(NamespaceNetwork())
-        self.network.add_bridges("lan", "wan", "admin")
-        self._clients = self._add_host("clients", "lan", 1, (*CLIENTS_V4, *CLIENTS_V6))
-        self._backends = self._add_host("backends", "wan", 2, _BACKEND_HOSTS)
+    def __init__(self, lab: GatewayLab) -> None:
+        self._lab = lab
+        for host, addresses in ((lab.client, (*CLIENTS_V4, *CLIENTS_V6)), (lab.server, _BACKEND_HOSTS)):
+            host.run_ip_batch(
+                *(f"address add {item}/{'64 nodad' if ':' in item else 24} dev eth0" for item in addresses)
+            )
+        lab.server.run_ip_batch("route add default via 10.2.0.1", "route add ::/0 via fd00:2::1")
         self._listeners: dict[int, list[socket.socket]] = {socket.SOCK_STREAM: [], socket.SOCK_DGRAM: []}
-        with enter_namespace(self._backends):
+        with enter_namespace(lab.server):
             for kind, listeners in self._listeners.items():
                 listeners += [self._bind(kind, host, port) for host in _BACKEND_HOSTS for port in _PORTS]
         for listener in self._listeners[socket.SOCK_STREAM]:
             listener.listen()
-        return self
 
     def open_client(self, kind: int, source: str, frontend: str) -> socket.socket:
-        with enter_namespace(self._clients):
+        with enter_namespace(self._lab.client):
             client = self._bind(kind, source, 0)
         address = parse_backend(frontend)
         client.connect((address.host, address.port))
@@ -61,7 +61,7 @@ class BalancingLab(ExitStack):
         client = self.open_client(socket.SOCK_STREAM, source, frontend)
         while True:  # health checks connect too
             server, peer = self._wait_for_listener(socket.SOCK_STREAM).accept()
-            self.enter_context(server).settimeout(TIMEOUT_S)
+            self._lab.enter_context(server).settimeout(TIMEOUT_S)
             if peer[:2] == client.getsockname()[:2]:
                 return Connection(client, server)
 
@@ -73,11 +73,6 @@ class BalancingLab(ExitStack):
         assert client.recv(100) == b"response"
         return Backend(*server.getsockname()[:2])
 
-    def flush_neighbors(self) -> None:
-        """Makes the hosts find the new holder of their gateway's address."""
-        for host in (self._clients, self._backends):
-            host.run_ip_batch("neighbor flush dev eth0")
-
     def _wait_for_listener(self, kind: int) -> socket.socket:
         poller = select.poll()
         listeners = {listener.fileno(): listener for listener in self._listeners[kind]}
@@ -87,14 +82,8 @@ class BalancingLab(ExitStack):
         assert events, "no backend was reached"
         return listeners[events[0][0]]
 
-    def _add_host(self, name: str, bridge: str, subnet: int, addresses: tuple[str, ...]) -> NamespaceHost:
-        prefixes = (f"{address}/{64 if ':' in address else 24}" for address in addresses)
-        host = self.network.add_host(name, eth0=(bridge, *prefixes))
-        host.run_ip_batch(f"route add default via 10.{subnet}.0.1", f"route add ::/0 via fd00:{subnet}::1")
-        return host
-
     def _bind(self, kind: int, host: str, port: int) -> socket.socket:
-        sock = self.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
+        sock = self._lab.enter_context(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind))
         sock.settimeout(TIMEOUT_S)
         sock.bind((host, port))
         return sock
