@@ -142,21 +142,25 @@ def _print_benchmark_notice(text: str) -> None:
     print_error(f"bench: {text}")
 
 
+def print_report_table(report: BenchReport) -> None:
+    columns = tuple(report.columns)
+    print_table(
+        OutputTable(
+            columns,
+            report.rows,
+            set(columns) - set(report.text_columns),
+            report.optional_columns,
+            notes=report.notes,
+        )
+    )
+
+
 def _print_report(ctx: typer.Context, name: str, report: BenchReport, run: BenchContext) -> None:
     """Prints a benchmark report as JSON or as a table. Exits with status 1 if the benchmark failed."""
     if get_settings(ctx).is_json_or_yaml:
         print_json({"benchmark": name, "version": __version__, **run.cluster_info, **describe_host(), **report.results})
     else:
-        columns = tuple(report.columns)
-        print_table(
-            OutputTable(
-                columns,
-                report.rows,
-                set(columns) - set(report.text_columns),
-                report.optional_columns,
-                notes=report.notes,
-            )
-        )
+        print_report_table(report)
     if report.failure:
         _print_benchmark_notice(report.failure)
         raise typer.Exit(EXIT_FAILED)

@@ -12,11 +12,9 @@ are simulated (simulated_agents.py). docs/internals/benchmarks.md describes the 
 
 from __future__ import annotations
 
-import json
 import math
 import multiprocessing
 import resource
-import statistics
 import sys
 import tempfile
 import time
@@ -34,9 +32,8 @@ from rocinante.client import Client, FlowSelection
 from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
 from rocinante.flows.session import SESSION_ZONE, StatusKind
 from rocinante.formats.backends import BackendHealth, ServiceStatus
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.tools.bench.stats import describe_host
-from tests.benchmarks.harness import comma_separated, create_parser
+from tests.benchmarks.command_line import comma_separated, create_parser, format_range, is_json_only, write_json
 from tests.benchmarks.simulated_agents import FleetOptions, run_fleet
 from tests.benchmarks.systems import RocinanteCluster
 from tests.integration.agents.affinity.harness import Server, Site, send
@@ -58,7 +55,6 @@ class Fleet(ExitStack):
         self._agents = agents
         root = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self._cluster = self.enter_context(RocinanteCluster(root / "nodes"))
-        self._cluster.cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         self._client = self.enter_context(Client(self._cluster.endpoints(), timeout_s=60))
         self._site = self.enter_context(Site(root))
         ports = free_ports(backends)
@@ -106,7 +102,7 @@ class Fleet(ExitStack):
         last_checker = self._read_complete_reports()[CHECKERS_PER_GROUP - 1]
         followers = self._cluster.endpoints()
         leader = followers.pop(self._cluster.wait_for_leader())
-        datacenter = str(self._cluster.cluster.status(1)["datacenter"])
+        datacenter = self._cluster.datacenter
         count = self._agents - REAL_AGENTS
         options = FleetOptions(leader, followers, datacenter, count, last_checker, last_checker.instance + 1)
         context = multiprocessing.get_context("spawn")
@@ -194,7 +190,7 @@ def summarize(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
     """Returns the rows of the table in the manual: the median run and the range, or percentiles of all changes."""
 
     def describe(values: Sequence[float], unit: str = "") -> str:
-        return f"{statistics.median(values):.1f}{unit} ({min(values):.1f} to {max(values):.1f})"
+        return format_range(values, ".1f", unit)
 
     def describe_times(name: str) -> str:
         times_ms = sorted(value for run in runs for value in run[name])
@@ -230,7 +226,7 @@ def main() -> None:
         parser.error(f"--agents must be above the {REAL_AGENTS} real ones")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    output = sys.stderr if str(options.json) == "-" else sys.stdout
+    output = sys.stderr if is_json_only(options) else sys.stdout
     runs: dict[int, list[dict[str, Any]]] = {agents: [] for agents in options.agents}
     for number in range(1, options.rounds + 1):
         for agents, results in runs.items():
@@ -242,11 +238,7 @@ def main() -> None:
     print("\n| | " + " | ".join(f"{agents:,} agents" for agents in runs) + " |", file=output)
     for row in columns[0]:
         print(f"| {row} | " + " | ".join(column[row] for column in columns) + " |", file=output)
-    document = json.dumps({**describe_host(), "runs": runs}, indent=2)
-    if str(options.json) == "-":
-        print(document)
-    elif options.json:
-        options.json.write_text(document + "\n")
+    write_json(options, {**describe_host(), "runs": runs})
 
 
 if __name__ == "__main__":

@@ -24,9 +24,9 @@ from rocinante.client import Client
 from rocinante.client.flow_messages import FLOW_UPDATE
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench.constants import BENCH_TABLE_MAX
 from rocinante.tools.bench.payloads import BatchEncoding
 from rocinante.tools.bench.worker_pool import wait_until
+from tests.benchmarks.command_line import create_parser
 from tests.benchmarks.compare import (
     CANDIDATE_SETTINGS,
     KEY_PLACEHOLDER,
@@ -40,14 +40,7 @@ from tests.benchmarks.compare import (
     find_best_setting,
     template_filler,
 )
-from tests.benchmarks.harness import (
-    METRIC_FORMATS,
-    ResultRow,
-    RunMetrics,
-    create_parser,
-    report_results,
-    run_interleaved,
-)
+from tests.benchmarks.comparison import METRIC_FORMATS, ResultRow, RunMetrics, report_results, run_interleaved
 from tests.benchmarks.systems import RedisCluster, RocinanteCluster
 
 CLAIM_CANDIDATES: Final = {
@@ -141,10 +134,9 @@ def main() -> int:
     rows, settings = [], {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-claims-")))
-        limits = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
         redis = RedisClaimTarget(stack.enter_context(RedisCluster(directory / "redis")))
         rocinante = RocinanteClaimTarget(
-            stack.enter_context(RocinanteCluster(directory / "rocinante", flows=limits)), BatchEncoding.PACKED
+            stack.enter_context(RocinanteCluster(directory / "rocinante")), BatchEncoding.PACKED
         )
         scenario = WriteWorkload("batched", {}, options.seconds, options.seconds / 3)
         if "lookup" in options.scenarios:

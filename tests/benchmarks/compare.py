@@ -36,14 +36,15 @@ from numpy.typing import NDArray
 from rocinante.client import Client, FlowSelection
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tools.bench.constants import BENCH_TABLE_MAX, BENCH_ZONE
+from rocinante.tools.bench.constants import BENCH_ZONE
 from rocinante.tools.bench.flows import PUT_METHOD as FLOW_PUT
 from rocinante.tools.bench.load import CallStats, iter_call_numbers, open_channels, run_closed_loop
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchEncoding, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import MeasuredInterval
 from rocinante.tools.bench.worker_pool import wait_until
-from tests.benchmarks.harness import RunMetrics, create_parser, report_results, run_interleaved, summarize_run
-from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster, process_cpu_s
+from tests.benchmarks.command_line import create_parser
+from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved, summarize_run
+from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
 from tests.support.ports import HOST
 from tests.support.rpc import RawRpcClient
 
@@ -172,14 +173,13 @@ class RocinanteTarget(WriteTarget):
         return bool(response.records == batch)
 
     def record_counts(self) -> list[int]:
-        cluster = self.system.cluster
-        cluster.wait_applied(timeout_s=TIMEOUT_S)
-        return [int(str(cluster.status(number)["flows"])) for number in cluster.nodes]
+        self.system.wait_until_applied()
+        return [int(self.system.status(node)["flows"]) for node in self.system.list_running()]
 
     def clear(self) -> None:
         with Client(self.system.endpoints(), timeout_s=TIMEOUT_S) as client:
             client.flows.delete_where(FlowSelection(zone=BENCH_ZONE))
-        self.system.cluster.wait_applied(timeout_s=TIMEOUT_S)
+        self.system.wait_until_applied()
 
 
 class EtcdTarget(WriteTarget):
@@ -306,11 +306,9 @@ class WriteWorkload:
 
         async def measure_interval() -> tuple[MeasuredInterval, float]:
             await asyncio.sleep(self.warm_up)
-            started_s, cpu_before_s = time.monotonic(), sum(map(process_cpu_s, target.system.pids()))
+            started_s, cpu_before_s = time.monotonic(), target.system.total_cpu_s()
             await asyncio.sleep(self.seconds)
-            return MeasuredInterval(started_s, time.monotonic(), []), sum(
-                map(process_cpu_s, target.system.pids())
-            ) - cpu_before_s
+            return MeasuredInterval(started_s, time.monotonic(), []), target.system.total_cpu_s() - cpu_before_s
 
         numbers, clients = iter_call_numbers(self.warm_up + self.seconds), setting.connections * setting.in_flight
         (interval, cpu_s), _ = await asyncio.gather(
@@ -357,10 +355,7 @@ def start_target(
         return RedisTarget(stack.enter_context(RedisCluster(directory)))
     if name == "etcd":
         return EtcdTarget(stack.enter_context(EtcdCluster(directory)))
-    flows = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
-    return RocinanteTarget(
-        stack.enter_context(RocinanteCluster(directory, name=name, tree=tree, flows=flows)), encoding
-    )
+    return RocinanteTarget(stack.enter_context(RocinanteCluster(directory, name=name, tree=tree)), encoding)
 
 
 def main() -> int:

@@ -14,7 +14,6 @@ import grpc
 from rocinante.flows import Backend, FlowRecord, FlowTuple, encode_batch
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.benchmarks.systems import RocinanteCluster
 
 REQUEST_FLOWS = 1_000
@@ -38,21 +37,21 @@ def build_claims(flows, *, as_objects):
 
 def measure_us(claims, flows, *, as_objects):
     """Returns the node's CPU time per flow, for claims and for snapshots."""
-    with tempfile.TemporaryDirectory() as directory, RocinanteCluster(Path(directory), nodes=1) as node:
-        node.cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
-        with grpc.insecure_channel(node.endpoints()[0]) as channel:
-            update = channel.unary_unary("/rocinante.v1.Flow/Update", None, pb.UpdateFlowsResponse.FromString)
-            watch = channel.unary_stream("/rocinante.v1.Flow/Watch", None, pb.WatchFlowsResponse.FromString)
-            started_s = node.total_cpu_s()
-            assert sum(update(claim).records for claim in claims) == flows
-            claimed_s = node.total_cpu_s()
-            for _ in range(SNAPSHOTS):
-                call = watch(
-                    pb.WatchFlowsRequest(snapshot=True, pieces=True, batches=not as_objects).SerializeToString()
-                )
-                next(response for response in call if response.state == response.SNAPSHOT_DONE)
-                call.cancel()
-            snapshot_s = (node.total_cpu_s() - claimed_s) / SNAPSHOTS
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        RocinanteCluster(Path(directory), nodes=1) as node,
+        grpc.insecure_channel(node.endpoints()[0]) as channel,
+    ):
+        update = channel.unary_unary("/rocinante.v1.Flow/Update", None, pb.UpdateFlowsResponse.FromString)
+        watch = channel.unary_stream("/rocinante.v1.Flow/Watch", None, pb.WatchFlowsResponse.FromString)
+        started_s = node.total_cpu_s()
+        assert sum(update(claim).records for claim in claims) == flows
+        claimed_s = node.total_cpu_s()
+        for _ in range(SNAPSHOTS):
+            call = watch(pb.WatchFlowsRequest(snapshot=True, pieces=True, batches=not as_objects).SerializeToString())
+            next(response for response in call if response.state == response.SNAPSHOT_DONE)
+            call.cancel()
+        snapshot_s = (node.total_cpu_s() - claimed_s) / SNAPSHOTS
     return {"claim": 1e6 * (claimed_s - started_s) / flows, "snapshot": 1e6 * snapshot_s / flows}
 
 

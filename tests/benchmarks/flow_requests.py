@@ -41,7 +41,7 @@ from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.router import GrpcRouter
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.benchmarks.systems import process_cpu_s
+from rocinante.tools.dev.process import process_cpu_s
 from tests.support.cluster import Cluster
 
 TIMEOUT_S: Final = 30.0

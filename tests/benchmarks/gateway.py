@@ -24,20 +24,19 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from statistics import median
 from typing import Final, NamedTuple
 
+from tests.benchmarks.command_line import comma_separated, create_parser, format_range, is_json_only, write_json
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import Deployment
 from tests.benchmarks.gateway_disable import DisableResult, measure_disable
 from tests.benchmarks.gateway_pair import deploy_agents, deploy_conntrackd
 from tests.benchmarks.gateway_sites import deploy_sites
-from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun, format_range
-from tests.benchmarks.harness import comma_separated, create_parser
+from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun
 from tests.support.tools import ROOT
 
 _AGENT_OPTIONS: Final = {"agent": (), "agent-delayed": ("--sync-delay", "1s"), "earlier": ()}
@@ -147,19 +146,13 @@ def main() -> None:
     options = parse_options()
     if not (runs := list_runs(options)):
         raise SystemExit("nothing to measure: conntrackd and `disable` need the pair, and `disable` immediate copies")
-    is_json_only = str(options.json) == "-"
     results: dict[Case, list[SteadyResult | DisableResult]] = {}
     for case in runs:
         results.setdefault(case, []).append(measure(case, options))
-        if not is_json_only:
+        if not is_json_only(options):
             print(f"{case}: {results[case][-1]}", flush=True)
-    text = json.dumps({str(case): [asdict(run) for run in runs] for case, runs in results.items()}, indent=2)
-    if is_json_only:
-        print(text)
-        return
-    if options.json:
-        options.json.write_text(text + "\n")
-    print_summary(results)
+    if not write_json(options, {str(case): [asdict(run) for run in runs] for case, runs in results.items()}):
+        print_summary(results)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ reload    the time from `flush ruleset` until each of 64 services accepts a conn
 
 from __future__ import annotations
 
-import json
 import tempfile
 import threading
 import time
@@ -23,7 +22,7 @@ from typing import Any, Final
 
 from rocinante.agents.services.constants import SERVICES_MAX
 from tests.benchmarks import gateway_traffic
-from tests.benchmarks.harness import create_parser
+from tests.benchmarks.command_line import create_parser, write_json
 from tests.e2e.layer4.echo import TCP, UDP, EchoServer, Flow, describe_services, open_flows, open_socket
 from tests.e2e.layer4.routed_lab import CLIENT_PREFIX, RoutedLab
 from tests.e2e.layer4.sites import SERVICE
@@ -148,11 +147,8 @@ def main() -> None:
     for measure in (measure_reloads, partial(measure_moves, idle_flows=options.flows)):
         with tempfile.TemporaryDirectory() as directory, RoutedLab(Path(directory)) as lab:
             samples |= measure(lab, rounds=options.rounds)
-    if str(options.json) == "-":
-        print(json.dumps(samples))
+    if write_json(options, samples):
         return
-    if options.json:
-        options.json.write_text(json.dumps(samples) + "\n")
     for name, values in samples.items():
         print(f"{name:8} median {median(values):.2f} s, {min(values):.2f} to {max(values):.2f} s in {len(values)} runs")
 

@@ -23,11 +23,11 @@ from rocinante.agents.control_client import send_control_request
 from rocinante.limits import MIB
 from rocinante.tools.bench.gateway_load import build_entry
 from rocinante.tools.netns.topology import GatewayLab
+from tests.benchmarks.command_line import create_parser, write_json
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import Deployment, count_entries
 from tests.benchmarks.gateway_long_flows import LongFlows
 from tests.benchmarks.gateway_pair import BACKENDS, deploy_agents
-from tests.benchmarks.harness import create_parser
 from tests.e2e.layer4.echo import TCP, UDP
 from tests.support.namespaces import enter_namespace
 from tests.support.tools import ROOT
@@ -158,9 +158,8 @@ def main() -> None:
     options = parser.parse_args()
     tree = build_commit(options.commit) if options.commit else ROOT
     result = measure(tree, options.load, options.entries, options.seconds)
-    print(text := json.dumps(result))
-    if options.json and str(options.json) != "-":
-        options.json.write_text(text + "\n")
+    if not write_json(options, result):
+        print(json.dumps(result))
     raise SystemExit(int(bool(result["missing_copies_max"] or result["lost_flows"] or result["catch_up_s"] is None)))
 
 

@@ -11,7 +11,6 @@ the other threads. The cost per pass is reported too, because an agent repeats a
 from __future__ import annotations
 
 import itertools
-import json
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -21,10 +20,10 @@ from typing import Final
 
 import psutil
 
+from tests.benchmarks.command_line import comma_separated, create_parser, is_json_only, write_json
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import count_entries
 from tests.benchmarks.gateway_pair import deploy_agents
-from tests.benchmarks.harness import comma_separated, create_parser
 from tests.support.tools import ROOT
 
 _ESTABLISHED_SHARES: Final = {"closed": 0.01, "established": 1.0}
@@ -115,11 +114,10 @@ def main() -> None:
     if min(options.entries, options.seconds) <= 0:
         parser.error("--entries and --seconds must be positive")
     trees = ({"earlier": build_commit(options.against)} if options.against else {}) | {"agent": ROOT}
-    is_json_only = str(options.json) == "-"
     results = {}
     for table, (system, tree) in itertools.product(options.table, trees.items()):
         results[f"{table} {system}"] = run = measure(tree, table, options.entries, options.seconds)
-        if is_json_only:
+        if is_json_only(options):
             continue
         print(f"{table} {system}:", *(f"{name:8} {result}" for name, result in run.items()), sep="\n    ", flush=True)
         if system == "agent" and options.against and (earlier := results[f"{table} earlier"]["active"]).pass_s:
@@ -127,11 +125,7 @@ def main() -> None:
             print(
                 f"    The active agent takes {per_pass:.2f} × the CPU time per pass, and {per_second:.2f} × per second."
             )
-    text = json.dumps({case: {name: asdict(item) for name, item in run.items()} for case, run in results.items()})
-    if is_json_only:
-        print(text)
-    elif options.json:
-        options.json.write_text(text + "\n")
+    write_json(options, {case: {name: asdict(item) for name, item in run.items()} for case, run in results.items()})
 
 
 if __name__ == "__main__":

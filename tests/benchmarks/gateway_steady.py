@@ -14,6 +14,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from rocinante.limits import MIB
+from tests.benchmarks.command_line import format_range
 from tests.benchmarks.gateway_deployment import LOAD_SCRIPT, Deployment, count_entries, read_cpu_s
 from tests.benchmarks.gateway_long_flows import LongFlows
 from tests.e2e.layer4.echo import TCP, UDP
@@ -45,10 +46,6 @@ class Reading(NamedTuple):
     cpu_s: dict[str, float]
     entries: list[int]
     wan_bytes: int
-
-
-def format_range(values: Sequence[float], spec: str) -> str:
-    return f"{median(values):{spec}} ({min(values):{spec}} to {max(values):{spec}})"
 
 
 @dataclass(frozen=True)

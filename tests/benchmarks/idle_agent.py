@@ -7,7 +7,6 @@ Both run at the same time, each with its own node. Health checks are off."""
 from __future__ import annotations
 
 import argparse
-import statistics
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,6 +15,7 @@ from tempfile import TemporaryDirectory
 import psutil
 
 from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
+from tests.benchmarks.command_line import format_range
 from tests.integration.agents.affinity.harness import Agent, Site
 from tests.support.cluster import Cluster
 
@@ -57,7 +57,7 @@ def main() -> None:
     runs = [measure() for _ in range(parser.parse_args().runs)]
     for name in runs[0]:
         values = [run[name] for run in runs]
-        print(f"{name}: {statistics.median(values):.3g} ({min(values):.3g} to {max(values):.3g})")
+        print(f"{name}: {format_range(values, '.3g')}")
 
 
 if __name__ == "__main__":

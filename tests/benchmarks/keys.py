@@ -29,19 +29,15 @@ from typing import Final
 import grpc
 from google.protobuf.message import Message
 
+from rocinante.config import StorageEngine
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.worker_pool import merge_results, split_evenly, wait_until
-from tests.benchmarks.harness import (
-    RunMetrics,
-    comma_separated,
-    create_parser,
-    report_results,
-    run_interleaved,
-    summarize_run,
-)
-from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from tests.benchmarks.command_line import comma_separated, create_parser
+from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved, summarize_run
+from tests.benchmarks.systems import EtcdCluster, RocinanteCluster
 from tests.support.rpc import RawRpcClient
 from tests.support.transports import TRANSPORTS
 
@@ -280,7 +276,11 @@ def _create_system(spec: str, directory: Path, engine: str, transport: str | Non
         return EtcdCluster(directory / name)
     name = f"{name}-{transport}" if transport else name
     return RocinanteCluster(
-        directory / name, name=name, tree=Path(tree) if tree else None, transport=transport, storage={"engine": engine}
+        directory / name,
+        name=name,
+        tree=Path(tree) if tree else None,
+        transport=transport,
+        storage=StorageEngine(engine),
     )
 
 

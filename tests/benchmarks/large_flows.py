@@ -50,9 +50,9 @@ def with_cluster(
         with (
             tempfile.TemporaryDirectory(prefix="large-flows-") as directory,
             LocalCluster(Path(directory)) as cluster,
-            Client(cluster.endpoints, timeout_s=60, try_timeout_s=30) as client,
+            Client(cluster.endpoints(), timeout_s=60, try_timeout_s=30) as client,
         ):
-            return measure(MeasuredCluster(client, cluster.endpoints), cluster, options)
+            return measure(MeasuredCluster(client, cluster.endpoints()), cluster, options)
 
     return run
 
@@ -79,7 +79,7 @@ def measure_expiry(bench: MeasuredCluster, cluster: LocalCluster, options: argpa
         load.run_for(deadline_ms / 1000 - time.time())
         due_s, before = time.monotonic(), bench.nodes.scrape_all()
         wait_until(
-            lambda: all(int(cluster.status(name)["flows"]) <= plan.table for name in cluster.nodes),
+            lambda: all(int(cluster.status(node)["flows"]) <= plan.table for node in cluster.list_running()),
             "every node has removed the expired flows",
             BENCH_POLL_S,
         )

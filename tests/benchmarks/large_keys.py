@@ -30,6 +30,7 @@ from google.protobuf.message import Message
 
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
+from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
 from rocinante.tools.bench.load import (
     CallFailed,
@@ -39,15 +40,9 @@ from rocinante.tools.bench.load import (
     open_channels,
     run_closed_loop,
 )
-from tests.benchmarks.harness import (
-    RunMetrics,
-    comma_separated,
-    create_parser,
-    report_results,
-    run_interleaved,
-    summarize_run,
-)
-from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from tests.benchmarks.command_line import comma_separated, create_parser
+from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved, summarize_run
+from tests.benchmarks.systems import EtcdCluster, RocinanteCluster
 from tests.support.rpc import RawRpcClient
 
 DELETE_METHOD: Final = "/etcdserverpb.KV/DeleteRange"

@@ -15,7 +15,6 @@ import os
 import re
 import resource
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocinante.client.constants import AFFINITY_REPORT_INTERVAL_S
+from tests.benchmarks.command_line import format_range
 from tests.e2e.hosts import lab, packages
 from tests.e2e.hosts.names import USER, LabError, run_command
 
@@ -148,7 +148,7 @@ def compare(collections: dict[str, tuple[lab.Lab, Path]], runs: int, logs: Path)
     print(f"{'':14}", *(f"{name:>24}" for name in collections))
     for field in Measurement._fields:
         columns = [[getattr(run, field) for run in results] for results in measured.values()]
-        cells = (f"{statistics.median(values):.4g} ({min(values):.4g} to {max(values):.4g})" for values in columns)
+        cells = (format_range(values, ".4g") for values in columns)
         print(f"{field:14}", *(f"{cell:>24}" for cell in cells))
 
 

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from rocinante.agents.affinity.cookies import RouteCookie
 from rocinante.client import Client
 from rocinante.flows import Backend, FlowRecord, session_flow
+from rocinante.identity import split_endpoint
 from tests.integration.agents.affinity.generated import start_generated
 from tests.integration.agents.affinity.harness import Agent, Proxy, Server, Site, load_recipe, web_service
 from tests.support.cluster import Cluster
@@ -77,7 +78,7 @@ def start_nginx(site: Site, store: Server | None, backends: Sequence[str]) -> Pr
 
 
 def name_upstream(backend: str) -> str:
-    return "web" + backend.rpartition(":")[2]
+    return f"web{split_endpoint(backend)[1]}"
 
 
 def start_redis(site: Site, sessions: Mapping[str, str]) -> Server:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from unittest import mock
 
+from rocinante.identity import split_endpoint
 from tests.benchmarks.browsers import CHROMIUM, FIREFOX, Browser, load_pages
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.affinity import generated
@@ -135,7 +136,7 @@ def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
     directory, port = site.allocate()
     if row == "envoy":
         endpoint = "{endpoint: {address: {socket_address: {address: %s, port_value: %s}}}}"
-        text = ENVOY_SITE % (port, ", ".join(endpoint % tuple(backend.split(":")) for backend in backends))
+        text = ENVOY_SITE % (port, ", ".join(endpoint % split_endpoint(backend) for backend in backends))
         return Setup(row, "stateful_session", site.start_envoy(directory, port, text))
     if row == "caddy":
         text = f"http://:{port} {{\nreverse_proxy {' '.join(backends)} {{\nlb_policy cookie route\n}}\n}}"

@@ -9,13 +9,11 @@ and each other phase lasts 8 s. The exit status is 1 if there was an election.
 
 from __future__ import annotations
 
-import json
-import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import chain
@@ -28,10 +26,10 @@ from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.tools.bench.stats import describe_host
-from tests.benchmarks.harness import comma_separated, create_parser
-from tests.benchmarks.systems import RocinanteCluster, process_cpu_s
+from rocinante.tools.dev.process import process_cpu_s
+from tests.benchmarks.command_line import comma_separated, create_parser, format_range, is_json_only, write_json
+from tests.benchmarks.systems import RocinanteCluster
 
 BACKENDS: Final = 3
 HOSTS_PER_REQUEST: Final = 10
@@ -72,7 +70,6 @@ class SilentFleet(ExitStack):
         self._cluster = self.enter_context(
             RocinanteCluster(Path(self.enter_context(tempfile.TemporaryDirectory())) / "nodes", tree=tree)
         )
-        self._cluster.cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         self._leader_pid = self._cluster.pids()[self._cluster.wait_for_leader()]
         self._client = self.enter_context(Client(self._cluster.endpoints(), timeout_s=60))
         thread = self.enter_context(ThreadPoolExecutor(1))
@@ -90,7 +87,7 @@ class SilentFleet(ExitStack):
                 self.write_ms_max = max(self.write_ms_max, 1000 * (time.monotonic() - started_s))
 
     def read_term(self) -> int:
-        return max(int(str(status["term"])) for status in self._cluster.cluster.statuses().values())
+        return self._cluster.highest_term()
 
     def write_reports(self) -> None:
         for records in self._requests:
@@ -128,10 +125,6 @@ def run_round(hosts: int, services: int, tree: Path | None) -> dict[str, float]:
         return result | {"elections": fleet.read_term() - term, "write_ms_max": fleet.write_ms_max}
 
 
-def describe(values: Sequence[float], spec: str) -> str:
-    return f"{statistics.median(values):{spec}} ({min(values):{spec}} to {max(values):{spec}})"
-
-
 def main() -> None:
     parser = create_parser(__doc__, 3)
     parser.add_argument("--hosts", type=comma_separated(int), default=[250, 500, 1000], help="the sizes of the fleet")
@@ -140,7 +133,7 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.rounds, options.services, *options.hosts) <= 0 or options.services > 256:
         parser.error("all numbers must be positive, and --services at most 256")
-    output = sys.stderr if str(options.json) == "-" else sys.stdout
+    output = sys.stderr if is_json_only(options) else sys.stdout
     runs: dict[int, list[dict[str, float]]] = {hosts: [] for hosts in options.hosts}
     for number in range(1, options.rounds + 1):
         for hosts, results in runs.items():
@@ -149,13 +142,9 @@ def main() -> None:
             print(f"{hosts} hosts, run {number}: {summary}", file=output, flush=True)
     print("\n| | " + " | ".join(f"{hosts:,} hosts" for hosts in runs) + " |", file=output)
     for name, (label, spec) in ROWS.items():
-        cells = (describe([run[name] for run in results], spec) for results in runs.values())
+        cells = (format_range([run[name] for run in results], spec) for results in runs.values())
         print(f"| {label} | {' | '.join(cells)} |", file=output)
-    document = json.dumps({**describe_host(), "runs": runs}, indent=2)
-    if str(options.json) == "-":
-        print(document)
-    elif options.json:
-        options.json.write_text(document + "\n")
+    write_json(options, {**describe_host(), "runs": runs})
     sys.exit(any(run["elections"] for results in runs.values() for run in results))
 
 

@@ -43,6 +43,7 @@ from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
 from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backends import BackendState
+from rocinante.identity import split_endpoint
 from rocinante.net.http2_extension_frames import HEADER_BYTES
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
@@ -390,9 +391,8 @@ def _check_backends(addresses: Iterable[str]) -> None:
 
 def _is_refusing(address: str) -> bool:
     """Checks a backend. Any other error, such as a timeout, is the fault of the busy host."""
-    host, _, port = address.rpartition(":")
     try:
-        with socket.create_connection((host, int(port)), CHECK_INTERVAL_S) as connection:
+        with socket.create_connection(split_endpoint(address), CHECK_INTERVAL_S) as connection:
             connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
             connection.recv(4096)
     except OSError as error:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import compileall
 import os
-import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +16,7 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
+from tests.benchmarks.command_line import format_range
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.ratelimit.harness import get_status
 from tests.support.cluster import Cluster
@@ -64,7 +64,7 @@ def main() -> None:
             rounds = [[measure(tree, cluster.endpoint(1)) for tree in trees.values()] for _ in range(runs)]
             columns = zip(*((old_s, new_s, new_s / old_s) for old_s, new_s in rounds), strict=True)
             for name, values in zip([*(f"{name}, s" for name in trees), "ratio"], columns, strict=True):
-                print(f"{title}, {name}: {statistics.median(values):.3f} ({min(values):.3f} to {max(values):.3f})")
+                print(f"{title}, {name}: {format_range(values, '.3f')}")
 
 
 if __name__ == "__main__":

@@ -17,9 +17,10 @@ from typing import Final
 
 import yaml
 
-from rocinante.net.tls import create_client_context
 from rocinante.server.auth.policy import hash_token
-from tests.benchmarks.harness import RunMetrics, create_parser, report_results, run_interleaved
+from rocinante.tools.bench.stats import NodeRestClient
+from tests.benchmarks.command_line import create_parser
+from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved
 from tests.benchmarks.systems import RocinanteCluster
 from tests.support.ca import CertificateAuthority
 
@@ -52,9 +53,7 @@ class SecuredCluster(RocinanteCluster):
         tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
         auth |= {"tokenFile": str(tokens), "accessFile": str(access)}
         super().__init__(directory / "nodes", name="with TLS and auth", tree=tree, tls=tls, auth=auth)
-        for node in self.cluster.nodes.values():
-            node.tls = create_client_context(ca.files("me", addresses=()))
-            node.headers = {"Authorization": f"Bearer {TOKEN}"}
+        self.rest = NodeRestClient(ca.files("me", addresses=()), TOKEN)
         self.ca_path = ca.path
         self.client_args = ("--cacert", str(ca.path), "--token-file", str(tokens))
 

@@ -4,8 +4,8 @@ A local cluster is used if the user specifies no cluster, and by benchmarks that
 be linked as datacenters.
 
     with LocalCluster(directory) as cluster:
-        with Client(cluster.endpoints) as client: …
-        cluster.kill("node2")
+        with Client(cluster.endpoints()) as client: …
+        cluster.kill(cluster.wait_for_leader())
 
 Each node is a child process that dies with this process, as in `rocinante dev`, and uses free ports below the ephemeral
 range. Leaving the `with` block kills the nodes. They use the default configuration, except that the flow table is large
@@ -19,6 +19,7 @@ import shutil
 import socket
 import sys
 import time
+from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from http import HTTPStatus
 from importlib.util import find_spec
@@ -36,11 +37,12 @@ from rocinante.tools.bench.constants import (
     BENCH_READY_TIMEOUT_S,
     BENCH_STOP_TIMEOUT_S,
     BENCH_TABLE_MAX,
+    BENCH_WRITE_TIMEOUT_S,
 )
 from rocinante.tools.bench.stats import NodeRestClient
 from rocinante.tools.bench.worker_pool import ChildProcessContext, wait_until
 from rocinante.tools.dev.layout import ADDRESS, NodeLayout, next_free_port, write_config
-from rocinante.tools.dev.process import ChildProcess
+from rocinante.tools.dev.process import ChildProcess, process_cpu_s
 
 _PORT_RANGE: Final = range(20_000, 32_000)
 _FLOW_BYTES_MAX: Final = 16 * 1024 * MIB
@@ -56,101 +58,166 @@ def allocate_port() -> int:
     return next_free_port(random.Random().choice(_PORT_RANGE), _allocated_ports)
 
 
-class LocalCluster(ChildProcessContext):
-    """A cluster of child processes on this host, used as a context manager.
+class BenchmarkCluster(ChildProcessContext):
+    """A cluster of any system under test, whose nodes are child processes. They are numbered from 0.
 
-    Starting it raises `Unavailable`, with the last line of the node's log, if a node fails to start."""
+    The context manager starts the nodes, waits until they agree on a leader, and kills them on exit. Each wait raises
+    `Unavailable`, with the last line of the node's log, as soon as a node exits by itself."""
 
-    def __init__(self, directory: Path, nodes: int = 3, *, datacenter: str = "dc1") -> None:
-        self.datacenter = datacenter
-        self.nodes = {
-            f"node{n}": NodeLayout(n, allocate_port(), allocate_port(), directory, datacenter=datacenter)
-            for n in range(1, nodes + 1)
-        }
-        self._children = {name: node.create_process() for name, node in self.nodes.items()}
-        self.configure_links(())
-        self._rest = NodeRestClient()
-        self.client = Client(self.endpoints, timeout_s=BENCH_STOP_TIMEOUT_S)
+    name: str
+    children: list[ChildProcess]
 
-    def configure_links(self, others: Iterable[LocalCluster]) -> None:
-        """Writes the cluster configuration with links to the `others` datacenters. Must be called before the nodes
-        start."""
-        layouts = list(self.nodes.values())
-        linked = {other.datacenter: [node.port for node in other.nodes.values()] for other in others}
-        flows = {"max": BENCH_TABLE_MAX, "maxBytes": _FLOW_BYTES_MAX}
-        write_config(layouts[0].directory, layouts, others=linked, flows=flows)
+    @abstractmethod
+    def endpoints(self) -> list[str]:
+        """Returns the IP:PORT on which each node serves clients."""
+
+    @abstractmethod
+    def find_leader(self) -> int | None:
+        """Returns the leader, or None unless all running nodes agree on it."""
 
     def spawn_nodes(self) -> None:
-        """Starts the node processes without waiting for them to become ready."""
-        for child in self._children.values():
+        """Starts the nodes that are not running, without waiting for them."""
+        for child in self.children:
             if not child.alive:
                 child.start()
 
     def start_processes(self) -> None:
         self.spawn_nodes()
-        for name in self.nodes:
-            self.wait_ready(name)
+        self.wait_for_leader()
+
+    def close(self) -> None:
+        kill_processes(*self.children)
+
+    def start(self, node: int) -> None:
+        self.children[node].start()
+
+    def kill(self, node: int) -> None:
+        self.children[node].kill()
+
+    def stop_node(self, node: int) -> float:
+        """Stops a node gracefully, as a service manager would, and returns the shutdown time in seconds."""
+        child, started_s = self.children[node], time.monotonic()
+        child.terminate()
+        if not child.wait(BENCH_STOP_TIMEOUT_S):
+            raise Unavailable(f"{child.name} did not exit within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_log_line()}")
+        return time.monotonic() - started_s
+
+    def list_running(self) -> list[int]:
+        return [node for node, child in enumerate(self.children) if child.alive]
+
+    def pids(self) -> list[int]:
+        """Returns the process IDs of the running nodes."""
+        return [self.children[node].pid for node in self.list_running()]
+
+    def total_cpu_s(self) -> float:
+        return sum(map(process_cpu_s, self.pids()))
+
+    def wait_until(self, condition: Callable[[], object], description: str) -> None:
+        def check_condition() -> object:
+            for node in self.list_running():
+                check_alive(self.children[node])
+            return condition()
+
+        wait_until(check_condition, description)
+
+    def wait_for_leader(self) -> int:
+        leader: int | None = None
+
+        def has_leader() -> bool:
+            nonlocal leader
+            leader = self.find_leader()
+            return leader is not None
+
+        self.wait_until(has_leader, f"{self.name} has a leader")
+        assert leader is not None
+        return leader
+
+    def endpoint(self, role: str) -> str:
+        """Returns the IP:PORT of the `leader` or of a `follower`."""
+        leader = self.wait_for_leader()
+        return self.endpoints()[leader if role == "leader" else leader - 1]
+
+
+class LocalCluster(BenchmarkCluster):
+    """A Rocinante cluster on this host. `settings` are sections of its configuration file."""
+
+    name = "rocinante"
+
+    def __init__(
+        self,
+        directory: Path,
+        nodes: int = 3,
+        *,
+        datacenter: str = "dc1",
+        find_port: Callable[[], int] = allocate_port,
+        **settings: Any,
+    ) -> None:
+        self.datacenter = datacenter
+        self.nodes = [
+            NodeLayout(number, find_port(), find_port(), directory, datacenter=datacenter)
+            for number in range(1, nodes + 1)
+        ]
+        self.children = [node.create_process() for node in self.nodes]
+        self.rest = NodeRestClient()
+        self._settings: dict[str, Any] = {"flows": {"max": BENCH_TABLE_MAX, "maxBytes": _FLOW_BYTES_MAX}, **settings}
+        self.configure_links(())
+        self.client = Client(self.endpoints(), timeout_s=BENCH_WRITE_TIMEOUT_S)
+
+    def configure_links(self, others: Iterable[LocalCluster]) -> None:
+        """Writes the cluster configuration with links to the `others` datacenters. Must be called before the nodes
+        start."""
+        linked = {other.datacenter: [node.port for node in other.nodes] for other in others}
+        write_config(self.nodes[0].directory, self.nodes, others=linked, **self._settings)
+
+    def start_processes(self) -> None:
+        super().start_processes()
+        for node in self.list_running():
+            self.wait_ready(node)
 
     def close(self) -> None:
         self.client.close()
-        kill_processes(*self._children.values())
+        super().close()
 
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return tuple(node.endpoint for node in self.nodes.values())
+    def endpoints(self) -> list[str]:
+        return [node.endpoint for node in self.nodes]
 
-    def kill(self, name: str) -> None:
-        """Kills the named node with SIGKILL."""
-        self._children[name].kill()
+    def find_leader(self) -> int | None:
+        statuses = {node: self.status(node) for node in self.list_running()}
+        terms = {status["term"] if status.get("leader") else None for status in statuses.values()}
+        leaders = [node for node, status in statuses.items() if status.get("role") == "leader"]
+        return leaders[0] if leaders and len(terms) == 1 else None
 
-    def stop_node(self, name: str) -> float:
-        """Stops the named node gracefully and returns the shutdown time in seconds."""
-        child, started_s = self._children[name], time.monotonic()
-        child.terminate()
-        if not child.wait(BENCH_STOP_TIMEOUT_S):
-            raise Unavailable(f"{name} did not exit within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_log_line()}")
-        return time.monotonic() - started_s
+    def stop_node(self, node: int) -> float:
+        child, seconds = self.children[node], super().stop_node(node)
+        if child.exit_status:
+            raise Unavailable(f"{child.name} failed to stop ({child.describe_exit()}): {child.last_log_line()}")
+        return seconds
 
-    def start(self, name: str) -> None:
-        self._children[name].start()
-
-    def wait_ready(self, name: str) -> None:
-        """Waits until the node's `/readyz` succeeds, which means that it has loaded its data and knows a leader."""
-        self._wait_for_node(
-            name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready"
-        )
-
-    def wait_for_applied_index(self, name: str, index: int) -> None:
-        self._wait_for_node(name, lambda: self.applied_index(name) >= index, f"at log index {index}")
-
-    def _wait_for_node(self, name: str, condition: Callable[[], bool], description: str) -> None:
-        """Polls until `condition` is true. Raises `Unavailable` immediately if the named node exits."""
-
-        def check_node_condition() -> bool:
-            check_alive(self._children[name])
-            return condition()
-
-        wait_until(check_node_condition, f"{name} is {description}")
-
-    def status(self, name: str) -> dict[str, Any]:
+    def status(self, node: int) -> dict[str, Any]:
         """Returns the node's `/v1/status` response, or an empty dict if the node does not respond."""
-        document: dict[str, Any] = json.loads(self._rest.get(self.nodes[name].rest_endpoint, "/v1/status") or "{}")
+        document: dict[str, Any] = json.loads(self.rest.get(self.nodes[node].rest_endpoint, "/v1/status") or "{}")
         return document
 
-    def applied_index(self, name: str) -> int:
+    def applied_index(self, node: int) -> int:
         """Returns the node's applied log index, or -1 if the node does not respond."""
-        return int(self.status(name).get("applied", -1))
+        return int(self.status(node).get("applied", -1))
 
-    def wait_for_leader(self) -> str:
-        """Waits until a node reports that it is the leader, and returns its name."""
-        leaders: list[str] = []
+    def highest_term(self) -> int:
+        return max(int(self.status(node).get("term", 0)) for node in self.list_running())
 
-        def has_leader() -> bool:
-            leaders[:] = [name for name in self.nodes if self.status(name).get("role") == "leader"]
-            return bool(leaders)
+    def wait_ready(self, node: int) -> None:
+        """Waits until the node's `/readyz` succeeds, which means that it has loaded its data and knows a leader."""
+        layout = self.nodes[node]
+        self.wait_until(lambda: self.rest.get(layout.rest_endpoint, "/readyz") is not None, f"{layout.name} is ready")
 
-        wait_until(has_leader, "a leader is elected")
-        return leaders[0]
+    def wait_for_applied_index(self, node: int, index: int) -> None:
+        self.wait_until(lambda: self.applied_index(node) >= index, f"{self.nodes[node].name} is at log index {index}")
+
+    def wait_until_applied(self) -> None:
+        """Waits until all running nodes have applied what any of them has applied so far."""
+        index = max(map(self.applied_index, self.list_running()))
+        for node in self.list_running():
+            self.wait_for_applied_index(node, index)
 
     def wait_for_live_link(self, datacenter: str) -> None:
         """Waits until this cluster's replication link to `datacenter` has caught up and is streaming changes (state
@@ -200,7 +267,7 @@ class AgentProcess(ServiceProcess):
 
     def __init__(self, directory: Path, kind: str, name: str, cluster: LocalCluster, *options: str) -> None:
         self._control = directory / f"{name}.control"
-        command = ["-m", "rocinante.cli.main", "--cluster", ",".join(cluster.endpoints), "agent", kind, "--quiet"]
+        command = ["-m", "rocinante.cli.main", "--cluster", ",".join(cluster.endpoints()), "agent", kind, "--quiet"]
         super().__init__(directory, name, [*command, "--control", str(self._control), *options])
 
     @property
@@ -220,11 +287,10 @@ class AgentProcess(ServiceProcess):
 
 
 class RedisServer(ServiceProcess):
-    """A Redis server process with persistence disabled."""
+    """A Redis server process. It persists nothing unless `options` say so."""
 
-    def __init__(self, directory: Path) -> None:
-        port = allocate_port()
-        command = ["--port", str(port), "--bind", ADDRESS, "--save", "", "--dir", str(directory)]
+    def __init__(self, directory: Path, port: int, *options: str) -> None:
+        command = ["--port", str(port), "--bind", ADDRESS, "--save", "", "--dir", str(directory), *options]
         super().__init__(directory, "redis", command, port, shutil.which(_REDIS_PROGRAM) or _REDIS_PROGRAM)
 
     @staticmethod

@@ -52,7 +52,8 @@ BENCH_FLOW_TTL_MS: Final = 3_600_000
 """Lifetime of benchmark flows, so that they expire if cleanup fails."""
 BENCH_READY_TIMEOUT_S: Final = 120.0
 """Time allowed for a node to become ready."""
-BENCH_STOP_TIMEOUT_S: Final = 60.0
+BENCH_STOP_TIMEOUT_S: Final = 600.0
+"""Time allowed for a node to stop, even with gigabytes of data."""
 BENCH_POLL_S: Final = 0.02
 BENCH_WRITE_TIMEOUT_S: Final = 60.0
 """Timeout of one `bench failover` write, including all retries."""

@@ -157,7 +157,7 @@ class _LinkBenchmark:
     def measure_lag(self, plan: FlowLoadPlan, seconds: float) -> tuple[float, LatencySummary]:
         """Writes to dc1 while a watcher reads in dc2. Returns the write rate in records per second and the replication
         lag of the batches."""
-        reader = partial(run_watcher, self._remote.nodes[self._remote.wait_for_leader()].endpoint)
+        reader = partial(run_watcher, self._remote.endpoint("leader"))
         with WorkerPool("watcher", [reader]) as watcher:
             watcher.start_jobs()
             stage = self._bench.run_stage(replace(plan, endpoints=(self._bench.leader_endpoint,)), seconds, WARM_UP_S)
@@ -211,7 +211,7 @@ def link(
         for cluster in (source, remote):
             cluster.start_processes()
         remote.wait_for_live_link(SOURCE_DC)
-        bench = stack.enter_context(run.connect(source.endpoints, source))
+        bench = stack.enter_context(run.connect(source.endpoints(), source))
         return _run_measurements(bench, _LinkBenchmark(bench, source, remote), flows, rate, seconds)
 
 

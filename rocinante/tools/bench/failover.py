@@ -215,8 +215,8 @@ def failover(
     plan = with_current_times(FlowLoadPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
     with (
         run.start_local_cluster() as (bench, cluster),
-        WorkerPool("checker", [partial(run_duplicate_checker, cluster.endpoints, plan)]) as checker,
-        WorkerPool("writer", [partial(run_writer, cluster.endpoints, plan)]) as load,
+        WorkerPool("checker", [partial(run_duplicate_checker, bench.endpoints, plan)]) as checker,
+        WorkerPool("writer", [partial(run_writer, bench.endpoints, plan)]) as load,
     ):
         checker.start_jobs()
         load.start_jobs()
@@ -246,18 +246,18 @@ def failover(
 
 def _run_failover_round(cluster: LocalCluster, load: WorkerPool, down_s: float) -> _FailoverRound:
     """Kills the leader, restarts it after `down_s` seconds, and waits until it has caught up."""
-    name = cluster.wait_for_leader()
+    node = cluster.wait_for_leader()
     killed_s = time.monotonic()
-    cluster.kill(name)
+    cluster.kill(node)
     load.run_for(down_s)
     leader = cluster.wait_for_leader()
     restarted_s = time.monotonic()
-    cluster.start(name)
-    cluster.wait_ready(name)
-    cluster.wait_for_applied_index(name, cluster.applied_index(leader))
+    cluster.start(node)
+    cluster.wait_ready(node)
+    cluster.wait_for_applied_index(node, cluster.applied_index(leader))
     rejoined_s = time.monotonic()
     load.run_for(_ROUND_PAUSE_S)
-    return _FailoverRound(name, killed_s, restarted_s, rejoined_s)
+    return _FailoverRound(cluster.nodes[node].name, killed_s, restarted_s, rejoined_s)
 
 
 def _count_lost_flows(
@@ -265,9 +265,8 @@ def _count_lost_flows(
 ) -> int:
     """Returns the number of flows whose last acknowledged write is missing on at least one node."""
     lost = np.zeros(len(writer_result.acknowledged), bool)
-    index = max(cluster.applied_index(name) for name in cluster.nodes)
-    for name, node in cluster.nodes.items():
-        cluster.wait_for_applied_index(name, index)
+    cluster.wait_until_applied()
+    for node in cluster.nodes:
         for first in range(0, len(lost), _VERIFY_BATCH_KEYS):
             numbers = np.arange(first, min(first + _VERIFY_BATCH_KEYS, len(lost)))
             response = client.flows.get_many(generator.pack_keys(numbers), stale=True, endpoint=node.endpoint)

@@ -21,7 +21,8 @@ from rocinante.tools.bench.gateway_load import ARRIVAL_TIMEOUT_S
 from rocinante.tools.bench.gateway_pairs import AgentPair, ConntrackdPair, GatewayPair
 from rocinante.tools.bench.harness import BenchContext
 from rocinante.tools.bench.options import BenchOption
-from rocinante.tools.bench.stats import BenchReport, Columns, LatencySummary, process_cpu_s, summarize_latency
+from rocinante.tools.bench.stats import BenchReport, Columns, LatencySummary, summarize_latency
+from rocinante.tools.dev.process import process_cpu_s
 from rocinante.tools.netns.gateway import LabGateway
 from rocinante.tools.netns.topology import GatewayLab
 

@@ -10,7 +10,7 @@ up and returns the measured interval. Only work done in that interval counts."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -61,7 +61,7 @@ class BenchContext:
         if force_local or not self.has_cluster:
             with (
                 LocalCluster(self.directory) as local_cluster,
-                self.connect(local_cluster.endpoints, local_cluster) as bench,
+                self.connect(local_cluster.endpoints(), local_cluster) as bench,
             ):
                 yield bench
             return
@@ -75,7 +75,7 @@ class BenchContext:
     ) -> Iterator[tuple[MeasuredCluster, LocalCluster]]:
         """Yields a new three-node local cluster, for benchmarks that must never run on a cluster that is in use."""
         self.reject_cluster_option(reason)
-        with LocalCluster(self.directory) as cluster, self.connect(cluster.endpoints, cluster) as bench:
+        with LocalCluster(self.directory) as cluster, self.connect(cluster.endpoints(), cluster) as bench:
             yield bench, cluster
 
     def reject_cluster_option(self, reason: str) -> None:
@@ -84,9 +84,7 @@ class BenchContext:
             raise InvalidArgument(self.cluster_option, f"is not supported: this benchmark {reason}")
 
     @contextmanager
-    def connect(
-        self, endpoints: tuple[str, ...], local_cluster: LocalCluster | None = None
-    ) -> Iterator[MeasuredCluster]:
+    def connect(self, endpoints: Sequence[str], local_cluster: LocalCluster | None = None) -> Iterator[MeasuredCluster]:
         """Connects to `endpoints` and yields a `MeasuredCluster`. `local_cluster` is set if the benchmark started the
         cluster itself."""
         self.cluster_info = {"own_cluster": local_cluster is not None, "endpoints": list(endpoints)}
@@ -114,11 +112,9 @@ class BenchContext:
 class MeasuredCluster:
     """The cluster under test. Preloads its flow table, runs load stages and collects node metrics."""
 
-    def __init__(
-        self, client: Client, endpoints: tuple[str, ...], progress: ProgressCallback = lambda *_: None
-    ) -> None:
+    def __init__(self, client: Client, endpoints: Sequence[str], progress: ProgressCallback = lambda *_: None) -> None:
         self.client = client
-        self.endpoints = endpoints
+        self.endpoints = tuple(endpoints)
         self.progress = progress
         self.nodes = MetricsScraper(client)
         self.flow_counts: dict[FlowKind, int] = {}

@@ -24,7 +24,7 @@ from rocinante.errors import Unavailable
 from rocinante.flows import unpack_key
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.tools.bench import constants, options
-from rocinante.tools.bench.clusters import RedisServer
+from rocinante.tools.bench.clusters import RedisServer, allocate_port
 from rocinante.tools.bench.flows import FlowCallStats, FlowLoadPlan
 from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
 from rocinante.tools.bench.options import BenchOption, duration_option
@@ -252,7 +252,7 @@ def _measure_redis_get_us(directory: Path, flows: int, seconds: float) -> float:
     import redis
 
     generator = BatchGenerator(FlowKind.IPV4, _REDIS_BATCH, deadline_ms=1 << 42, updated_ms=1 << 41)
-    with RedisServer(directory) as server, redis.Redis(ADDRESS, server.port) as client:
+    with RedisServer(directory, allocate_port()) as server, redis.Redis(ADDRESS, server.port) as client:
         for first in range(0, flows, _REDIS_BATCH):
             batch = generator.build_batch(first, 0)
             starts = range(HEADER_BYTES, len(batch), generator.record_bytes)

@@ -209,7 +209,7 @@ def limit(
     if RedisServer.is_installed():
         run.progress("comparing with Redis")
         with ExitStack() as stack:
-            redis = stack.enter_context(RedisServer(run.directory))
+            redis = stack.enter_context(RedisServer(run.directory, allocate_port()))
             envoys = [
                 stack.enter_context(benchmark.create_redis_front_end(redis, index)) for index in range(front_ends)
             ]

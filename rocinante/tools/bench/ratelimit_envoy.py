@@ -132,4 +132,4 @@ class EnvoyProcess(ServiceProcess):
 
     def _query_admin(self, path: str) -> str:
         """Returns the response to a GET on Envoy's admin interface, or "" if Envoy does not respond or is not ready."""
-        return self._rest.get(f"{ADDRESS}:{self._admin_port}", path, plain=True) or ""
+        return self._rest.get(f"{ADDRESS}:{self._admin_port}", path) or ""

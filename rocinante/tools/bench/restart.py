@@ -34,6 +34,7 @@ from rocinante.tools.bench.stats import (
     select_fields,
     summarize_latency,
 )
+from rocinante.tools.dev.layout import NodeLayout
 
 _LOAD_BEFORE_S: Final = 5.0
 """Duration of the load before each snapshot."""
@@ -58,7 +59,7 @@ def restart(
     """
     round_results = []
     with run.start_local_cluster() as (bench, cluster):
-        baseline_bytes = {name: _read_memory_bytes(bench, cluster, name) for name in cluster.nodes}
+        baseline_bytes = [_read_memory_bytes(bench, node) for node in cluster.nodes]
         bench.preload_flows(kind, flows)
         for number in range(rounds):
             run.progress(f"restart {number + 1} of {rounds}", number, rounds)
@@ -90,26 +91,27 @@ def _make_megabytes_formatter(name: str) -> Callable[[dict[str, Any]], str]:
 
 
 def _restart_follower(
-    bench: MeasuredCluster, cluster: LocalCluster, flows: int, baseline_bytes: dict[str, int], *, kill: bool
+    bench: MeasuredCluster, cluster: LocalCluster, flows: int, baseline_bytes: list[int], *, kill: bool
 ) -> dict[str, Any]:
     """Restarts one follower and returns the timings and memory usage.
 
     `stop_s` is 0 if the node was killed. `caught_up_s` is the time until it has applied everything that was committed
     when it started."""
     leader = cluster.wait_for_leader()
-    name = next(name for name in cluster.nodes if name != leader)
+    node = next(node for node in cluster.list_running() if node != leader)
+    name = cluster.nodes[node].name
     stop_s = 0.0
     if kill:
-        cluster.kill(name)
+        cluster.kill(node)
     else:
-        stop_s = cluster.stop_node(name)
+        stop_s = cluster.stop_node(node)
     target_index, started_s = cluster.applied_index(leader), time.monotonic()
-    cluster.start(name)
-    cluster.wait_ready(name)
+    cluster.start(node)
+    cluster.wait_ready(node)
     ready_s = time.monotonic() - started_s
-    cluster.wait_for_applied_index(name, target_index)
+    cluster.wait_for_applied_index(node, target_index)
     caught_up_s = time.monotonic() - started_s
-    flow_count, memory = int(cluster.status(name)["flows"]), _read_memory_bytes(bench, cluster, name)
+    flow_count, memory = int(cluster.status(node)["flows"]), _read_memory_bytes(bench, cluster.nodes[node])
     if flow_count < flows:
         raise Unavailable(f"{name} has only {flow_count} of {flows} flows after its restart")
     return {
@@ -119,15 +121,15 @@ def _restart_follower(
         "ready_s": round(ready_s, 4),
         "caught_up_s": round(caught_up_s, 4),
         "memory_bytes": memory,
-        "memory_bytes_per_flow": round((memory - baseline_bytes[name]) / flow_count, 4),
+        "memory_bytes_per_flow": round((memory - baseline_bytes[node]) / flow_count, 4),
     }
 
 
-def _read_memory_bytes(bench: MeasuredCluster, cluster: LocalCluster, name: str) -> int:
+def _read_memory_bytes(bench: MeasuredCluster, node: NodeLayout) -> int:
     """Returns the resident memory of the node's process in bytes, as reported by its metrics."""
-    metrics = bench.nodes.scrape_node(name, cluster.nodes[name].rest_endpoint)
+    metrics = bench.nodes.scrape_node(node.name, node.rest_endpoint)
     if metrics is None or "memory_bytes" not in metrics.values:
-        raise Unavailable(f"{name} does not report its memory usage in /metrics")
+        raise Unavailable(f"{node.name} does not report its memory usage in /metrics")
     return int(metrics.values["memory_bytes"])
 
 
@@ -155,23 +157,21 @@ def snapshot(
         bench.preload_flows(kind, flows)
         for number in range(rounds):
             run.progress(f"snapshot {number + 1} of {rounds}", number, rounds)
-            leader = cluster.wait_for_leader()
-            load = replace(plan, endpoints=(cluster.nodes[leader].endpoint,)).create_worker_pool(
-                constants.BENCH_READY_TIMEOUT_S
-            )
+            leader = cluster.nodes[cluster.wait_for_leader()]
+            load = replace(plan, endpoints=(leader.endpoint,)).create_worker_pool(constants.BENCH_READY_TIMEOUT_S)
             with load as pool:
                 pool.start_jobs()
                 pool.run_for(_LOAD_BEFORE_S)
                 started_s = time.monotonic()
                 snapshot_info = bench.client.admin.snapshot(
-                    endpoint=cluster.nodes[leader].endpoint, timeout_s=constants.BENCH_READY_TIMEOUT_S
+                    endpoint=leader.endpoint, timeout_s=constants.BENCH_READY_TIMEOUT_S
                 )
                 during = MeasuredInterval(started_s, time.monotonic(), [])
                 pool.run_for(_LOAD_AFTER_S)
                 written: FlowCallStats = pool.finish(plan.timeout)
             round_results.append(
                 {
-                    "node": leader,
+                    "node": leader.name,
                     "flows": flows,
                     "bytes": snapshot_info.size_bytes,
                     **_summarize_stalls(during, written),

@@ -11,12 +11,10 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from http.client import HTTPException
 from operator import itemgetter
 from typing import Any, Final, Self
-from urllib.error import HTTPError
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
+import httpx
 import numpy as np
 from numpy.typing import NDArray
 from prometheus_client.parser import text_string_to_metric_families
@@ -24,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from rocinante.client import Client
 from rocinante.errors import HTTP_STATUS, Code, PermissionDenied, Unavailable
 from rocinante.identity import format_endpoint
-from rocinante.net.tls import create_client_context, resolve_client_tls_files
+from rocinante.net.tls import TlsFiles, create_client_context, resolve_client_tls_files
 from rocinante.net.tokens import bearer_header, resolve_client_token
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "p99_9_ms": 0.999, "max_ms": 1.0}
@@ -52,11 +50,6 @@ def summarize_latency(seconds: Sequence[float] | NDArray[np.float64]) -> Latency
     values = np.asarray(seconds if len(seconds) else [0.0], np.float64)
     quantiles = dict(zip(QUANTILES, np.quantile(values, [*QUANTILES.values()], method="inverted_cdf"), strict=True))
     return {name: round(1000 * float(value), 3) for name, value in {**quantiles, "mean_ms": values.mean()}.items()}
-
-
-def process_cpu_s(pid: int) -> float:
-    """Returns the CPU time used by a process, read from the kernel's per-process CPU clock."""
-    return time.clock_gettime((~pid << 3) | 2)
 
 
 def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> float:
@@ -101,40 +94,37 @@ class NodeMetricsSample:
 
 
 class NodeRestClient:
-    """An HTTP client for the REST API of nodes that uses the access token and TLS files from the environment."""
+    """An HTTP client for the REST API of nodes. It keeps no connection open."""
 
-    def __init__(self) -> None:
-        files = resolve_client_tls_files()
-        self._scheme = "https" if files else "http"
-        tls_handlers = [HTTPSHandler(context=create_client_context(files))] if files else []
-        self._opener = build_opener(ProxyHandler({}), *tls_handlers)
-        self._opener.addheaders = [*bearer_header(resolve_client_token(None)).items()]
+    def __init__(self, tls: TlsFiles | None = None, token: str = "") -> None:
+        self._scheme = "https" if tls else "http"
+        self._http = httpx.Client(
+            headers=bearer_header(token),
+            verify=create_client_context(tls) if tls else False,
+            timeout=_REST_TIMEOUT_S,
+            limits=httpx.Limits(max_keepalive_connections=0),
+            trust_env=False,
+        )
 
-    def get(self, endpoint: str, path: str, *, plain: bool = False) -> str | None:
+    def get(self, endpoint: str, path: str) -> str | None:
         """Returns the response body of a GET, or None if `endpoint` (IP:PORT) is unreachable or returns an error.
 
-        `plain` disables TLS. Raises `PermissionDenied` if the token lacks the required permission."""
-        url = f"{'http' if plain else self._scheme}://{endpoint}{path}"
+        Raises `PermissionDenied` if the token lacks the required permission."""
         try:
-            with self._opener.open(url, timeout=_REST_TIMEOUT_S) as response:
-                text: str = response.read().decode()
-                return text
-        except HTTPError as error:
-            error.close()
-            if error.code == HTTP_STATUS[Code.PERMISSION_DENIED]:
-                raise PermissionDenied(
-                    "the benchmark also reads node metrics: the token needs the `metrics` permission"
-                ) from None
-        except (OSError, HTTPException):
-            pass
-        return None
+            response = self._http.get(f"{self._scheme}://{endpoint}{path}")
+        except httpx.HTTPError:
+            return None
+        if response.status_code == HTTP_STATUS[Code.PERMISSION_DENIED]:
+            raise PermissionDenied("the benchmark also reads node metrics: the token needs the `metrics` permission")
+        return response.text if response.is_success else None
 
 
 class MetricsScraper:
-    """Scrapes the metrics of all members of a cluster."""
+    """Scrapes the metrics of all members of a cluster, with the access token and TLS files from the environment."""
 
     def __init__(self, client: Client) -> None:
-        self._client, self._rest = client, NodeRestClient()
+        self._client = client
+        self._rest = NodeRestClient(resolve_client_tls_files(), resolve_client_token(None))
 
     def scrape_all(self) -> dict[str, NodeMetricsSample]:
         """Returns the metrics of every responding node by name. Raises `Unavailable` if no node responds."""

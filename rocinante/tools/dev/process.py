@@ -22,6 +22,11 @@ _EXEC_WAIT_S: Final = 5.0
 _PDEATHSIG_SCRIPT: Final = Path(__file__).with_name("pdeathsig.py")
 
 
+def process_cpu_s(pid: int) -> float:
+    """Returns the CPU time used by a process, read from the kernel's per-process CPU clock."""
+    return time.clock_gettime((~pid << 3) | 2)  # the ID that clock_getcpuclockid returns
+
+
 class ProcessState(StrEnum):
     NEW = "new"
     RUNNING = "running"
@@ -42,6 +47,8 @@ class ChildProcess:
     def __init__(self, name: str, command: Sequence[str], log: Path, program: str = sys.executable) -> None:
         self.name = name
         self.log = log
+        self.environment: dict[str, str] = {}
+        """Variables to add to the environment of the process."""
         self._command = [program, *command]
         self._process: subprocess.Popen[bytes] | None = None
         self.state = ProcessState.NEW
@@ -60,9 +67,7 @@ class ChildProcess:
     @property
     def cpu_s(self) -> float:
         """The CPU time that the process has used, in seconds. The process must be running."""
-        return time.clock_gettime(
-            (~self._require_running().pid << 3) | 2
-        )  # the kernel's CPU clock ID for the process (clock_getcpuclockid)
+        return process_cpu_s(self._require_running().pid)
 
     def start(self) -> None:
         """Starts the process. Its output is appended to its log."""
@@ -78,7 +83,7 @@ class ChildProcess:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
                 pass_fds=(write_fd,),
-                env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                env={**os.environ, "PYTHONUNBUFFERED": "1", **self.environment},
             )
         # Wait until the child has set its parent-death signal. It must not be paused before then.
         os.close(write_fd)

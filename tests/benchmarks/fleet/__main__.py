@@ -56,7 +56,6 @@ docs/internals/benchmarks.md describes the method. Examples:
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import resource
 import sys
@@ -70,6 +69,7 @@ from rocinante import native
 from rocinante.errors import RocinanteError
 from rocinante.tools.bench.stats import describe_host
 from rocinante.version import __version__
+from tests.benchmarks.command_line import comma_separated, create_parser, is_json_only, write_json
 from tests.benchmarks.fleet.balancers import FleetShape, Watches
 from tests.benchmarks.fleet.costs import CLOSED_LOOP, Bystander, CostPlan, LoneClaims, compare_costs, start_balancers
 from tests.benchmarks.fleet.generator import BALANCERS_MAX, FleetFailure
@@ -94,8 +94,6 @@ from tests.benchmarks.fleet.scenarios import (
 from tests.benchmarks.fleet.search import PRECISION, PROBES_MAX
 from tests.benchmarks.fleet.setups import Setup, parse_setups
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES
-from tests.benchmarks.harness import comma_separated, create_parser
-from tests.support.cluster import ClusterFailure
 
 _FIXED_RATE: Final = 4_000
 _ROUNDS: Final = 5
@@ -299,12 +297,12 @@ def run_scenarios(options: argparse.Namespace, results: dict[str, Comparison]) -
                 comparisons = run_costs(name, scenario, options)
             else:
                 comparisons = run_in_sequence(name, scenario, options, rates)
-        except (FleetFailure, ClusterFailure, RocinanteError, ConnectionError) as failure:
+        except (FleetFailure, RocinanteError, ConnectionError) as failure:
             failures.append(f"{name} failed: {failure}")
             print(failures[-1], file=sys.stderr, flush=True)
             continue
         results |= comparisons
-        if str(options.json) != "-":
+        if not is_json_only(options):
             print(*(format_details(*item) for item in comparisons.items()), sep="\n", end="\n\n", flush=True)
     return failures
 
@@ -318,13 +316,8 @@ def main() -> None:
     try:
         failures = run_scenarios(options, results)
     finally:  # the completed scenarios remain valid
-        document = json.dumps({"version": __version__, **describe_host(), "results": results}, indent=2)
-        if str(options.json) == "-":
-            print(document)
-        else:
+        if not write_json(options, {"version": __version__, **describe_host(), "results": results}):
             print(format_summary(results))
-            if options.json:
-                options.json.write_text(document + "\n")
     if failures:
         raise SystemExit("\n".join(failures))
 

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final
 
+from rocinante.tools.dev.process import process_cpu_s
 from tests.benchmarks.fleet.flows import FIRST_PORT, Layout, make_flow, make_session
 from tests.benchmarks.fleet.generator import FLOW_DURATION_S, LoadGenerator, percentile_ms
 from tests.benchmarks.fleet.results import Metrics
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
 from tests.benchmarks.fleet.verifier import REAL_AFFINITIES, Verifier
-from tests.benchmarks.systems import process_cpu_s
 
 CLAIM_P99_MS_MAX: Final = 100
 LAG_P99_MS_MAX: Final = 250

@@ -15,12 +15,12 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from rocinante.tools.dev.process import process_cpu_s
 from tests.benchmarks.fleet.balancers import CpuMeter, Fleet, FleetShape, Watches
 from tests.benchmarks.fleet.generator import FleetFailure
 from tests.benchmarks.fleet.results import Comparison, Metrics, format_metrics, order_turns
 from tests.benchmarks.fleet.setups import Setup
 from tests.benchmarks.fleet.targets import RocinanteTarget, Target
-from tests.benchmarks.systems import process_cpu_s
 from tests.support.tools import ROOT
 
 CLOSED_LOOP: Final = 0

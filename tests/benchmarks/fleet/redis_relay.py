@@ -4,6 +4,8 @@ import socket
 import sys
 import time
 
+from rocinante.identity import split_endpoint
+
 _PREFIX = b"*3\r\n$7\r\nmessage\r\n$5\r\nflows\r\n$"
 
 
@@ -21,8 +23,8 @@ def split_messages(data: bytes) -> tuple[list[bytes], bytes]:
 
 
 def main(endpoint: str, pause_s: str) -> None:
-    host, _, port = endpoint.rpartition(":")
-    with socket.create_connection((host, int(port))) as source, socket.create_connection((host, int(port))) as sink:
+    address = split_endpoint(endpoint)
+    with socket.create_connection(address) as source, socket.create_connection(address) as sink:
         source.sendall(b"SUBSCRIBE flows\r\n")
         source.recv(1024)
         print("subscribed", flush=True)

@@ -123,7 +123,7 @@ def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:
         _preload(target, idle_flows)
         fleet = Fleet(stack, target, plan.shape)
         fleet.start()
-        term = _read_term(target)
+        term = target.system.highest_term()
         metrics: Metrics = {"recovered": 0, "offered_flows/s": 2 * rate}
         try:
             with fleet.checking():
@@ -138,7 +138,7 @@ def measure_overload(plan: RunPlan, idle_flows: int = 0) -> Metrics:
             metrics |= {"recovered": 1, **recovery, "reloads": fleet.counters.reloads}
         except FleetFailure as failure:
             _log(str(failure))
-        return {"elections": _read_term(target) - term, **metrics}
+        return {"elections": target.system.highest_term() - term, **metrics}
 
 
 def _await_recovery(fleet: Fleet, rate: float) -> Metrics:
@@ -186,7 +186,7 @@ def measure_start(plan: RunPlan) -> Metrics:
         target = plan.start_target(stack)
         assert isinstance(target, RocinanteTarget)
         _preload(target, plan.flows)
-        term = _read_term(target)
+        term = target.system.highest_term()
         before_mb = {pid: _reset_peak_memory_mb(pid) for pid in target.system.pids()}
         fleet = Fleet(stack, target, plan.shape, measures_lag=False)
         fleet.start_measurement()
@@ -205,7 +205,7 @@ def measure_start(plan: RunPlan) -> Metrics:
         return {
             "extra_MB": max(_read_peak_memory_mb(pid) - size_mb for pid, size_mb in before_mb.items()),
             "finished": finished,
-            "elections": _read_term(target) - term,
+            "elections": target.system.highest_term() - term,
             "seconds": meter.elapsed_s,
             "sent_MB": fleet.counters.received_bytes / 1e6,
             "claim_p99_ms": percentile_ms(fleet.counters.claim_latency, 0.99),
@@ -227,11 +227,7 @@ def _preload(target: RocinanteTarget, flows: int) -> None:
             deadline_ms=int(1000 * (time.time() + 3_600)),
         )
         target.client.flows.put(columns)
-    target.system.cluster.wait_applied()
-
-
-def _read_term(target: RocinanteTarget) -> int:
-    return max(int(str(status["term"])) for status in target.system.cluster.statuses().values())
+    target.system.wait_until_applied()
 
 
 def _reset_peak_memory_mb(pid: int) -> float:

@@ -23,6 +23,7 @@ from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.constants import WATCH_SENDS_PER_S, WATCH_UNPACED_SENDS
+from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.version import __version__
 from tests.benchmarks.fleet.flows import SERVICE_ADDRESS, SESSION_SERVICE, make_flow, make_placeholder
 from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, BalancerConnection, FleetFailure, LoadGenerator, Templates
@@ -36,11 +37,10 @@ from tests.benchmarks.fleet.wire import (
     encode_command,
     frame_message,
 )
-from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RedisCluster, RocinanteCluster
+from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
 from tests.benchmarks.tls_auth import FLOWS_TOKEN, SERVICE_TOKEN, TOKEN, SecuredCluster
 from tests.support.balancers import make_report
 from tests.support.ca import CertificateAuthority
-from tests.support.ports import HOST
 from tests.support.seeds import SEED
 
 _ROW: Final = encode_batch([make_placeholder()])[0][HEADER_BYTES:]
@@ -65,7 +65,7 @@ def _build_object(record: FlowRecord) -> flow_pb2.FlowRecord:
 class Target(ABC):
     """A running system. Claims go to the leader, and watches to the followers in turn."""
 
-    system: BenchmarkCluster | RedisCluster
+    system: BenchmarkCluster
     leader: str
     followers: list[str]
     leader_pid: int
@@ -97,7 +97,7 @@ class Target(ABC):
 
     def verify(self) -> None:
         """Raises FleetFailure if the system did not run as intended."""
-        if isinstance(self.system, BenchmarkCluster) and self.system.endpoint("leader") != self.leader:
+        if isinstance(self.system, RocinanteCluster) and self.system.endpoint("leader") != self.leader:
             raise FleetFailure("the leader changed, so the wrong process was measured")
 
 
@@ -291,7 +291,7 @@ class RedisTarget(Target):
         tls = CertificateAuthority(directory).files() if has_tls else None
         self.system = stack.enter_context(RedisCluster(directory, nodes=2, tls=tls))
         self.system.disable_log_rewrites()
-        self.leader, *self.followers = (f"{HOST}:{port}" for port in self.system.tls_ports or self.system.ports)
+        self.leader, *self.followers = self.system.endpoints()
         self.leader_pid = self.system.pids()[0]
 
     def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:

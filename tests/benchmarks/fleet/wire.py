@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from h2.connection import H2Connection
 
+from rocinante.identity import split_endpoint
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, SETTING_ID
 from rocinante.net.metadata import ENCODINGS, encode_timeout
@@ -70,8 +71,7 @@ class RawConnection:
     """A blocking TCP connection."""
 
     def __init__(self, endpoint: str, *, has_tls: bool = False) -> None:
-        host, _, port = endpoint.rpartition(":")
-        self.socket = socket.create_connection((host, int(port)))
+        self.socket = socket.create_connection(split_endpoint(endpoint))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # Python's own timeout would make the socket nonblocking.
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):

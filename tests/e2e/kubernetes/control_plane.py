@@ -19,8 +19,9 @@ from typing import Final
 import httpx
 
 from rocinante.errors import RocinanteError
+from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.tools.bench.worker_pool import wait_until
-from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from tests.benchmarks.systems import EtcdCluster, RocinanteCluster
 from tests.e2e.kubernetes.apiserver import ApiServer, quantile_ms
 from tests.faults.chaos.restarts import kill_leaders, restart_all
 

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.pb.etcd import rpc_pb2
-from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from rocinante.tools.bench.clusters import BenchmarkCluster
+from tests.benchmarks.systems import EtcdCluster, RocinanteCluster
 from tests.faults.chaos.round_robin_writers import RoundRobinWriters, WriteOutcomes
 from tests.support.rpc import RawRpcClient
 

@@ -1,4 +1,4 @@
-"""Tests the comparison harness of `tests.benchmarks.compare` and the commands and table of `tests.benchmarks.goals`."""
+"""Tests the comparison of `tests.benchmarks.compare` and the commands and table of `tests.benchmarks.goals`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from rocinante.cli.main import run
 from tests.benchmarks import compare, goals, optimizations
-from tests.benchmarks.harness import METRIC_FORMATS, RunMetrics, run_interleaved
+from tests.benchmarks.comparison import METRIC_FORMATS, RunMetrics, run_interleaved
 from tests.integration.cli.runner import unreachable_endpoint
 from tests.support.tools import requires
 
@@ -25,7 +25,7 @@ class SlowTarget:
     """A fake target that responds only after the measured interval has ended."""
 
     name = kind = "etcd"
-    system = SimpleNamespace(pids=lambda: [os.getpid()])
+    system = SimpleNamespace(pids=lambda: [os.getpid()], total_cpu_s=float)
 
     async def connect(self) -> SlowTarget:
         return self

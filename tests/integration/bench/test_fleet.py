@@ -58,15 +58,15 @@ def test_stock_client_claims_flows_with_audit_log() -> None:
 def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
         target = RocinanteTarget(stack, tmp_path)
-        cluster = target.system.cluster
+        cluster = target.system
         fleet = Fleet(stack, target, FleetShape(14, filters=3))
         fleet.start()
-        leader = cluster.wait_leader()
+        leader = cluster.wait_for_leader()
         requests = fleet.counters.requests
         fleet.start_measurement()
-        cluster.pause(leader)
+        cluster.children[leader].pause()
         fleet.generator.run(0.3, 20_000)
-        cluster.resume(leader)
+        cluster.children[leader].resume()
         assert fleet.counters.requests - requests == 12, "each simulated balancer has one request in flight"
         assert 5_500 < fleet.counters.arrived < 6_500, "arrivals do not wait for responses"
         fleet.verify()
@@ -75,7 +75,7 @@ def test_fleet_detects_stall_lost_flow_and_dead_node(tmp_path: Path) -> None:
         target.client.flows.delete([make_flow(fleet.counters.last_confirmed)])
         with pytest.raises(SystemExit, match="flows were confirmed, but"):
             fleet.verify()
-        cluster.kill(leader % 3 + 1)
+        cluster.kill(leader - 1)
         with pytest.raises(FleetFailure, match="a watch or connection ended"):
             fleet.generator.run(30)
 

@@ -19,6 +19,7 @@ from h2.events import DataReceived, RequestReceived
 from rocinante.client import Client, constants
 from rocinante.client.flow_messages import FLOW_WATCH, FLOW_WRITE
 from rocinante.client.methods import REPORT_AGENT
+from rocinante.identity import split_endpoint
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.net.messages import MessageReader
 from rocinante.pb.v1.cluster_pb2 import TellAgentRequest
@@ -48,7 +49,7 @@ class RecordingProxy(socketserver.ThreadingTCPServer):
         self.endpoint = f"{HOST}:{self.server_address[1]}"
         self.calls: dict[str, Call] = {}
         self.writes: list[bytes] = []
-        self._node_port = int(node.rpartition(":")[2])
+        self._node_port = split_endpoint(node)[1]
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
         stack.enter_context(self)
         stack.callback(self.shutdown)

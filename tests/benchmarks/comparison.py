@@ -1,5 +1,4 @@
-"""Shared harness for comparison benchmarks: runs every workload on every system for several rounds and prints one
-table.
+"""Compares systems: runs every workload on every system for several rounds and prints one table.
 
 A benchmark consists of workloads and the systems that they run on:
 
@@ -15,26 +14,24 @@ with each of the others by the median of the per-round ratios."""
 from __future__ import annotations
 
 import argparse
-import json
 import random
-import signal
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
 from statistics import median
 from typing import Any, Final, Protocol, TypeVar
 
-from rich.console import Console
-from rich.table import Table
-
+from rocinante.cli.bench import print_report_table
 from rocinante.tools.bench.load import CallStats
-from rocinante.tools.bench.stats import describe_host
+from rocinante.tools.bench.stats import BenchReport, describe_host
 from rocinante.version import __version__
+from tests.benchmarks.command_line import write_json
 from tests.support.seeds import SEED
 
 METRIC_FORMATS: Final = {"per_second": ",.0f", "p50_ms": ".2f", "p99_ms": ".2f", "max_ms": ".1f", "cpu_us": ",.1f"}
 """Format specs of the metrics of a run. `cpu_us` is the CPU time of all nodes per call or record."""
+_METRIC_TITLES: Final = ("per second", "p50 ms", "p99 ms", "max ms", "CPU µs")
 RATIO_METRICS: Final = ("per_second", "p50_ms", "cpu_us")
 _RANDOM: Final = random.Random(SEED)
 
@@ -117,45 +114,18 @@ def run_interleaved(
     return rows
 
 
-def create_parser(description: str, rounds: int | None) -> argparse.ArgumentParser:
-    """Returns an argument parser with the options shared by all comparison benchmarks. Without a default for
-    `rounds`, the caller defines that option."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # Stop the clusters and remove their data on SIGTERM.
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    if rounds is not None:
-        parser.add_argument("--rounds", type=int, default=rounds, help=f"number of runs per system (default: {rounds})")
-    parser.add_argument("--json", type=Path, help="also write the results to this file; '-' prints only JSON to stdout")
-    return parser
-
-
-def comma_separated(kind: type = str) -> Any:
-    """Returns an `add_argument` type that parses a comma-separated list."""
-    return lambda text: [kind(part) for part in text.split(",")]
-
-
 def report_results(options: argparse.Namespace, rows: Sequence[ResultRow], **extra_fields: Any) -> None:
     """Prints the results table and writes the JSON document, with `extra_fields` as additional top-level keys."""
     results = [row.to_json() for row in rows]
-    text = json.dumps({"version": __version__, **describe_host(), **extra_fields, "results": results}, indent=2)
-    if str(options.json) == "-":
-        print(text)
+    if write_json(options, {"version": __version__, **describe_host(), **extra_fields, "results": results}):
         return
-    if options.json is not None:
-        options.json.write_text(text + "\n")
-    last = rows[-1].system
-    table = Table("load", "system", box=None, pad_edge=False)
-    for column in (
-        "per second",
-        "p50 ms",
-        "p99 ms",
-        "max ms",
-        "CPU µs",
-        *(f"{last}: × {name}" for name in RATIO_METRICS),
-    ):
-        table.add_column(column, justify="right")
-    for row in results:
-        ratio = [f"{value:.2f}" for value in row["ratio"].values()]
-        table.add_row(
-            row["load"], row["system"], *(f"{row[name]:{spec}}" for name, spec in METRIC_FORMATS.items()), *ratio
-        )
-    Console(highlight=False, width=None if sys.stdout.isatty() else 160).print(table)
+    columns: dict[str, str | Callable[[Any], str]] = {"load": "{load}", "system": "{system}"}
+    for title, (name, spec) in zip(_METRIC_TITLES, METRIC_FORMATS.items(), strict=True):
+        columns[title] = f"{{{name}:{spec}}}"
+    for name in RATIO_METRICS:
+        columns[f"{rows[-1].system}: × {name}"] = partial(_format_ratio, name)
+    print_report_table(BenchReport({}, columns, results, text_columns=("load", "system")))
+
+
+def _format_ratio(name: str, row: Mapping[str, Any]) -> str:
+    return f"{row['ratio'][name]:.2f}" if row["ratio"] else ""
