@@ -83,9 +83,14 @@ def format_endpoint(address: str, port: int) -> str:
 
 
 def split_endpoint(text: str) -> tuple[str, int]:
-    """Splits a canonical `ADDRESS:PORT` string into its address and port."""
-    address, _, port = text.rpartition(":")
-    return address.removeprefix("[").removesuffix("]"), int(port)
+    """Splits `HOST:PORT` or `[IPv6]:PORT` into its host and port. Raises ValueError with the reason."""
+    host, _, port = text.rpartition(":")
+    bare_host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    if not bare_host or "/" in text or (":" in bare_host and bare_host == host):
+        raise ValueError(f"{text!r} is not HOST:PORT (an IPv6 address goes in brackets: [::1]:35001)")
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536):
+        raise ValueError(f"{text!r}: the port must be a number from 1 to 65535")
+    return bare_host, int(port)
 
 
 @lru_cache(1024)

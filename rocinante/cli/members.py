@@ -18,7 +18,7 @@ from rocinante.cli.common import (
 )
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_error, print_lines
-from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unavailable
+from rocinante.errors import FailedPrecondition, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_endpoint, format_id, normalize_address, split_endpoint
 
 if TYPE_CHECKING:
@@ -216,16 +216,11 @@ def print_members(ctx: typer.Context, members: Members) -> None:
 
 def parse_endpoint_argument(endpoint: str) -> tuple[str, int]:
     """Parses an ADDRESS:PORT argument into a normalized address and a port. Raises BadParameter."""
-    from rocinante.client.endpoints import parse_endpoint
-
     try:
-        address, port = split_endpoint(parse_endpoint(endpoint))
+        address, port = split_endpoint(endpoint.strip())
         return normalize_address(address), port
-    except InvalidArgument as error:
-        problem = error.message.removeprefix(f"{error.field}: ")
     except ValueError as error:
-        problem = str(error)
-    raise typer.BadParameter(problem, param_hint="'ADDRESS:PORT'")
+        raise typer.BadParameter(str(error), param_hint="'ADDRESS:PORT'") from None
 
 
 def member_to_json(member: Member) -> dict[str, Any]:

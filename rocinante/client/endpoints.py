@@ -16,6 +16,7 @@ from typing import Final
 
 from rocinante.client import constants
 from rocinante.errors import InvalidArgument
+from rocinante.identity import split_endpoint
 
 _CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
 _DEFAULT_CLUSTER: Final = "127.0.0.1:35001,127.0.0.1:35002,127.0.0.1:35003"
@@ -28,12 +29,10 @@ def parse_endpoint(text: str) -> str:
     """Validates `HOST:PORT` or `[IPv6]:PORT` and returns it without surrounding whitespace. Raises InvalidArgument for
     the field `cluster`."""
     endpoint = text.strip()
-    host, separator, port = endpoint.rpartition(":")
-    bare_host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if not separator or not bare_host or "/" in endpoint or (":" in bare_host and bare_host == host):
-        raise InvalidArgument("cluster", f"{text!r} is not HOST:PORT (an IPv6 address goes in brackets: [::1]:35001)")
-    if not (port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536):
-        raise InvalidArgument("cluster", f"{text!r}: the port must be a number from 1 to 65535")
+    try:
+        split_endpoint(endpoint)
+    except ValueError as error:
+        raise InvalidArgument("cluster", str(error)) from None
     return endpoint
 
 

@@ -15,6 +15,7 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.socket_table import Owner, list_listening_owners
 from rocinante.backends.pool import BackendPool
 from rocinante.backends.settings import Protocol
+from rocinante.identity import split_endpoint
 
 
 class ProxyFallback:
@@ -77,10 +78,10 @@ class ProxyFallback:
 
 
 def _is_refused(listener: str) -> bool:
-    host, _, port = listener.partition(":")
+    host, port = split_endpoint(listener)
     if ip_address(host).is_loopback:
         try:
-            socket.create_connection((host, int(port)), constants.FALLBACK_WAIT_MS / 1000).close()
+            socket.create_connection((host, port), constants.FALLBACK_WAIT_MS / 1000).close()
         except ConnectionRefusedError:
             return True
     return False

@@ -38,7 +38,7 @@ from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_
 from rocinante.flows import Backend, FlowError, session_flow
 from rocinante.flows.filter import NetworkPrefix, parse_networks
 from rocinante.formats.duration import parse_duration
-from rocinante.identity import is_ip, normalize_address
+from rocinante.identity import is_ip, normalize_address, split_endpoint
 from rocinante.limits import FLOW_TTL_MS_MAX, FORGET_AFTER_S_MAX
 
 _TOKEN_PATTERN: Final = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
@@ -280,10 +280,10 @@ def parse_file_address(text: str) -> Backend | BackendName | None:
     """Parses IP:PORT or HOST:PORT. Returns None if the text is neither."""
     with suppress(FlowError):
         return parse_backend_address(text)
-    host, _, port = text.rpartition(":")
     with suppress(ValueError):
-        if not is_ip(normalize_address(host)) and port.isdecimal() and 0 < int(port) < 1 << 16:
-            return BackendName(host.lower(), int(port))  # a trailing dot stays, because it disables the search list
+        host, port = split_endpoint(text)
+        if not is_ip(normalize_address(host)):
+            return BackendName(host.lower(), port)  # a trailing dot stays, because it disables the search list
     return None
 
 

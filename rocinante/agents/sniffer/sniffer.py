@@ -17,7 +17,6 @@ from typing import ClassVar, Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.constants import AGENT_RETRY_PAUSE_S
-from rocinante.agents.errors import AgentError
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics
 from rocinante.agents.runner import Agent
@@ -26,10 +25,9 @@ from rocinante.agents.sniffer.capture import Endpoint, PacketSource
 from rocinante.agents.sniffer.flow import TrackedFlow
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter, FlowCluster
-from rocinante.errors import EXIT_USAGE
 from rocinante.flows import parse_address
 from rocinante.flows.key import unmap_address
-from rocinante.identity import is_ip
+from rocinante.identity import is_ip, split_endpoint
 from rocinante.net.resolver import RESOLVER, HostResolver, IpAddresses
 
 _EXPIRE_INTERVAL_S = 0.5
@@ -255,15 +253,6 @@ _FIRST_RESOLVE_TIMEOUT_S: Final = 2.0
 """Timeout for the first resolution of a host name. Without the address, the agent would record its own writes."""
 _REFRESH_RESOLVE_TIMEOUT_S: Final = 0.05
 """Timeout for resolving a host name whose address is already known. A late result is used by the next call."""
-
-
-def split_endpoint(text: str) -> tuple[str, int]:
-    """Splits `HOST:PORT` or `[IPv6]:PORT` into host and port. Raises AgentError if the text is invalid."""
-    host, colon, port = text.strip().rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65_536:
-        raise AgentError(f"--cluster {text!r}: expected HOST:PORT", EXIT_USAGE)
-    return host, int(port)
 
 
 class ClusterEndpointResolver:

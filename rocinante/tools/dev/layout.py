@@ -31,6 +31,7 @@ import yaml
 
 from rocinante.config import StorageEngine, load_config
 from rocinante.errors import EXIT_FAILED, EXIT_USAGE, ConfigError
+from rocinante.identity import split_endpoint
 from rocinante.tools.dev.partition_proxy import ForwardedPort
 from rocinante.tools.dev.process import ChildProcess
 
@@ -342,7 +343,7 @@ def _load_forwarded_ports(directory: Path, others: list[str], nodes: int) -> _Fo
     node counts differ from the requested ones."""
     config, _ = load_config(config_path(directory))
     ports_by_datacenter = {
-        datacenter.name: [int(endpoint.rpartition(":")[2]) for endpoint in datacenter.endpoints]
+        datacenter.name: [split_endpoint(endpoint)[1] for endpoint in datacenter.endpoints]
         for datacenter in config.datacenters
     }
     if sorted(ports_by_datacenter) != sorted(others) or any(

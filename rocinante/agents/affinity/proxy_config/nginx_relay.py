@@ -28,6 +28,7 @@ from rocinante.agents.affinity.proxy_config.options import (
 )
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument
+from rocinante.identity import split_endpoint
 
 _Setting = str | int | bool | None | list["_Setting"] | Mapping[str, "_Setting"]
 
@@ -93,8 +94,7 @@ def _format_prefix(header: str) -> str:
 
 def _split_listener(listener: str) -> list[_Setting]:
     """Returns the arguments of Lua's `connect`."""
-    host, _, port = listener.rpartition(":")
-    return [listener] if listener.startswith("unix:") else [host, int(port)]
+    return [listener] if listener.startswith("unix:") else list(split_endpoint(listener))
 
 
 def format_lua(value: _Setting) -> str:

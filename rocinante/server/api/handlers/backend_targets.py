@@ -18,7 +18,6 @@ from rocinante.server.interfaces import BackendDirectoryInterface
 TARGETS_MAX: Final = 100
 _LOOKUP_TIMEOUT_S: Final = 3.0
 _ANY_PORT: Final = 1
-_PORT_MAX: Final = 65_535
 
 Selection = dict[tuple[str, str], BackendStatus | None]
 """The backends by service and address. None is one that no balancer lists."""
@@ -50,12 +49,11 @@ def parse_targets(texts: Sequence[object]) -> list[Target]:
 def _parse_target(text: object) -> Target:
     if not isinstance(text, str):
         raise TypeError("not a string")
-    host, port = text, 0
     if text.count(":") == 1 or "]:" in text:
-        host, _, digits = text.rpartition(":")
-        if not (digits.isascii() and digits.isdigit() and 0 < (port := int(digits)) <= _PORT_MAX):
-            raise ValueError("not a port")
-    host = normalize_address(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
+        host, port = split_endpoint(text)
+    else:
+        host, port = text[1:-1] if text.startswith("[") and text.endswith("]") else text, 0
+    host = normalize_address(host)
     if is_ip(host) and not _normalize_ip(host):
         raise ValueError("not the address of a backend")
     return Target(host, port)
