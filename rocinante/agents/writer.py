@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
 from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
+from rocinante.backoff import Backoff
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.client.denials import describe_denial
 from rocinante.client.log_watch import MonitoredWatch
@@ -200,7 +201,7 @@ class ClusterWriter(Generic[FlowT]):
         self._changed = threading.Condition()
         self._in_flight: list[PendingFlowBatch[FlowT]] = []
         self._failed: list[FlowT] = []
-        self._backoff_s = 0.0
+        self._backoff = Backoff(AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX)
         self._resume_at = 0.0
         self._failing_since: float | None = None
         """Time since which writes have been failing, or None if the cluster accepts them."""
@@ -355,8 +356,7 @@ class ClusterWriter(Generic[FlowT]):
     def _record_failure(self, batch: PendingFlowBatch[FlowT], error: BaseException) -> None:
         """Increases the retry backoff and logs an outage once. A brief leader change is not logged."""
         now = self._clock()
-        self._backoff_s = min(max(2 * self._backoff_s, AGENT_RETRY_PAUSE_S), AGENT_RETRY_PAUSE_S_MAX)
-        self._resume_at = now + self._backoff_s
+        self._resume_at = now + self._backoff.next_delay_s()
         if self._failing_since is None:
             self._failing_since = batch.started_s
         is_transient = isinstance(error, Unavailable | OutcomeUnknown | ResourceExhausted)
@@ -367,7 +367,8 @@ class ClusterWriter(Generic[FlowT]):
             log.warning("cannot write flows to the cluster (%s): %s", self._outage_note, error)
 
     def _record_success(self) -> None:
-        self._backoff_s = self._resume_at = 0.0
+        self._backoff.reset()
+        self._resume_at = 0.0
         if self._outage_logged and self._failing_since is not None:
             log.warning("flow writes to the cluster resumed after %.1f s", self._clock() - self._failing_since)
         self._failing_since, self._outage_logged = None, False

@@ -29,6 +29,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
+from rocinante.backoff import Backoff
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.constants import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
@@ -78,20 +79,6 @@ class Deadline:
 
 Timeout = float | Deadline | None
 """The timeout of a call: seconds, the deadline of an enclosing operation, or None for the client's default."""
-
-
-class Backoff:
-    """Exponential backoff with jitter. Each delay is drawn from the upper half of the current interval, so that clients
-    that failed together do not retry together."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-        self._next_s = CLIENT_BACKOFF_S
-
-    def next_delay_s(self) -> float:
-        pause_s = self._next_s * self._rng.uniform(0.5, 1.0)
-        self._next_s = min(CLIENT_BACKOFF_S_MAX, self._next_s * 2)
-        return pause_s
 
 
 T = TypeVar("T")
@@ -206,7 +193,7 @@ class ClientCallContext:
             raise Unavailable(CLIENT_CLOSED_MESSAGE)
 
     def create_backoff(self) -> Backoff:
-        return Backoff(self.rng)
+        return Backoff(CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX, self.rng)
 
 
 @dataclass(slots=True, eq=False)

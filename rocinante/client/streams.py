@@ -21,6 +21,7 @@ from typing import Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 
+from rocinante.backoff import Backoff
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_FIRST_CONNECT_TIMEOUT_S
@@ -29,7 +30,6 @@ from rocinante.client.placement import StreamPlacement
 from rocinante.client.retry import (
     CLIENT_CLOSED_MESSAGE,
     AttemptFailed,
-    Backoff,
     Deadline,
     RetryAction,
     check_timeout,

@@ -19,7 +19,7 @@ from tests.architecture.source import PACKAGE, ROOT, ImportedName, SourceFile, p
 pytestmark = pytest.mark.slow
 
 COMMON = {
-    "enums", "errors", "files", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver",
+    "backoff", "enums", "errors", "files", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver",
     "net.tls", "net.tokens", "pb", "error_fragments", "runtime_env", "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from rocinante.agents.balancer.serving import PASSED, Finding, get_ip_version
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Frontend
+from rocinante.backoff import Backoff
 
 if TYPE_CHECKING:
     from rocinante.agents.gateway.upkeep_thread import SystemQueries
@@ -99,7 +100,7 @@ class ForwardingCheck:
         self._admits_clients = False
         """Whether a new connection has passed with these settings. Any other is then refused on purpose."""
         self._failed_kind = b""
-        self._retry_pause_s = _RETRY_PAUSE_S_MIN
+        self._backoff = Backoff(_RETRY_PAUSE_S_MIN, _RETRY_PAUSE_S_MAX)
         self._finding = PASSED
 
     def run_round(self, plan: Plan, settings: ForwardingSettings, now_s: float) -> Finding:
@@ -111,12 +112,13 @@ class ForwardingCheck:
         self._admits_clients |= _NEW in passed and now_s - self._changed_s > _PASSED_S + 1
         if self._failed_kind in passed:
             self._finding, self._failed_kind = PASSED, b""
-            self._retry_pause_s = _RETRY_PAUSE_S_MIN
+            self._backoff.reset()
         if self._finding is not PASSED:
             # The last drops may be older than a change just before the fault.
             has_changed = self._changed_s > self._failed_s - _ARRIVED_S
-            if now_s - self._failed_s >= (self._retry_pause_s if has_changed else _UNCHANGED_RETRY_S):
-                self._finding, self._retry_pause_s = PASSED, min(2 * self._retry_pause_s, _RETRY_PAUSE_S_MAX)
+            if now_s - self._failed_s >= (self._backoff.interval_s if has_changed else _UNCHANGED_RETRY_S):
+                self._finding = PASSED
+                self._backoff.increase()
             return self._finding
         for kind in _KINDS:
             if kind in passed or (kind == _NEW and self._admits_clients):

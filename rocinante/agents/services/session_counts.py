@@ -14,6 +14,7 @@ from typing import Final
 from rocinante.agents.services import constants
 from rocinante.agents.services.session_store import SessionStore
 from rocinante.backends.balancing import SessionBalancer
+from rocinante.backoff import Backoff
 from rocinante.errors import RocinanteError
 
 _JITTER_STEPS: Final = 256
@@ -30,7 +31,7 @@ class SessionCountUpdater:
         self._seen_choices: int | None = None
         self._active_until_s = -math.inf
         self._due_s = -math.inf
-        self._retry_s = constants.COUNT_INTERVAL_S
+        self._backoff = Backoff(2 * constants.COUNT_INTERVAL_S, constants.COUNT_RETRY_S_MAX)
 
     async def update(self, now_s: float) -> None:
         """Updates the counts if that is due. Call it every `COUNT_INTERVAL_S`."""
@@ -51,9 +52,8 @@ class SessionCountUpdater:
             result = await self._store.fetch_session_counts()
         except RocinanteError:
             self._balancer.update_counts(None)
-            self._retry_s = min(2 * self._retry_s, constants.COUNT_RETRY_S_MAX)
-            return self._retry_s
+            return self._backoff.next_delay_s()
         is_timely = result.refresh_after_s <= _INTERVAL_TTLS_MAX * self._store.ttl_s
         self._balancer.update_counts(result.counts if is_timely else None)
-        self._retry_s = constants.COUNT_INTERVAL_S
+        self._backoff.reset()
         return result.refresh_after_s

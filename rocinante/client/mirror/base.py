@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, TypeVar, cast
 
+from rocinante.backoff import Backoff
 from rocinante.client import atfork, constants
 from rocinante.client.blocking_primitives import TaskAwareCondition, run_blocking
 from rocinante.client.connection import Connection
@@ -439,7 +440,8 @@ class StreamingMirror(BaseMirror, Generic[T]):
             logger.exception("mirror on_change callback raised an exception; mirroring continues")
 
     def _run_stream_loop(self, handed_over: threading.Event) -> None:
-        pause_s, closed_event = constants.MIRROR_RETRY_DELAY_S, self._closed_event
+        backoff = Backoff(constants.MIRROR_RETRY_DELAY_S, constants.MIRROR_RETRY_DELAY_S_MAX)
+        closed_event = self._closed_event
         while not self.closed:
             started_s = time.monotonic()
             try:
@@ -458,9 +460,8 @@ class StreamingMirror(BaseMirror, Generic[T]):
                 threading.Event().wait()
             self._on_status_change()
             if time.monotonic() - started_s > constants.MIRROR_RETRY_DELAY_S_MAX:
-                pause_s = constants.MIRROR_RETRY_DELAY_S
-            self._closed_event.wait(pause_s)
-            pause_s = min(2 * pause_s, constants.MIRROR_RETRY_DELAY_S_MAX)
+                backoff.reset()
+            self._closed_event.wait(backoff.next_delay_s())
         with self._changed:
             self._changed.notify_all()
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from rocinante.backoff import Backoff
 from rocinante.config import ClusterConfig
 from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
@@ -41,7 +42,7 @@ class SkippedDataRecovery:
     def __init__(self, node: NodeInterface, monotonic: Callable[[], float]) -> None:
         self._node = node
         self._monotonic = monotonic
-        self._retry_delay_s = _RETRY_DELAY_S_MIN
+        self._backoff = Backoff(_RETRY_DELAY_S_MIN, _RETRY_DELAY_S_MAX)
         self._retry_at_s = math.inf
         self._aging_revision = 0
         self._compact_at_s = 0.0
@@ -49,9 +50,9 @@ class SkippedDataRecovery:
     def should_resync(self, link: LinkImportState, config: ClusterConfig) -> bool:
         """Returns whether to start a full sync: at once if the skipped data fits, and otherwise with a backoff, because
         the source may have deleted it or a part may fit."""
-        self._retry_at_s = min(self._retry_at_s, self._monotonic() + self._retry_delay_s)
+        self._retry_at_s = min(self._retry_at_s, self._monotonic() + self._backoff.interval_s)
         if self._monotonic() >= self._retry_at_s:
-            self._retry_delay_s = min(2 * self._retry_delay_s, _RETRY_DELAY_S_MAX)
+            self._backoff.increase()
             self._retry_at_s = math.inf
             return True
         return (

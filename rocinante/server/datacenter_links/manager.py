@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from rocinante.backoff import Backoff
 from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.errors import NotFound, Reason, RocinanteError, Unavailable
 from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkState, LinkView
@@ -435,14 +436,14 @@ class LinkManager:
         responded."""
         recovery = FlowRecovery(self._node, self._dialer)
         state = self._node.state
-        backoff_s, has_logged = _POLL_INTERVAL_S, False
+        backoff = Backoff(_POLL_INTERVAL_S, _RECOVERY_BACKOFF_S_MAX)
+        has_logged = False
         while True:
-            await asyncio.sleep(backoff_s)
+            await asyncio.sleep(backoff.next_delay_s())
             sources = self._recovery_sources()
             if not sources:
-                backoff_s = _POLL_INTERVAL_S
+                backoff.reset()
                 continue
-            backoff_s = min(_RECOVERY_BACKOFF_S_MAX, 2 * backoff_s)
             try:
                 replicas = await recovery.attempt_recovery(self._config, sources)
                 if replicas and not state.incarnation:
@@ -454,7 +455,7 @@ class LinkManager:
                 metrics = running.subscriber.metrics
                 metrics.remote_replica = replicas.get(running.subscriber.source.name, metrics.remote_replica)
             if replicas:
-                backoff_s = _POLL_INTERVAL_S
+                backoff.reset()
             elif not has_logged:
                 logger.info(
                     "waiting for another datacenter to respond so that local flows can be recovered; "

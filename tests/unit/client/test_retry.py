@@ -8,12 +8,10 @@ from typing import Any
 
 import pytest
 
-from rocinante.client.constants import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
 from rocinante.client.endpoints import EndpointSelector
 from rocinante.client.retry import (
     AttemptFailed,
     AttemptParams,
-    Backoff,
     ClientCallContext,
     Deadline,
     RetryAction,
@@ -257,15 +255,6 @@ def test_client_close_fails_in_flight_read_and_leaves_write_outcome_unknown(
     with pytest.raises(RocinanteError, match="closed") as raised:
         transport.run(kind)
     assert type(raised.value) is outcome
-
-
-def test_backoff_is_exponential_jittered_and_bounded() -> None:
-    backoff = Backoff(random.Random(7))
-    pauses = [backoff.next_delay_s() for _ in range(12)]
-    assert CLIENT_BACKOFF_S / 2 <= pauses[0] <= CLIENT_BACKOFF_S
-    assert max(pauses) <= CLIENT_BACKOFF_S_MAX
-    assert min(pauses[-4:]) >= CLIENT_BACKOFF_S_MAX / 2
-    assert len(set(pauses)) == len(pauses)
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), float("inf"), 1e9])
