@@ -9,7 +9,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from rocinante.backends import constants
-from rocinante.backends.evidence import BackendUse, ServiceEvidence, format_age
+from rocinante.backends.evidence import BackendUse, ServiceEvidence
 from rocinante.backends.votes import Loss
 from rocinante.formats.backends import (
     BackendHealth,
@@ -18,6 +18,7 @@ from rocinante.formats.backends import (
     BackendUsage,
     ServiceStatus,
 )
+from rocinante.formats.duration import format_duration
 
 
 class SessionCount(NamedTuple):
@@ -84,7 +85,7 @@ def describe_idle_connections(backend: BackendStatus) -> str:
     if backend.safe_to_stop or not backend.connections or (backend.idle_ms or 0) < constants.IDLE_NOTE_MS_MIN:
         return ""
     subject = "connection has" if backend.connections == 1 else f"{backend.connections:,} connections have"
-    note = f"the remaining {subject} had no packet for at least {format_age(backend.idle_ms or 0)}"
+    note = f"the remaining {subject} had no packet for at least {format_duration(backend.idle_ms or 0)}"
     if backend.state is BackendState.DISABLED:
         return note
     cut = "the deadline" if backend.deadline_ms else "`rocinante backend disable` or a drain's --deadline"

@@ -26,6 +26,7 @@ from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.backends import BackendUsage
 from rocinante.formats.balancers import describe_balancer
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.duration import format_duration
 
 _REPLICATED_TABLE: Final = "replicated table"
 
@@ -288,7 +289,7 @@ def list_absent(service: ServiceIndex, now_ms: int) -> Iterator[str]:
 
 
 def _describe_absence(balancer: Balancer, now_ms: int) -> str:
-    age = format_age(now_ms - balancer.updated_ms)
+    age = format_duration(max(0, now_ms - balancer.updated_ms))
     if balancer.report.stopped_ms:
         return f"{balancer}: stopped for {age}, but its proxy may still have users"
     return f"{balancer}: silent for {age}"
@@ -301,9 +302,3 @@ def _identify_connection_source(balancer: Balancer) -> object:
     if report.kind in (CONNTRACK_AGENT, IPVS_AGENT):
         return _REPLICATED_TABLE
     return report.instance if report.kind == PYTHON_BALANCER else (balancer.datacenter, report.host)
-
-
-def format_age(age_ms: int) -> str:
-    """Uses coarse units for a long time, so that the text does not change with each poll."""
-    seconds = max(0, age_ms) // 1000
-    return f"{seconds} s" if seconds < 120 else f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"

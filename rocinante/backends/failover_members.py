@@ -9,11 +9,11 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends import records
-from rocinante.backends.evidence import format_age
 from rocinante.backends.index import Balancer
 from rocinante.backends.readiness import NOT_REPORTED
 from rocinante.backends.votes import BackendEntry
 from rocinante.formats.agents import AgentView
+from rocinante.formats.duration import format_duration
 from rocinante.formats.failover import BalancerState, BalancerStatus
 
 _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
@@ -111,7 +111,7 @@ def add_hosts_without_service(services: Sequence[Sequence[Member]], others: Iter
 def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[BalancerState, str]:
     report = balancer.report
     readiness = report.readiness
-    age = format_age(now_ms - balancer.updated_ms)
+    age = format_duration(max(0, now_ms - balancer.updated_ms))
     if report.stopped_ms or readiness.state is BalancerState.STOPPED:
         return BalancerState.STOPPED, f"its agent has been stopped for {age}"
     if not balancer.is_live:

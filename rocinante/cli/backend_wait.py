@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S: Final = 1.0
 _REPEAT_INTERVAL_S: Final = 60.0
 _VOLATILE: Final = re.compile(
-    r"(?:for|by|least) \d+ (?:s|min|h)\b|before [-\d :]+$|^(?:at least |the remaining )?[\d,]+ \w+"
+    r"(?:for|by|least) \d+ (?:ms|s|min|h|d)\b|before [-\d :]+$|^(?:at least |the remaining )?[\d,]+ \w+"
 )
 """The ages, times and counts in a cause. A line that differs only in them is repeated after `_REPEAT_INTERVAL_S`."""
 

@@ -10,7 +10,7 @@ from typing import Final
 import typer
 
 from rocinante.cli.common import ClusterCliGroup, YesOption, confirm_action, get_settings, print_result, subcommand
-from rocinante.cli.output import format_duration
+from rocinante.formats.duration import format_duration
 
 app = typer.Typer(cls=ClusterCliGroup, help="Show or correct the cluster time.")
 _SYNC_TOLERANCE_MS: Final = 1000

@@ -19,17 +19,10 @@ from rocinante.cli.common import (
     subcommand,
 )
 from rocinante.cli.help import argument
-from rocinante.cli.output import (
-    Columns,
-    OutputFormat,
-    OutputTable,
-    escape_unprintable,
-    format_duration,
-    format_value_cell,
-    print_error,
-)
+from rocinante.cli.output import Columns, OutputFormat, OutputTable, escape_unprintable, format_value_cell, print_error
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.datacenter_links import LinkAction, LinkActionResult, LinkState, conflict_to_json, link_to_json
+from rocinante.formats.duration import format_duration
 from rocinante.limits import LINK_SKEW_MS_MAX
 
 if TYPE_CHECKING:

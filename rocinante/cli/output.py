@@ -403,19 +403,6 @@ def format_scaled_number(
     return f"{number:.3g}{units[-1]}"
 
 
-def format_duration(milliseconds: int) -> str:
-    """Formats a duration as approximate human-readable text. A negative value means never and is shown as `-`."""
-    if milliseconds < 0:
-        return "-"
-    if milliseconds < 1000:
-        return f"{milliseconds} ms"
-    seconds = milliseconds // 1000
-    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= size * 2:
-            return f"{seconds // size} {unit}"
-    return f"{seconds} s"
-
-
 @contextmanager
 def progress_bar(description: str) -> Iterator[Callable[..., None]]:
     """Shows a progress bar on standard error if that is a terminal.

@@ -22,9 +22,10 @@ from rocinante.cli.common import (
     subcommand,
 )
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, OutputTable, format_duration, print_table, refresh_until_interrupted
+from rocinante.cli.output import Columns, OutputTable, print_table, refresh_until_interrupted
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import NotFound
+from rocinante.formats.duration import format_duration
 
 if TYPE_CHECKING:
     from rocinante.ratelimit import Limited

@@ -27,7 +27,6 @@ from rocinante.cli.output import (
     REFRESH_INTERVAL_S,
     Columns,
     OutputTable,
-    format_duration,
     format_scaled_number,
     print_error,
     print_json,
@@ -39,6 +38,7 @@ from rocinante.cli.output import (
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import EXIT_FAILED, EXIT_UNAVAILABLE, RocinanteError
 from rocinante.formats.dataclass_convert import dataclass_to_dict, rename_keys
+from rocinante.formats.duration import format_duration
 from rocinante.formats.health import HealthLevel, event_to_json
 from rocinante.identity import format_id
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, LOG_LINES_MAX

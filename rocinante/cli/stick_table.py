@@ -25,16 +25,7 @@ from rocinante.cli.common import (
     subcommand,
 )
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import (
-    Columns,
-    OutputTable,
-    format_duration,
-    print_csv,
-    print_error,
-    print_json_list,
-    print_lines,
-    print_table,
-)
+from rocinante.cli.output import Columns, OutputTable, print_csv, print_error, print_json_list, print_lines, print_table
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.cli.stick_table_format import (
     DisplayStickEntry,
@@ -51,6 +42,7 @@ from rocinante.cli.stick_table_format import (
 )
 from rocinante.client.stick_tables import FoundStick, StickTableInfo
 from rocinante.errors import InvalidArgument, NotFound
+from rocinante.formats.duration import format_duration
 from rocinante.stick_tables import StickEntry, StickError, StickTable, Value, encode_data
 from rocinante.stick_tables.keys import escape_cli_argument
 from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds

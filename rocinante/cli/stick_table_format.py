@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from rocinante.cli.output import OutputTable, escape_unprintable, format_duration
+from rocinante.cli.output import OutputTable, escape_unprintable
 from rocinante.client.key_types import EventKind
 from rocinante.client.stick_tables import FoundStick, StickChange, StickTableInfo
+from rocinante.formats.duration import format_duration
 from rocinante.formats.stick_table_json import entry_data_to_json, table_to_json, values_to_json
 from rocinante.stick_tables import Column, Rate, Shape, StickError, StickTable, Value, decode_data
 from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries

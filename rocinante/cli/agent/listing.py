@@ -8,9 +8,10 @@ from typing import Final
 import typer
 
 from rocinante.cli.common import get_settings, print_result
-from rocinante.cli.output import Columns, OutputTable, format_duration, print_table
+from rocinante.cli.output import Columns, OutputTable, print_table
 from rocinante.formats.agents import BALANCER_KIND, AgentState, AgentView, agent_to_json
 from rocinante.formats.balancers import LISTED_BALANCERS_MAX, describe_balancer, group_balancers, select_balancers
+from rocinante.formats.duration import format_duration
 
 _COLUMNS: Columns = {
     "AGENT": "kind",

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from rocinante.cli.output import format_duration
 from rocinante.errors import RocinanteError
+from rocinante.formats.duration import format_duration
 
 if TYPE_CHECKING:
     from rocinante.client import Client

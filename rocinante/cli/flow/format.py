@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from rocinante.cli.output import OutputTable, escape_unprintable, format_duration
+from rocinante.cli.output import OutputTable, escape_unprintable
 from rocinante.client.flow_messages import entry_to_json
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
@@ -15,6 +15,7 @@ from rocinante.flows.extensions import is_cut
 from rocinante.flows.key import unmap_key
 from rocinante.flows.session import describe_flow, label_flow, label_session
 from rocinante.flows.timeouts import NO_DEADLINE
+from rocinante.formats.duration import format_duration
 from rocinante.formats.flow_json import COUNTER_FIELDS, count_to_json
 
 if TYPE_CHECKING:

@@ -91,7 +91,7 @@ def test_restart_with_host_clock_ahead_does_not_expire_flows(tmp_path: Path) -> 
         cluster.stop(1)
         clock = FakeWallClock(cluster, YEAR_MS)
         cluster.start()
-        wait_alarm(cluster, "the cluster's time is behind the clock of this host by 365 days")
+        wait_alarm(cluster, "the cluster's time is behind the clock of this host by 365 d")
         assert remaining_ms(client, 1)
         with pytest.raises(FailedPrecondition, match="ahead of the caller's"):
             client.cluster.set_time(expected_ms=now_ms())
@@ -119,7 +119,7 @@ def test_future_cluster_time_is_corrected_by_time_set_or_restore(tmp_path: Path)
         cluster.wait_cluster_version(5)
         client.flows.put(FlowRecord(make_flow(1)))
         clock.set(0)
-        wait_alarm(cluster, "the cluster's time is ahead of the clocks of 2 nodes by 365 days")
+        wait_alarm(cluster, "the cluster's time is ahead of the clocks of 2 nodes by 365 d")
         put_with_ttl(client, 2)
         assert remaining_ms(client, 2) is None
         Path(backup).write_bytes(send_rest(cluster, 1, "GET", "/v1/snapshot").body)

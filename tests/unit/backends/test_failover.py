@@ -139,8 +139,8 @@ def test_backend_that_only_the_successor_drains_is_not_usable_for_it(sites, has_
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"stopped_ms": START_MS}, "has been stopped for 0 s"),
-        ({"readiness": READY._replace(state=BalancerState.STOPPED)}, "has been stopped for 0 s"),
+        ({"stopped_ms": START_MS}, "has been stopped for 0 ms"),
+        ({"readiness": READY._replace(state=BalancerState.STOPPED)}, "has been stopped for 0 ms"),
         ({"readiness": NOT_REPORTED}, "has not reported its readiness"),
     ],
 )

@@ -41,13 +41,13 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.error_fragments import Alarm
+from rocinante.formats.duration import format_duration
 from rocinante.server.node import constants
 from rocinante.state.time_correction import TimeCorrection
 
 logger = logging.getLogger(__name__)
 
 Clock = Callable[[], int]
-_SECOND_MS: Final = 1000
 _DAY_MS: Final = 86_400_000
 
 
@@ -192,7 +192,7 @@ class ClusterClock:
             if self.first_sync_ms:
                 self.first_sync_ms = replicated_ms
                 logger.warning(
-                    "cluster time was set %s by %s", "back" if step_ms < 0 else "forward", _format_duration(step_ms)
+                    "cluster time was set %s by %s", "back" if step_ms < 0 else "forward", _format_offset(step_ms)
                 )
             self.corrections = corrections
 
@@ -223,7 +223,7 @@ class ClusterClock:
                         logging.WARNING if offset_ms > _DAY_MS else logging.INFO,
                         "cluster time is %s behind this host's clock after a period without a leader; "
                         "stepping it forward",
-                        _format_duration(offset_ms),
+                        _format_offset(offset_ms),
                     )
                 now_ms, offset_ms = wall_ms, 0
             self._has_leader_time = True
@@ -242,7 +242,7 @@ class ClusterClock:
             direction, speed = ("behind", "twice") if offset_ms > 0 else ("ahead of", "half")
             logger.info(
                 "cluster time is %s %s this host's clock; it will run %s as fast until they agree",
-                _format_duration(abs(offset_ms)),
+                _format_offset(offset_ms),
                 direction,
                 speed,
             )
@@ -287,7 +287,7 @@ class ClusterClock:
         reference_clocks = f"the clocks of {agreeing + 1} nodes" if agreeing else "the clock of this host"
         effect = "too late" if offset_ms > 0 else "too early"
         return (
-            f"{prefix} {reference_clocks} by {_format_duration(offset_ms)}, so flows with a client-supplied deadline "
+            f"{prefix} {reference_clocks} by {_format_offset(offset_ms)}, so flows with a client-supplied deadline "
             f"expire {effect}: check NTP, and if the clock is correct, run `rocinante time set`"
         )
 
@@ -300,12 +300,12 @@ def _format_host_alarm(offset_ms: int, remaining_ms: int | None) -> str:
     elif remaining_ms > 0:
         effect = (
             "flows expire by the cluster time, which will follow the leader's clock in "
-            f"{_format_duration(remaining_ms)} if the offset stays stable"
+            f"{_format_offset(remaining_ms)} if the offset stays stable"
         )
     else:
         speed = "twice" if offset_ms > 0 else "half"
         effect = f"while this node is the leader, the cluster time runs {speed} as fast until they agree"
-    offset_text = f"{_format_duration(offset_ms)} {'ahead of' if offset_ms > 0 else 'behind'}"
+    offset_text = f"{_format_offset(offset_ms)} {'ahead of' if offset_ms > 0 else 'behind'}"
     return f"{Alarm.CLOCK_OFF} {offset_text} the cluster time: {effect}; check NTP on this host"
 
 
@@ -319,11 +319,5 @@ def _compute_adjustment_ms(offset_ms: int, elapsed_ms: int, *, follow_wall_clock
     return min(offset_ms, elapsed_ms) if offset_ms > 0 else max(offset_ms, -(elapsed_ms // 2))
 
 
-def _format_duration(milliseconds: int) -> str:
-    """Formats a duration for display, for example "12 s", "5 min", "3.5 h", "2 days" or "57 years"."""
-    seconds = abs(milliseconds) / _SECOND_MS
-    for unit_s, name, limit_s in ((1, "s", 120), (60, "min", 7200), (3600, "h", 172_800)):
-        if seconds < limit_s:
-            return f"{seconds / unit_s:.3g} {name}"
-    days = seconds / 86_400
-    return f"{days:.3g} days" if days < 730 else f"{days / 365.25:.3g} years"
+def _format_offset(offset_ms: int) -> str:
+    return format_duration(abs(offset_ms), precise=True)

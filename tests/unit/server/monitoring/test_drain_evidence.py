@@ -158,7 +158,7 @@ def test_silent_agent_blocks_a_drain_after_it_has_ceased_to_be_an_observer(fleet
 
 def test_stopped_agent_blocks_a_drain_at_once(fleet):
     fleet.confirm(2, stopped_ms=fleet.now_ms())
-    assert fleet.get_unconfirmed() == (f"{LB2}: stopped for 0 s, but its proxy may still have users",)
+    assert fleet.get_unconfirmed() == (f"{LB2}: stopped for 0 ms, but its proxy may still have users",)
     fleet.now_s += RESTART_MS / 1000
     assert fleet.get_verdict().sole_observer == 1
     assert not fleet.is_safe()

@@ -356,11 +356,11 @@ def test_implausible_clock_jump_is_never_adopted() -> None:
 @pytest.mark.parametrize(
     ("jumped_ms", "peers", "alarm"),
     [
-        (-YEAR_MS, [], "the cluster's time is ahead of the clock of this host by 365 days"),
-        (-YEAR_MS, [-YEAR_MS, 0], "the cluster's time is ahead of the clocks of 2 nodes by 365 days"),
-        (YEAR_MS, [YEAR_MS, YEAR_MS], "the cluster's time is behind the clocks of 3 nodes by 365 days"),
-        (YEAR_MS, [0], "the clock of this host is 365 days ahead of the cluster time"),
-        (-EPOCH_MS, [], "the clock of this host is 57 years behind the cluster time"),
+        (-YEAR_MS, [], "the cluster's time is ahead of the clock of this host by 365 d"),
+        (-YEAR_MS, [-YEAR_MS, 0], "the cluster's time is ahead of the clocks of 2 nodes by 365 d"),
+        (YEAR_MS, [YEAR_MS, YEAR_MS], "the cluster's time is behind the clocks of 3 nodes by 365 d"),
+        (YEAR_MS, [0], "the clock of this host is 365 d ahead of the cluster time"),
+        (-EPOCH_MS, [], "the clock of this host is 57.1 years behind the cluster time"),
     ],
 )
 def test_alarm_blames_clock_that_majority_contradicts(jumped_ms: int, peers: list[int], alarm: str) -> None:
