@@ -2,9 +2,11 @@
 identical on all nodes, even during a rolling upgrade.
 
 The active version is part of the replicated state and applies to all commands. A log entry (`EntryKind.RULES`) switches
-to a newer version. The leader proposes it once every member reports that it supports that version
-(`server/node/consensus/cluster_version.py`). To add a command or change its behavior, edit the latest version here and
-leave older ones unchanged. A version that has not been released yet may still change."""
+to a newer version. `server/node/consensus/cluster_version.py` decides when the leader proposes it. To add a command or
+change its behavior, add a version here. A released version never changes, because stored logs are replayed with it.
+
+A version has a flag only for a rule that changes the result of an existing command. An optional field needs none
+below `OLDEST_SERVED_VERSION`, because no release proposed it before the version that introduced it."""
 
 from __future__ import annotations
 
@@ -70,9 +72,6 @@ class ClusterVersion(NamedTuple):
     """Maximum size of a key's value."""
     expires_by_uptime: bool = False
     """Whether leases and client sessions expire by the cluster uptime (`leases.py`) instead of the cluster time."""
-    conditional_stick_clears: bool = False
-    """Whether a STICK_CLEAR command can carry the stamps of its target entries, so that it clears only entries that
-    have not changed since."""
     future_stamped_clears: bool = False
     """Whether clearing stick entries assigns a future stamp, and a STICK_PUT command reports which clears its writer
     had seen (`stick_tables/rows.py`)."""
@@ -90,11 +89,6 @@ class ClusterVersion(NamedTuple):
     neutral_renewals: bool = False
     """Whether a renewal or takeover keeps a flow's timestamp (`tables/record_copies.py`), and an update derives its
     deadline from the stored record (`flow_lifetimes.py`)."""
-    exact_flow_imports: bool = False
-    """Whether a link admits new flows one by one, up to both a number and a size (`import_filters.py`)."""
-    deferred_takeovers: bool = False
-    """Whether the takeover of a linked datacenter only flags its replica (`LinkImportState.taken_over`), and LINK_DROP
-    deletes the replica of a retired one."""
     replicates_leases: bool = False
     """Whether the stamp of a replicated key names its lease, so that the key expires even if its writer is lost."""
     spares_new_stick_entries: bool = False
@@ -103,22 +97,12 @@ class ClusterVersion(NamedTuple):
     """Whether a link skips the keys and stick entries that do not fit, and can repair keys after a digest mismatch."""
     monotonic_tombstones: bool = False
     """Whether another deletion of a flow keeps the timestamp of its tombstone, if that is later."""
-    flagged_expiries: bool = False
-    """Whether a FLOW_EXPIRE command can state that a link is not live."""
-    dated_decisions: bool = False
-    """Whether flow updates and deletions can carry the times of their decisions (`flow_decisions.py`)."""
     expiry_notes: bool = False
     """Whether the cluster records and imports which deletions result from an expiry (`tables/expiries.py`)."""
-    explicit_deadlines: bool = False
-    """Whether flow writes state which deadlines their writer chose (`tables/explicit_deadlines.py`)."""
     deletion_runs: bool = False
     """Whether consecutive small flow deletions are applied as one (`flow_deletion_runs.py`)."""
     protected_status: bool = False
-    """Whether status records are exempt from the flow quota and from deletions that do not name their zone, and the
-    leader publishes verdicts."""
-    recovers_unfinished_syncs: bool = False
-    """Whether a replica records how far an unfinished sync has come (`ReplicaInfo.sync_position`), and its tombstones
-    end the older records that its origin has recovered."""
+    """Whether status records are exempt from the flow quota and from deletions that do not name their zone."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -127,7 +111,7 @@ class ClusterVersion(NamedTuple):
 FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
 _VERSION_2: Final = FIRST_CLUSTER_VERSION._replace(number=2, value_bytes_max=limits.VALUE_BYTES_MAX)
 _VERSION_3: Final = _VERSION_2._replace(
-    number=3, expires_by_uptime=True, conditional_stick_clears=True, future_stamped_clears=True, incremental_stamps=True
+    number=3, expires_by_uptime=True, future_stamped_clears=True, incremental_stamps=True
 )
 _VERSION_4: Final = _VERSION_3._replace(number=4, backdates_lease_expiry=True)
 _VERSION_5: Final = _VERSION_4._replace(number=5, causal_links=True)
@@ -135,18 +119,13 @@ _VERSION_6: Final = _VERSION_5._replace(
     number=6,
     neutral_renewals=True,
     log_epochs=True,
-    deferred_takeovers=True,
-    exact_flow_imports=True,
     replicates_leases=True,
     spares_new_stick_entries=True,
     bounded_shared_imports=True,
     monotonic_tombstones=True,
-    flagged_expiries=True,
 )
-_VERSION_7: Final = _VERSION_6._replace(
-    number=7, dated_decisions=True, expiry_notes=True, explicit_deadlines=True, deletion_runs=True
-)
-_VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True, recovers_unfinished_syncs=True)
+_VERSION_7: Final = _VERSION_6._replace(number=7, expiry_notes=True, deletion_runs=True)
+_VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,

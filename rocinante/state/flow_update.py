@@ -157,7 +157,7 @@ def decode_flow_update(
         existence ^= _HAS_LIFETIMES
         lifetimes, end = UpdateLifetimes.decode(body, end)
     decisions: Sequence[DecisionTimes] = ()
-    if version.dated_decisions and existence & _HAS_DECISIONS:
+    if existence & _HAS_DECISIONS:
         existence ^= _HAS_DECISIONS
         decisions, end = decode_decisions(body, end)
     existence_condition, if_backend, field_mask = _decode_options(existence, condition, fields)

@@ -69,9 +69,6 @@ class LeaseReads:
         return sorted(lease_ids)
 
     def find_expired_leases(self, now_ms: int, limit: int) -> list[int]:
-        """Returns the IDs of up to `limit` leases that have expired at `now_ms`.
-
-        `now_ms` is the uptime, or the cluster time in cluster version 2. In that version every node must call this
-        method periodically, because it also removes stale entries from the expiry queue."""
+        """Returns the IDs of up to `limit` leases that have expired at the uptime `now_ms`."""
         with self.lock:
             return self._state.leases.find_expired(now_ms, limit)

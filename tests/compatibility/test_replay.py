@@ -33,16 +33,7 @@ from tests.support.ports import refused_endpoint
 pytestmark = pytest.mark.slow
 
 RECORDED: Final = sorted(path.parent.name for path in RELEASES.glob("*/linked.tar.xz"))
-UNUSED_IN_REPLAY: Final = {
-    "flagged_expiries",
-    "explicit_deadlines",
-    "conditional_stick_clears",
-    "exact_flow_imports",
-    "deferred_takeovers",
-    "dated_decisions",
-    "recovers_unfinished_syncs",
-}
-FLAGS: Final = [name for name in ClusterVersion._fields if name != "number" and name not in UNUSED_IN_REPLAY]
+FLAGS: Final = [name for name in ClusterVersion._fields if name != "number"]
 
 
 class Sample(NamedTuple):

@@ -280,7 +280,7 @@ def finish_completed_sweeps(tables: FlowTables) -> None:
 def apply_link_set(state: ReplicatedState, body: memoryview) -> int:
     """Applies a LINK_SET command, which pauses, resumes, resyncs or removes a link. Returns 1 if the link state
     changed, otherwise 0."""
-    action, origin = decode_link_action(body, state.cluster_version)
+    action, origin = decode_link_action(body)
     tables = state.tables
     links = tables.links
     old_link = links.imports.get(origin)

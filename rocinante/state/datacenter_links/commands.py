@@ -39,7 +39,7 @@ from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER, Buffer, Mask, RawArray
 from rocinante.flows.columnar import parse_columnar_batch
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
-from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, decode_key_frame, encode_key_frame
+from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, encode_key_frame
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import encode_change
 from rocinante.tables.datacenter_links import LinkPosition
@@ -203,19 +203,6 @@ def sanitize_changes(changes: bytes) -> bytes:
     return b"".join((*parts, view[copied_until:])) if parts else changes
 
 
-def has_key_puts(changes: bytes) -> bool:
-    """Returns whether the encoded changes write a value to any replicated key, as opposed to only deleting keys."""
-    for kind, content in iter_changes(memoryview(changes)):
-        if kind == KEYS_KIND and content:
-            try:
-                entries = decode_key_frame(content).entries
-            except InvalidArgument:
-                continue  # an invalid frame has no effect
-            if any(entry.value is not None for entry in entries):
-                return True
-    return False
-
-
 def _is_valid_batch(batch: memoryview) -> bool:
     bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     try:
@@ -252,10 +239,9 @@ def insert_expiry_notes(changes: bytes, mask_expiries: Callable[[RawArray, RawAr
     return b"".join((*notes, changes))
 
 
-def encode_key_changes(frames: Iterable[ReplicatedKeyFrame], *, with_leases: bool = True) -> bytes:
+def encode_key_changes(frames: Iterable[ReplicatedKeyFrame]) -> bytes:
     """Encodes writes to replicated keys for the replication stream between datacenters."""
-    contents = (encode_key_frame(frame, with_leases=with_leases) for frame in frames)
-    return b"".join([encode_link_change(KEYS_KIND, content) for content in contents])
+    return b"".join([encode_link_change(KEYS_KIND, encode_key_frame(frame)) for frame in frames])
 
 
 def encode_stick_changes(changes: Iterable[StickTableChange]) -> bytes:
@@ -383,7 +369,7 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
     if version.causal_links and flags & _HAS_SOURCE_STATE:
         source_state, offset = _decode_source_state(body, offset)
         flags -= _HAS_SOURCE_STATE
-        if version.exact_flow_imports and flags & _HAS_FLOW_BYTES_MAX:
+        if flags & _HAS_FLOW_BYTES_MAX:
             if len(body) < offset + _U64.size:
                 raise InvalidArgument("flow_bytes_max", "is truncated")
             source_state = source_state._replace(flow_bytes_max=_U64.unpack_from(body, offset)[0])
@@ -396,10 +382,10 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
             source_state = source_state._replace(key_ceiling_bytes=ceiling_bytes, is_repair=is_repair)
             offset += _KEY_CONDITIONS_LAYOUT.size
             flags -= _HAS_KEY_CONDITIONS
-        if version.recovers_unfinished_syncs and flags & _HAS_RECOVERED_FLOWS:
+        if flags & _HAS_RECOVERED_FLOWS:
             source_state = source_state._replace(has_recovered_flows=True)
             flags -= _HAS_RECOVERED_FLOWS
-        if version.recovers_unfinished_syncs and flags & _HAS_SYNC_POSITION:
+        if flags & _HAS_SYNC_POSITION:
             source_state, offset = _decode_sync_position(source_state, body, offset)
             flags -= _HAS_SYNC_POSITION
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
@@ -480,9 +466,8 @@ def decode_incarnation(body: memoryview) -> int:
     return incarnation
 
 
-def decode_link_action(body: memoryview, version: ClusterVersion = LATEST_CLUSTER_VERSION) -> tuple[LinkSetAction, str]:
-    is_known = bool(body) and body[0] in LinkSetAction.__members__.values()
-    if not is_known or (body[0] == LinkSetAction.TAKEOVER and not version.deferred_takeovers):
+def decode_link_action(body: memoryview) -> tuple[LinkSetAction, str]:
+    if not body or body[0] not in LinkSetAction.__members__.values():
         raise InvalidArgument("action", "is missing or invalid")
     origin, end = decode_origin(body, 1)
     if not origin or end != len(body):

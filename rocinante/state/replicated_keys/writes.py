@@ -288,14 +288,14 @@ class ReplicatedKeyFrame(NamedTuple):
     stop: bytes = b""
 
 
-def encode_key_frame(frame: ReplicatedKeyFrame, *, with_leases: bool = True) -> bytes:
+def encode_key_frame(frame: ReplicatedKeyFrame) -> bytes:
     parts = [bytes((frame.kind,))]
     parts += map(encode_prefixed_bytes, (frame.prefix, frame.first, frame.stop))
     parts.append(_FRAME_HEADER.pack(frame.floor, len(frame.names)))
     for writer, name in frame.names.items():
         parts += (_WRITER.pack(writer, frame.seen.get(writer, 0)), encode_origin(name))
     for key, stamp, value in frame.entries:
-        packed = (stamp if with_leases or stamp.lease is None else stamp._replace(lease=None)).pack()
+        packed = stamp.pack()
         content = value or b""
         parts += (_ENTRY_HEADER.pack(value is None, len(key), len(packed), len(content)), packed, key, content)
     return b"".join(parts)

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from rocinante import limits
 from rocinante.state.auth_store import encode_auth_header, encode_auth_records
-from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, decode_cluster_version, encode_cluster_version
+from rocinante.state.cluster_versions import FIRST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.etcd_alarms import ALARM_LAYOUT
 from rocinante.state.kv.backend import KeyBackend, iter_retained_versions, iter_retained_with_values
 from rocinante.state.kv.disk import DiskBackend
@@ -315,15 +315,6 @@ class FrozenState:
                 flags = store.read_stale_flags(first, first + STALE_FLAGS_PER_SECTION)
             if flags.any():
                 yield Tag.STALE_FLAGS, NUMBER_LAYOUT.pack(first) + np.packbits(flags).tobytes()
-
-
-def read_cluster_version(chunks: Iterable[bytes]) -> int:
-    """Returns the cluster version number recorded in a snapshot, reading only its first sections. Raises
-    `SnapshotError`."""
-    versions = [
-        decode_cluster_version(payload) for tag, payload in islice(parse_sections(chunks), 2) if tag == Tag.RULES
-    ]
-    return versions[0] if versions else FIRST_CLUSTER_VERSION.number
 
 
 class _FrozenFlowTable(NamedTuple):

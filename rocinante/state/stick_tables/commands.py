@@ -131,15 +131,15 @@ def encode_stick_clear(command: StickTableClear) -> bytes:
     return b"".join(parts)
 
 
-def decode_stick_clear(body: memoryview, *, allow_stamps: bool = True) -> StickTableClear:
-    """Decodes the body of a stick table clear command. `allow_stamps` specifies whether it may contain timestamps."""
+def decode_stick_clear(body: memoryview) -> StickTableClear:
+    """Decodes the body of a stick table clear command."""
     now_ms = _check_timestamp(_unpack(_U64, body, 0)[0])
     name, offset = read_name(body, _U64.size, "table")
     is_single_source = _read_byte(body, offset)
     source, offset = read_name(body, offset + 1, "source")
     keys, offset = _read_keys(bytes(body), offset + 1, _read_byte(body, offset))
     stamps: tuple[int, ...] = ()
-    if allow_stamps and len(body) == offset + _U64.size * len(keys):
+    if len(body) == offset + _U64.size * len(keys):
         stamps, offset = struct.unpack_from(f">{len(keys)}Q", body, offset), len(body)
     if offset != len(body):
         raise InvalidArgument("body", f"has {len(body)} bytes, {offset} are expected")

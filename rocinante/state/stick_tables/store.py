@@ -399,7 +399,7 @@ class StickTables:
     def clear(self, body: memoryview) -> tuple[int, list[StickTableChange]]:
         """Applies a clear command to whole tables or to individual keys. Returns the number of removed entries and the
         resulting changes."""
-        command = decode_stick_clear(body, allow_stamps=self.cluster_version().conditional_stick_clears)
+        command = decode_stick_clear(body)
         count, changes = 0, []
         for store in self.find_by_name(command.name, command.source) if command.name else ():
             if not command.keys:

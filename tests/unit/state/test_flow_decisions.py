@@ -15,9 +15,7 @@ from rocinante.state.datacenter_links.commands import LinkSourceState
 from rocinante.state.flow_decisions import DecisionTimes, encode_decisions
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables.flow_commands import encode_deadline_sources, encode_delete, encode_put
-from tests.unit.state.harness import upgrade_driver
 from tests.unit.state.link_helpers import (
-    Cluster,
     apply_update,
     end_flows,
     flow,
@@ -64,11 +62,9 @@ def test_later_record_with_shortened_deadline_is_not_a_release(deadline_ms):
 
 
 @pytest.mark.parametrize(("kind", "body"), COMMANDS, ids=["update", "release"])
-def test_corrupt_or_premature_command_does_not_stop_state_machine(kind, body):
+def test_corrupt_command_does_not_stop_state_machine(kind, body):
     cluster = linked_cluster()
     for offset in range(len(body)):
         put(cluster, "dc2", flow(1))
         assert isinstance(cluster.outcome(kind, body[:offset]), InvalidArgument)
         cluster.outcome(kind, body[:offset] + b"\xff" + body[offset + 1 :])
-    upgrade_driver(held := Cluster(), 6)
-    assert isinstance(held.outcome(kind, body), InvalidArgument)

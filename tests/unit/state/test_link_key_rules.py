@@ -230,12 +230,17 @@ def test_remote_write_of_equal_value_detaches_key_from_local_lease() -> None:
     assert one.keys() == two.keys() == LOCK
 
 
-def test_lease_arrives_after_copy_from_older_release() -> None:
+def test_lease_arrives_after_copy_without_it() -> None:
+    """Imports from before cluster version 6 have no leases."""
     one, two = make_pair()
     acquire_lock(one)
     connect(one, two)
     one.wipe()
-    import_changes(one, encode_key_changes(list_frames(two), with_leases=False), origin="old")
+    frames = [
+        frame._replace(entries=[entry._replace(stamp=entry.stamp._replace(lease=None)) for entry in frame.entries])
+        for frame in list_frames(two)
+    ]
+    import_changes(one, encode_key_changes(frames), origin="old")
     assert (one.keys(), one.machine.list_leases()) == (LOCK, [])
     connect(one, two)
     pass_time(one, 4)

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rocinante.errors import FailedPrecondition, InvalidArgument
+from rocinante.errors import FailedPrecondition
 from rocinante.flows import FlowFilter, TcpState
 from rocinante.flows.field_mask import FieldMask
 from rocinante.state.command import CommandKind
@@ -303,10 +303,6 @@ def test_cluster_version_5_applies_link_commands_as_released():
         local, put_changes(flow(1), flow(2)) + put_changes(flow(3)), source_state=LinkSourceState(flows_max=1)
     )
     assert visible_timestamps(local).keys() == {1, 2}
-    with pytest.raises(InvalidArgument, match="is missing or invalid"):
-        set_link(local, LinkSetAction.TAKEOVER)
-    with pytest.raises(InvalidArgument, match="8 are not known"):
-        import_changes(local, source_state=LinkSourceState(flow_bytes_max=1))
 
 
 # --- expiry

@@ -163,8 +163,6 @@ def test_conditional_clear_keeps_newer_writes() -> None:
     put(node, TABLES[4], StickEntry(keys[1], b"new"))
     assert clear(node, "ids", (KeyType.INT, keys[2])) == 1
     request = StickTableClear(NOW_MS, "ids", "", [(KeyType.INT, key) for key in keys], stamps)
-    with pytest.raises(InvalidArgument, match="are expected"):
-        node.do(CommandKind.STICK_CLEAR, encode_stick_clear(request))  # at cluster version 2
     node.machine.upgrade_cluster_version(node.machine.position.index + 1, 1, encode_cluster_version(3))
     node = new_driver(node.machine)
     assert node.do(CommandKind.STICK_CLEAR, encode_stick_clear(request)) == 2
