@@ -12,7 +12,7 @@ control:
   each message immediately, so data that is exempt from flow control is never queued.
 - The client sends a small message as a direct frame only while its socket is writable and no other message of the call
   is queued. This preserves message order, and a slow server causes the usual backpressure on the client.
-- Only nodes use them. The Python client of 0.7.0 requests them on `Flow.Write`, and continues with DATA frames.
+- Only nodes use them.
 
 A message is limited to `MESSAGE_BYTES_MAX`, or to `LARGE_MESSAGE_BYTES_MAX` if the server also sends
 `LARGE_FRAMES_METADATA`. If either side does not support direct frames, all messages use DATA frames."""
@@ -35,7 +35,7 @@ FRAME_TYPE: Final = 0xF7
 MESSAGE_BYTES_MAX: Final = 16 * KIB
 """The default maximum frame size of HTTP/2, which applies unless the peer raises it."""
 LARGE_MESSAGE_BYTES_MAX: Final = 128 * KIB
-"""Maximum direct frame payload for a call with `LARGE_FRAMES_METADATA`. Version 0.3.0 does not send that metadata."""
+"""Maximum direct frame payload for a call with `LARGE_FRAMES_METADATA`."""
 LARGE_FRAMES_METADATA: Final = ("rocinante-direct-frames-long", "1")
 HEADER_BYTES: Final = 9
 _SETTINGS_TYPE: Final = 4

@@ -149,21 +149,14 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
             return False
         stream = requests.stream
         if (frame := self._codec.encode(stream, messages, message_credit)) is None:
-            if not (
-                requests.is_reader_waiting and self._try_remove_splitter() and self.connection.start_bypass(stream)
-            ):
+            # A splitter would hide bytes from the bypass.
+            if self.frame_splitter or not (requests.is_reader_waiting and self.connection.start_bypass(stream)):
                 return False
             self._on_bypassed = consumer
             if (frame := self._codec.encode(stream, messages, message_credit)) is None:
                 return False
         transport.write(frame)
         return True
-
-    def _try_remove_splitter(self) -> bool:
-        """The client of 0.7.0 offers direct frames for its write stream, and a splitter hides bytes from a bypass."""
-        if (splitter := self.frame_splitter) is not None and len(self.calls) == 1 and not splitter.buffered:
-            self.frame_splitter = None
-        return self.frame_splitter is None
 
     def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)

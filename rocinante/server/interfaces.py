@@ -129,8 +129,8 @@ class ObservedPeerStatus:
     applied: int = 0
     version: str = ""
     report: bytes = b""
-    """The peer's last encoded health report (rocinante/server/monitoring/health_reports.py). Empty if the peer runs an
-    older version."""
+    """The peer's last encoded health report (rocinante/server/monitoring/health_reports.py). Empty until the first
+    one arrives."""
     problem: str = ""
     """The reason why this node cannot connect to the peer, if more is known than that it does not respond."""
     is_report_overdue: bool = False

@@ -2,9 +2,8 @@
 
 Each replica with changes that this cluster lacks is pulled under a temporary origin and then merged
 (`state/datacenter_links/recovery.py`). A datacenter that is currently unreachable is recovered from when it connects,
-and receives no full sync until then. A replica has no known position if its first full sync was interrupted, or if its
-datacenter runs version 0.4.0. It is pulled only by a cluster that has just started empty or from a backup, and its
-flows are only added."""
+and receives no full sync until then. A replica has no known position if its first full sync was interrupted. It is
+pulled only by a cluster that has just started empty or from a backup, and its flows are only added."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 may have skipped (rules C3 and C4 in docs/internals/links.md).
 
 An import command has one limit for all its flows. The leader moves those that fit into the reserve
-(`tables/session_reserve.py`) to a second command without a limit, which nodes of earlier releases apply identically."""
+(`tables/session_reserve.py`) to a second command without a limit."""
 
 from __future__ import annotations
 

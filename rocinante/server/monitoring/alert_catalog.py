@@ -1,7 +1,7 @@
 """The catalog of alert kinds: the severity of each, the suggested action, the impact on users, and a command that helps
 to diagnose or fix it.
 
-The impact and the command are added when the health summary is built, so alerts reported by nodes of an older version
+The impact and the command are added when the health summary is built, so alerts reported by nodes of another release
 get the same texts."""
 
 from __future__ import annotations

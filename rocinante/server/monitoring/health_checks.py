@@ -45,7 +45,6 @@ from rocinante.server.monitoring.alert_catalog import (
 from rocinante.server.monitoring.anomalies import BackendSurge
 from rocinante.server.monitoring.health_reports import HealthReport
 from rocinante.server.monitoring.incidents import alert_key
-from rocinante.version import __version__
 
 DISK_FAILED: Final = "disk-failed"
 """The kind of event that is recorded when a node exits because its disk has failed."""
@@ -426,13 +425,7 @@ def _missing_report_alert(peer: ObservedPeerStatus) -> Alert:
         return create_alert(
             "not-ready", name, f"{name} is not participating in the cluster", advice="check the node's log"
         )
-    if peer.version in {"", __version__}:  # its first report arrives shortly after it starts
-        return create_alert(
-            "untold", name, f"{name} has not reported its health yet", advice="wait for its first report"
-        )
-    text = f"{name} runs version {peer.version}, which does not report its alarms to other nodes"
-    advice = "check the node's own web UI, and finish the upgrade"
-    return create_alert("untold", name, text, advice=advice, runbook="rocinanteversionsdiffer")
+    return create_alert("untold", name, f"{name} has not reported its health yet", advice="wait for its first report")
 
 
 def mark_report_stale(name: str, report: HealthReport) -> HealthReport:

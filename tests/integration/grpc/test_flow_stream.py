@@ -210,7 +210,6 @@ def test_flooding_client_that_never_reads_is_stopped_alone(server, grpc_client):
 
 @pytest.mark.parametrize("lean", [True], indirect=True)
 def test_client_that_offers_direct_frames_gets_standard_ones(server, grpc_client):
-    """The client of 0.7.0 makes that offer."""
     other = RawWriteStream(grpc_client)
 
     async def exchange():

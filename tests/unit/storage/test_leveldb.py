@@ -254,7 +254,7 @@ def test_truncated_sstable_is_rejected(tmp_path: Path) -> None:
 
 
 def test_leveldb_info_log_does_not_grow(tmp_path: Path) -> None:
-    """Version 0.3.0 leaves an info log file behind, and may open the store again after a downgrade."""
+    """A store that version 0.3.0 has written contains an info log file."""
     stores = KeyStoreManager(tmp_path / "keys")
     name = stores.create_store().name
     stores.close()

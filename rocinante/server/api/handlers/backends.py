@@ -1,7 +1,6 @@
 """Request handlers that list the application's backends, and drain, disable and enable them.
 
-A backend's state is a flow (backends/records.py), so these requests work in every cluster version. Only an owner
-and a deadline need the conditional write of version 8. A request that names no service applies to those for which the
+A backend's state is a flow (backends/records.py). A request that names no service applies to those for which the
 caller has the permission."""
 
 from __future__ import annotations

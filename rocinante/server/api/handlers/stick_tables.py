@@ -168,9 +168,7 @@ async def clear_server(
     If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
     next request continues.
 
-    This node finds the entries, and each is then cleared by key unless it has changed since. During a rolling upgrade a
-    command cannot express this condition, so a client that moves to another server within those milliseconds is load
-    balanced once more."""
+    This node finds the entries, and each is then cleared by key unless it has changed since."""
     index, cleared = (await ctx.read(linearizable=True)).index, 0
     if not server:
         raise InvalidArgument("server", "must not be empty")

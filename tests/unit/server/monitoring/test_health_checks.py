@@ -25,7 +25,6 @@ from rocinante.server.monitoring.health_checks import (
     merge_alerts,
 )
 from rocinante.server.monitoring.health_reports import HealthReport
-from rocinante.version import __version__
 from tests.architecture.source import ROOT
 from tests.support.markdown import anchors
 
@@ -92,11 +91,7 @@ def test_peer_without_report_has_unknown_health() -> None:
         replace(STATUS, peers=(make_peer(2), replace(make_peer(3), version="0.10.0"))), {3: None}
     )
     assert summary.level is HealthLevel.UNKNOWN
-    assert "node3 runs version 0.10.0, which does not report its alarms to other nodes" in summary.text
-    same_version_summary = summarize_health(
-        replace(STATUS, peers=(make_peer(2), replace(make_peer(3), version=__version__))), {3: None}
-    )
-    assert "node3 has not reported its health yet" in same_version_summary.text
+    assert "node3 has not reported its health yet" in summary.text
 
 
 @pytest.mark.parametrize(
