@@ -154,6 +154,10 @@ class Oracle:
         """Returns each flow that was visible at some site at the last check, with the name of one such site."""
         return {item: name for name, view in self._views.items() for item in view if item.kind is ItemKind.FLOW}
 
+    def get_shown_version(self, site: str, item: Item) -> int:
+        """Returns the version of an item at the last check of a site, or 0 if it was absent."""
+        return self._views[site].get(item, 0)
+
     def find_sites_with(self, item: Item) -> list[str]:
         return [name for name, view in self._views.items() if item in view]
 

@@ -216,8 +216,23 @@ class Workload:
             return  # The site lost its disk while the confirmation was in transit.
         self._scheduler.count("writes confirmed", len(writes))
         for item, write in writes.items():
+            if self._awaits_origins_deletion(other, item, write):
+                continue
             item.known.get(other, {}).pop(write, None)  # A confirmation is the strongest evidence to report.
             self._oracle.require(other, item, write, Evidence.CONFIRMED)
+
+    def _awaits_origins_deletion(self, other: str, item: Item, write: Write) -> bool:
+        """Returns whether `other` may still show a deleted flow: a third site has written and since dropped the record
+        that it shows, and the link from that site is not live (docs/internals/links.md, limits of synchronization)."""
+        site = self._sites[other]
+        if not (item.kind is ItemKind.FLOW and write.is_end and site.is_ready):
+            return False
+        shown = item.writes.get(self._oracle.get_shown_version(other, item))
+        if shown is None or shown.site in (other, write.site) or shown.site in self._oracle.find_sites_with(item):
+            return False
+        return any(
+            link.datacenter == link.via == shown.site and link.state is not LinkState.LIVE for link in site.links()
+        )
 
     def _check_rejection(self, site: Site, items: list[Item], before: SiteView, error: ResourceExhausted) -> None:
         """Checks that a rejected request would have raised the number of distinct flows above `flows.max`."""
