@@ -36,6 +36,8 @@ def deploy_sites(tree: Path, options: Sequence[str], entries: float) -> Iterator
             },
             options=options,
         )
+        for gateway in lab.gateways:  # the lab disables the counters for another tree
+            gateway.set_sysctls("net.netfilter.nf_conntrack_acct = 1")
         pids = {f"node{site}": node.pid for site, node in lab.nodes.items()}
         pids |= {gateway.host.name: gateway.agent.pid for gateway in lab.gateways}
         pids |= {name.replace("gateway", "announce"): process.pid for name, process in lab.announcers.items()}
