@@ -13,6 +13,7 @@ from typing import IO, Any, Final
 import crossplane
 
 from rocinante.errors import ConfigError
+from rocinante.formats.encoding import decode_text
 from rocinante.limits import MIB
 
 _DUMP_BYTES_MAX: Final = 32 * MIB
@@ -43,7 +44,7 @@ class Directive:
 def parse_dump(stream: IO[bytes]) -> list[Directive]:
     """Returns all directives in the order in which nginx reads them. Raises ConfigError."""
     data = stream.read(_DUMP_BYTES_MAX + 1)
-    _, *parts = _FILE_HEADER.split(data.decode("utf-8-sig", errors="replace"))
+    _, *parts = _FILE_HEADER.split(decode_text(data, "replace"))
     if not parts or len(data) > _DUMP_BYTES_MAX:
         raise ConfigError(
             [f"--nginx: expected the output of a successful `nginx -T`, of up to {_DUMP_BYTES_MAX // MIB} MiB"]

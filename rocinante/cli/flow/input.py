@@ -5,8 +5,8 @@ Input is parsed as a stream. It may be the output of this CLI or the REST API, J
 of `conntrack -L`.
 
 JSON input may be one flow per line, a list of flows, or an object with a `flows` list (a `GET /v1/flows` response or a
-`flow watch` event). It may be indented and may contain several consecutive values. The encoding is UTF-8, or UTF-16
-with a byte-order mark, with any line endings."""
+`flow watch` event). It may be indented and may contain several consecutive values. The encoding is UTF-8, UTF-16 or
+UTF-32, with any line endings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ is about 10 MB."""
 assert _VALUE_CHARS_MAX // FLOW_LIST_RECORDS_MAX > 4096
 _JSON_STRING_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _CSV_HEADER_PATTERN: Final = re.compile(r'[\w ."]+(?:[,;][\w ."]+){2,}')
-_BOM_ENCODINGS: Final = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16"}
 _RECORD_SEPARATOR: Final = "\x1e"
 """The character that starts each value in a JSON text sequence (RFC 7464)."""
 _EXCERPT_CHARS_MAX: Final = 60
@@ -209,8 +208,8 @@ def parse_flows(source: IO[bytes], name: str, now_ms: int) -> Iterator[tuple[str
 
 def _read_lines(source: IO[bytes], name: str) -> Iterator[tuple[int, str]]:
     """Yields the line number and stripped text of each non-empty line."""
-    bom = source.peek(2)[:2] if isinstance(source, io.BufferedReader) else b""
-    text = io.TextIOWrapper(source, _BOM_ENCODINGS.get(bom, "utf-8-sig"))
+    start = source.peek(4) if isinstance(source, io.BufferedReader) else b""
+    text = io.TextIOWrapper(source, json.detect_encoding(start))  # as `decode_text` does, but for a stream
     line_number = 0
     try:
         while line := text.readline(_VALUE_CHARS_MAX + 1):
@@ -221,9 +220,7 @@ def _read_lines(source: IO[bytes], name: str) -> Iterator[tuple[int, str]]:
                 yield line_number, line
     except UnicodeDecodeError as error:  # `object` holds the bytes that were read ahead
         line_number += 1 + error.object.count(b"\n", 0, error.start)
-        raise InvalidArgument(f"{name}:{line_number}", "is neither UTF-8 nor UTF-16 with a byte-order mark") from None
-    except UnicodeError as error:
-        raise InvalidArgument(name, f"is not valid UTF-16 ({error})") from None
+        raise InvalidArgument(f"{name}:{line_number}", "is neither UTF-8 nor UTF-16 text") from None
     finally:
         text.detach()
 

@@ -37,6 +37,7 @@ def parse_content(path: Path, content: bytes | str) -> list[tuple[str, dict[str,
         JSON_LINES.replace("\n", "\r"),
         JSON_LINES.encode("utf-8-sig"),
         JSON_LINES.encode("utf-16"),
+        JSON_LINES.encode("utf-16-le"),
         "\x1e" + JSON_LINES.replace("\n", "\n\x1e"),
         json.dumps([TCP_FLOW, UDP_FLOW]),
         json.dumps([TCP_FLOW, UDP_FLOW], indent=2),
@@ -50,7 +51,7 @@ def parse_content(path: Path, content: bytes | str) -> list[tuple[str, dict[str,
         '{"type": "RESET", "index": 1}\n'
         + json.dumps({"type": "PUT", "index": 2, "origin": "dc1", "flows": [TCP_FLOW, UDP_FLOW]}),
     ],
-    ids=range(17),
+    ids=range(18),
 )
 def test_json_layouts_yield_same_flows(tmp_path: Path, content: bytes | str) -> None:
     assert [flow for _, flow in parse_content(tmp_path / "flows", content)] == [TCP_FLOW, UDP_FLOW]

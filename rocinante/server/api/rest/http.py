@@ -19,6 +19,7 @@ from typing import Any, Final
 from urllib.parse import parse_qs
 
 from rocinante.errors import InvalidArgument
+from rocinante.formats.encoding import decode_text
 from rocinante.limits import KIB
 from rocinante.server.api.handlers.context import U64_MAX, parse_integer
 from rocinante.server.interfaces import ReadPoint
@@ -187,7 +188,7 @@ def iter_json_array(body: bytes, max_items: int, item_name: str) -> Iterator[Any
     empty, has more than `max_items` elements, or has an oversized element. The error names `body`, or the element as
     `item_name[INDEX]`."""
     try:
-        text = body.decode(json.detect_encoding(body), "surrogatepass").strip(" \t\n\r")
+        text = decode_text(body, "surrogatepass").strip(" \t\n\r")
         if not text.startswith("["):
             _DECODER.decode(text[:_WINDOW_CHARS])
             raise InvalidArgument("body", f"must be a list of {item_name}")
