@@ -138,7 +138,7 @@ def _encode_yaml(value: Any) -> str:
     import yaml
 
     value = json.loads(_encode_json(value, indent=None))
-    dump = partial(yaml.dump, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper), sort_keys=False, width=_PLAIN_WIDTH)
+    dump = partial(yaml.dump, Dumper=yaml.CSafeDumper, sort_keys=False, width=_PLAIN_WIDTH)
     text = str(dump(value, allow_unicode=True))
     return str(dump(value)) if _find_control_characters(text) else text
 

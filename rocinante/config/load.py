@@ -12,13 +12,16 @@ from __future__ import annotations
 import dataclasses
 import re
 import unicodedata
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import yaml
 from yaml.composer import Composer
+from yaml.cyaml import CParser  # type: ignore[attr-defined]  # missing from the stubs
+from yaml.parser import ParserError
+from yaml.reader import ReaderError
 from yaml.resolver import Resolver
+from yaml.scanner import ScannerError
 
 from rocinante.config import constants, model, validation
 from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigDiagnostics, ConfigSection, is_null
@@ -63,17 +66,22 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
     return config, problems.warnings
 
 
-class _BoundedYamlComposer(Composer):
-    """A YAML composer that limits the number and depth of nodes and never constructs objects.
+class _BoundedYamlLoader(Composer, CParser, Resolver):
+    """Parses with libyaml, because PyYAML's own parser takes many seconds for thousands of services or limits. Limits
+    the number and depth of nodes, and never constructs objects.
 
     It resolves merge keys (`<<`) and ignores empty documents, such as the one after a trailing `---`."""
 
-    nodes_max = constants.CONFIG_YAML_VALUES_MAX
-    nodes = 0
-    depth = 0
+    def __init__(self, text: str, nodes_max: int) -> None:
+        CParser.__init__(self, text)
+        Composer.__init__(self)
+        Resolver.__init__(self)
+        self.nodes_max = nodes_max
+        self.nodes = 0
+        self.depth = 0
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
-        mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # provided by the parser
+        mark = self.peek_event().start_mark
         self._count_nodes(1, mark)
         self.depth += 1
         if self.depth > constants.CONFIG_DEPTH_MAX:
@@ -119,7 +127,7 @@ class _BoundedYamlComposer(Composer):
     def get_single_node(self) -> yaml.Node | None:
         root = None
         while self.check_node():
-            mark = self.peek_event().start_mark  # type: ignore[attr-defined]  # provided by the parser
+            mark = self.peek_event().start_mark
             node = self.get_node()
             if root is None or is_null(root):
                 root = node
@@ -129,54 +137,14 @@ class _BoundedYamlComposer(Composer):
         return root
 
 
-class _BoundedYamlLoader(_BoundedYamlComposer, yaml.SafeLoader):
-    pass
-
-
-def _compose_with_pyyaml(text: str, values_max: int) -> yaml.Node | None:
-    """Parses YAML with PyYAML's pure Python parser, which has the most helpful error messages. Raises YAMLError."""
-    loader = _BoundedYamlLoader(text)
-    loader.nodes_max = values_max
-    try:
-        return loader.get_single_node()
-    finally:
-        loader.dispose()
-
-
-def _compose_with_libyaml(text: str, values_max: int) -> yaml.Node | None:
-    """Parses YAML with libyaml if it is available. Raises YAMLError, with different messages than
-    `_compose_with_pyyaml`."""
-    if not yaml.__with_libyaml__:
-        return _compose_with_pyyaml(text, values_max)
-    from yaml.cyaml import CParser  # type: ignore[attr-defined]  # exists if libyaml does
-
-    class LibyamlLoader(_BoundedYamlComposer, CParser, Resolver):
-        def __init__(self) -> None:
-            CParser.__init__(self, text)
-            Composer.__init__(self)
-            Resolver.__init__(self)
-
-        def compose_scalar_node(self, anchor: Any) -> yaml.ScalarNode:
-            node = super().compose_scalar_node(anchor)
-            node.style = node.style or None  # unquoted is '' in libyaml but None in PyYAML's parser
-            return node
-
-    loader = LibyamlLoader()
-    loader.nodes_max = values_max
-    return loader.get_single_node()
-
-
 def compose_yaml_file(
     path: Path,
     problems: ConfigDiagnostics,
     *,
     bytes_max: int = constants.CONFIG_FILE_BYTES_MAX,
     values_max: int = constants.CONFIG_YAML_VALUES_MAX,
-    is_large: bool = False,
 ) -> yaml.Node | None:
-    """Parses a single-document YAML file into nodes with line numbers. Returns None if it is empty or invalid.
-
-    Set `is_large` if the file may have thousands of lines, which PyYAML's pure Python parser needs many seconds for."""
+    """Parses a single-document YAML file into nodes with line numbers. Returns None if it is empty or invalid."""
     try:
         with path.open("rb") as file:
             content = file.read(bytes_max + 1)
@@ -188,10 +156,7 @@ def compose_yaml_file(
         return None
     try:
         text = problems.text = decode_text(content)
-        if is_large:
-            with suppress(yaml.YAMLError):
-                return _compose_with_libyaml(text, values_max)
-        return _compose_with_pyyaml(text, values_max)  # gives the most helpful error message
+        return _BoundedYamlLoader(text, values_max).get_single_node()
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         problems.add_error(line, "", "is not UTF-8 text: save it as UTF-8")
@@ -199,15 +164,21 @@ def compose_yaml_file(
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 0
         hint = _whitespace_hint(text, line) or _ipv6_hint(text, line)
-        problems.add_error(line, "", f"invalid YAML: {_format_yaml_error(error)}{hint}")
-    except yaml.YAMLError as error:  # from the reader: a character that YAML does not allow
-        line = text.count("\n", 0, getattr(error, "position", 0)) + 1
-        problems.add_error(line, "", f"invalid YAML: {' '.join(str(error).split())}")
+        problems.add_error(line, "", f"invalid YAML: {_format_yaml_error(error, text)}{hint}")
+    except ReaderError as error:
+        line = text.encode().count(b"\n", 0, error.position) + 1
+        problems.add_error(line, "", f"invalid YAML: found U+{error.character:04X}, but {error.reason}")
     return None
 
 
-def _format_yaml_error(error: yaml.MarkedYAMLError) -> str:
-    return ", ".join(" ".join(text.split()) for text in (error.context, error.problem) if text)
+def _format_yaml_error(error: yaml.MarkedYAMLError, text: str) -> str:
+    """Names the offending character, which libyaml omits. The rest of the line could be a secret."""
+    message = ", ".join(part for part in (error.context, error.problem) if part)
+    if not (isinstance(error, ScannerError | ParserError) and (mark := error.problem_mark)):
+        return message
+    if character := text[mark.index : mark.index + 1]:
+        return f"{message} at {character!r} in column {mark.column + 1}"
+    return f"{message} at the end of the file"
 
 
 def _whitespace_hint(text: str, line: int) -> str:

@@ -275,11 +275,9 @@ class ConfigSection:
             if default is None:
                 self.report_error(key, f"missing, {expected}")
             return default
-        is_integer = isinstance(node, yaml.ScalarNode) and node.style is None and _INTEGER_PATTERN.fullmatch(node.value)
+        is_integer = isinstance(node, yaml.ScalarNode) and not node.style and _INTEGER_PATTERN.fullmatch(node.value)
         if not is_integer:
-            quoted = (
-                isinstance(node, yaml.ScalarNode) and node.style is not None and _INTEGER_PATTERN.fullmatch(node.value)
-            )
+            quoted = isinstance(node, yaml.ScalarNode) and node.style and _INTEGER_PATTERN.fullmatch(node.value)
             self.report_error(
                 key, f"{expected}, got {describe_yaml_node(node)}{' (remove the quotes)' if quoted else ''}"
             )

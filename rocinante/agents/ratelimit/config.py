@@ -2,7 +2,7 @@
 together, each with its line and key.
 
 The YAML is interpreted as envoyproxy/ratelimit does: merge keys (`<<`) are resolved, and keys without a value are
-ignored (see `normalize_yaml`)."""
+ignored (see `_remove_unset_keys`)."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ def load_rules(paths: Sequence[Path]) -> LimitRules:
     for path in _collect_files(paths):
         diagnostics = ConfigDiagnostics(str(path))
         root = compose_yaml_file(
-            path, diagnostics, bytes_max=constants.FILE_BYTES_MAX, values_max=constants.FILE_VALUES_MAX, is_large=True
+            path, diagnostics, bytes_max=constants.FILE_BYTES_MAX, values_max=constants.FILE_VALUES_MAX
         )
         if isinstance(root, yaml.MappingNode):
-            normalize_yaml(root, _ALL_KEYS, diagnostics)
+            _remove_unset_keys(root, _ALL_KEYS)
             _parse_domain(ConfigSection(root, "", diagnostics), domains, budget)
         elif not diagnostics.errors:
             actual = "an empty file" if root is None else describe_yaml_node(root)
@@ -256,8 +256,8 @@ _EMPTY_IF_UNSET: Final = ("name", "unit")
 """Optional string fields, which a Go program that serializes envoyproxy/ratelimit's structs writes as ""."""
 
 
-def normalize_yaml(root: yaml.Node, known_keys: Container[str], diagnostics: ConfigDiagnostics) -> None:
-    """Removes keys without a value from a YAML tree in place, and joins surrogate pairs.
+def _remove_unset_keys(root: yaml.Node, known_keys: Container[str]) -> None:
+    """Removes keys without a value from a YAML tree in place.
 
     Only keys in `known_keys` are removed. Other keys are kept so that they are reported as errors."""
     visited: set[int] = set()
@@ -273,24 +273,9 @@ def normalize_yaml(root: yaml.Node, known_keys: Container[str], diagnostics: Con
             stack += [value for _, value in reversed(node.value)]
         elif isinstance(node, yaml.SequenceNode):
             stack += reversed(node.value)
-        elif isinstance(node, yaml.ScalarNode) and not node.value.isascii():
-            _join_surrogates(node, diagnostics)
 
 
 def _is_unset(key: yaml.Node, value: yaml.Node, known_keys: Container[str]) -> bool:
     if not isinstance(key, yaml.ScalarNode) or key.value not in known_keys:
         return False
     return is_null(value) or (key.value in _EMPTY_IF_UNSET and value.value == "")
-
-
-def _join_surrogates(node: yaml.ScalarNode, diagnostics: ConfigDiagnostics) -> None:
-    """Combines UTF-16 surrogate pairs in a scalar. JSON escapes characters above U+FFFF as such pairs, and the YAML
-    parser does not join them."""
-    try:
-        node.value.encode()
-    except UnicodeEncodeError:
-        try:
-            node.value = node.value.encode("utf-16-le", "surrogatepass").decode("utf-16-le")
-        except UnicodeDecodeError:
-            diagnostics.add_error(node.start_mark.line + 1, "", f"{node.value[:60]!a} contains an unpaired surrogate")
-            node.value = ascii(node.value)

@@ -74,7 +74,7 @@ def load_services(
     """Returns the services by name. Raises ConfigError, also for a valid service that the caller cannot serve.
     `has_failover` is the default of `failover`."""
     diagnostics = ConfigDiagnostics(str(path))
-    root = compose_yaml_file(path, diagnostics, is_large=True)
+    root = compose_yaml_file(path, diagnostics)
     services: dict[str, ServiceConfig] = {}
     if isinstance(root, yaml.MappingNode):
         top = ConfigSection(root, "", diagnostics)

@@ -200,12 +200,10 @@ def read_invalid_cases() -> dict[str, tuple[str, list[str]]]:
     return cases
 
 
-BINARY_FILE_ERROR = """\
-1: invalid YAML: unacceptable character #x0000: special characters are not allowed in "<unicode string>", position 0"""
 INVALID_FILES: dict[str, tuple[str | bytes, list[str]]] = {
     **read_invalid_cases(),
     "not UTF-8": (b"artifact:\n  cl\xff\n", ["2: is not UTF-8 text: save it as UTF-8"]),
-    "binary": (b"\x00\x01\x02", [BINARY_FILE_ERROR]),
+    "binary": ("# ééé\n\x01\n\n\n", ["2: invalid YAML: found U+0001, but control characters are not allowed"]),
     "too deep": ("artifact: " + "[" * 100 + "]" * 100, ["1: invalid YAML: nested deeper than 16 levels"]),
     "too many nodes": (
         yaml_with_nodes(*(f"{{address: 10.0.0.{i}, port: 1, rest: 2}}" for i in range(1, 66))),

@@ -103,7 +103,7 @@ def test_loader_accepts_common_yaml_idioms(tmp_path: Path) -> None:
       - key: flag
         value: yes
         rate_limit: {<<: [{unit: day}, *few]}
-      - {"key": "smile", "value": "\ud83d\ude00", "rate_limit": *few}
+      - {"key": "smile", "value": "\U0001F600", "rate_limit": *few}
       - key: open
         rate_limit:
       - key: free
@@ -181,7 +181,10 @@ def test_wildcard_matching_avoids_catastrophic_backtracking() -> None:
         ),
         ("domain: a\ndescriptors:\n  - {key: b, <<: c}", ["3: descriptors[0].<<: unknown key"]),
         ("domain: a\ndescriptors:\n  - {key: b, ? [c] : }", ["3: descriptors[0]: a key must be a string"]),
-        ('domain: a\ndescriptors:\n  - {key: "\\ud83d"}', ["3: '\\ud83d' contains an unpaired surrogate"]),
+        (
+            'domain: a\ndescriptors:\n  - {key: "\\ud83d"}',
+            ["3: invalid YAML: while parsing a quoted scalar, found invalid"],
+        ),
         ("domain: a\ndescriptors: &all\n  - key: b\n    descriptors: *all", ["3: ", "nested deeper than 16 levels"]),
     ],
 )
