@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import http.client
 import json
-import socket
-import ssl
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,6 +10,7 @@ from rocinante.config import NO_FILE, ClusterConfig, NodeConfig
 from rocinante.errors import ConfigError
 from rocinante.identity import format_id
 from rocinante.kubernetes import constants
+from rocinante.net.http_client import send_request
 from rocinante.net.tls import create_client_context
 from rocinante.net.tokens import bearer_header, read_client_token
 
@@ -51,36 +49,27 @@ class NodeClient:
         )
 
     def fetch_status(self) -> dict[str, Any] | None:
-        """Returns the `GET /v1/status` response of this pod's node, or None if the node does not respond."""
-        connection: http.client.HTTPConnection | None = None
+        """Returns the `GET /v1/status` response of this pod's node, or None if the node does not respond.
+
+        It bypasses DNS, which may still point to the previous pod with the node's name, or to another pod that has
+        since been given its address."""
         try:
-            context = create_client_context(self._files) if self._files else None
-            connection = _LocalNodeConnection(self._local_address, self._node_config, context)
-            connection.request("GET", "/v1/status", headers=bearer_header(self._read_token()))
-            response = connection.getresponse()
-            node_status = json.loads(response.read()) if response.status == http.client.OK else None
-        except (ConfigError, OSError, http.client.HTTPException, ValueError):
+            status, body = send_request(
+                "GET",
+                (self._local_address, self._node_config.rest),
+                "/v1/status",
+                headers=bearer_header(self._read_token()),
+                tls=create_client_context(self._files) if self._files else None,
+                timeout_s=constants.REQUEST_TIMEOUT_S,
+                bytes_max=constants.RESPONSE_BYTES_MAX,
+                server_name=self._node_config.address,
+            )
+            node_status = json.loads(body) if status == 200 else None
+        except (ConfigError, OSError, ValueError):
             return None
-        finally:
-            if connection is not None:
-                connection.close()
         is_own_node = isinstance(node_status, dict) and node_status.get("id") == format_id(self._node_config.id)
         return node_status if is_own_node else None
 
     def _read_token(self) -> str:
         file = self._config.auth.token_file
         return "" if file == NO_FILE else read_client_token(file)
-
-
-class _LocalNodeConnection(http.client.HTTPConnection):
-    """An HTTP connection to the local host that uses the node's name but bypasses DNS. DNS may still point to the
-    previous pod with that name, or to another pod that has since been given its address."""
-
-    def __init__(self, local_address: str, node_config: NodeConfig, context: ssl.SSLContext | None) -> None:
-        super().__init__(node_config.address, node_config.rest, timeout=constants.REQUEST_TIMEOUT_S)
-        self._local_address = local_address
-        self._context = context
-
-    def connect(self) -> None:
-        tcp_socket = socket.create_connection((self._local_address, self.port), constants.REQUEST_TIMEOUT_S)
-        self.sock = self._context.wrap_socket(tcp_socket, server_hostname=self.host) if self._context else tcp_socket

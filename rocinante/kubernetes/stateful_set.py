@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import re
@@ -19,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.kubernetes import constants
+from rocinante.net.http_client import send_request
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory in which Kubernetes mounts the pod's namespace, its service account token and the API server's CA
@@ -103,34 +103,34 @@ class StatefulSetClient:
     def _request(self, method: str, path: str, patch: Mapping[str, Any] | None = None) -> dict[str, Any] | None:
         """Sends a request to the Kubernetes API and returns the object in the response, or None if it does not
         exist."""
-        body = None if patch is None else json.dumps(patch)
+        body = None if patch is None else json.dumps(patch).encode()
         try:
             # Reread both for every request: the token is rotated, and the CA may be too.
             token = (self._account_dir / "token").read_text().strip()
             context = ssl.create_default_context(cafile=str(self._account_dir / "ca.crt"))
             # Python 3.13 rejects the CA certificates of some clusters because they lack extensions.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-            connection = http.client.HTTPSConnection(
-                self._host, self._port, timeout=constants.REQUEST_TIMEOUT_S, context=context
-            )
             headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
             if body is not None:
                 headers["Content-Type"] = "application/merge-patch+json"
-            try:
-                connection.request(method, f"/{path}", body, headers)
-                response = connection.getresponse()
-                response_body = response.read(constants.RESPONSE_BYTES_MAX)
-            finally:
-                connection.close()
-            if response.status == 404:
+            status, response_body = send_request(
+                method,
+                (self._host, self._port),
+                f"/{path}",
+                headers=headers,
+                tls=context,
+                timeout_s=constants.REQUEST_TIMEOUT_S,
+                bytes_max=constants.RESPONSE_BYTES_MAX,
+                body=body,
+            )
+            if status == 404:
                 return None
-            if response.status != 200:
+            if status != 200:
                 raise Unavailable(
-                    f"the Kubernetes API rejected {method} /{path}: {response.status} "
-                    f"{_extract_error_message(response_body)}"
+                    f"the Kubernetes API rejected {method} /{path}: {status} {_extract_error_message(response_body)}"
                 )
             resource = json.loads(response_body)
-        except (OSError, http.client.HTTPException, ValueError) as error:
+        except (OSError, ValueError) as error:
             raise Unavailable(f"request to the Kubernetes API failed: {error}") from None
         if not isinstance(resource, dict):
             raise Unavailable(f"the Kubernetes API response for /{path} is not a JSON object")

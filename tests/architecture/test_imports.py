@@ -74,7 +74,7 @@ ALLOWED = {
     "agents": "backends client config flows native net ratelimit stick_tables tables",
     "agents.affinity": "agents backends client config flows net",
     "agents.gateway": "agents backends client flows",
-    "kubernetes": "client config",
+    "kubernetes": "client config net",
     "tools.dev": "agents client config flows",
     "tools.netns": "agents config",
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",

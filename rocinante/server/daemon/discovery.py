@@ -10,7 +10,6 @@ leader's snapshot, because a restored cluster does not start empty."""
 
 from __future__ import annotations
 
-import http.client
 import ipaddress
 import json
 import logging
@@ -19,6 +18,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -241,39 +241,37 @@ def _query_lineage(
     """Queries one peer for the ID that its cluster received when it was restored from a backup. Returns None if it does
     not respond or belongs to another cluster. In the latter case, the consensus layer rejects the peer later and
     reports the reason."""
-    connection = _create_connection(peer, tls)
+    from rocinante.net.http_client import ConnectFailed, send_request  # only a node without data needs httpx
+
+    fetch_status = partial(
+        send_request,
+        "GET",
+        (peer.address, peer.rest),
+        "/v1/status",
+        headers=bearer_header(token),
+        timeout_s=constants.LINEAGE_TIMEOUT_S,
+        bytes_max=constants.LINEAGE_RESPONSE_BYTES_MAX,
+    )
     try:
         try:
-            connection.request("GET", "/v1/status", headers=bearer_header(token))
-        except OSError:
+            http_status, body = fetch_status(tls=tls.web_client if tls else None)
+        except ConnectFailed:
             if tls is None or not tls.allow_plaintext:
                 raise
-            connection = _create_connection(peer, None)  # the peer may not have TLS enabled yet
-            connection.request("GET", "/v1/status", headers=bearer_header(token))
-        response = connection.getresponse()
-        if response.status == HTTPStatus.UNAUTHORIZED:
+            http_status, body = fetch_status(tls=None)  # the peer may not have TLS enabled yet
+        if http_status == HTTPStatus.UNAUTHORIZED:
             raise DirectoryUnavailableError(
                 f"this node has no data and cannot identify the running cluster, because {peer.name} "
                 f"({format_endpoint(peer.address, peer.rest)}) rejected its access token: "
                 "compare the auth.tokenFile files of both nodes"
             )
-        status = json.loads(response.read(constants.LINEAGE_RESPONSE_BYTES_MAX))
+        status = json.loads(body)
         lineage = status.get("lineage", "")
         if isinstance(lineage, str) and status.get("cluster_id") == format_id(config.cluster_id(lineage)):
             return RestoreIdResponse(peer.name, lineage)
-    except (OSError, http.client.HTTPException, ValueError, AttributeError):
+    except (OSError, ValueError, AttributeError):
         pass
-    finally:
-        connection.close()
     return None
-
-
-def _create_connection(peer: NodeConfig, tls: TlsManager | None) -> http.client.HTTPConnection:
-    if tls is None:
-        return http.client.HTTPConnection(peer.address, peer.rest, timeout=constants.LINEAGE_TIMEOUT_S)
-    return http.client.HTTPSConnection(
-        peer.address, peer.rest, timeout=constants.LINEAGE_TIMEOUT_S, context=tls.web_client
-    )
 
 
 def _format_restore_id_conflict(responses: Sequence[RestoreIdResponse]) -> str:
