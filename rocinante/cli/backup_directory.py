@@ -17,7 +17,7 @@ from urllib.parse import quote
 from rocinante.cli.output import print_error
 from rocinante.errors import FailedPrecondition
 from rocinante.formats.backup_history import BackupRecord, read_history, write_history
-from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_header
+from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_header, remove_abandoned_files
 
 
 class BackupDirectory:
@@ -89,15 +89,15 @@ def open_backup_directory(
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise FailedPrecondition(f"another backup is using {history_file}: wait for it to finish") from None
+        remove_abandoned_files(path)  # before the free space is checked
         yield BackupDirectory(path.resolve(), history_file, max_age_s, min_free_bytes)
 
 
 def _verify_backup(file: Path, saved: SavedSnapshot) -> None:
     """Verifies that a backup file matches the snapshot that was saved and loaded. Reads from disk, bypassing the page
     cache."""
-    if hasattr(os, "posix_fadvise"):
-        with file.open("rb") as backup_file:
-            os.posix_fadvise(backup_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    with file.open("rb") as backup_file:
+        os.posix_fadvise(backup_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     if read_header(file) != saved:
         raise FailedPrecondition(f"{file}: the header on disk differs from the header that was written; check the disk")
     deque(read_content(file, saved), maxlen=0)

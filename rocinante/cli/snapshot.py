@@ -33,7 +33,7 @@ from rocinante.cli.constants import (
 )
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import print_error, progress_bar
+from rocinante.cli.output import exit_on_sigterm, print_error, progress_bar
 from rocinante.cli.param_types import duration_parser, integer_parser
 from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from rocinante.formats.backup_history import MAX_AGE_S
@@ -91,7 +91,7 @@ def save_snapshot(
 
     JSON output: `{path, cluster, datacenter, lineage, index, term, taken_ms, bytes, digest, keys, flows, sticks,
     revision}`."""
-    with SnapshotWriter(file, replace=force) as writer:
+    with exit_on_sigterm(), SnapshotWriter(file, replace=force) as writer:
         if data_dir is None:
             state, (cluster, datacenter, lineage) = _save_from_running_node(ctx, file, writer)
         else:
@@ -215,7 +215,7 @@ def create_backup(
         with cli_settings.connect() as client:
             node, status = _select_up_to_date_node(client, cli_settings)
             file = backups.new_backup_path(status.cluster, status.datacenter)
-            with SnapshotWriter(file) as writer:
+            with exit_on_sigterm(), SnapshotWriter(file) as writer:
                 state = _download_snapshot(client, node, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
         backups.add_backup(file, saved)

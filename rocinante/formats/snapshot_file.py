@@ -5,30 +5,31 @@ r"""The file format of a saved snapshot: a header followed by content that can b
 
 The JSON object has `cluster`, `datacenter`, `lineage`, `index`, `term`, `taken_ms` (Unix time), and the `bytes` and
 `digest` (BLAKE2b-256, hex) of the content. An incomplete file has no header, because the header is written last, and
-the file gets its final name only after that. If the file system supports O_TMPFILE, the file has no name at all until
-then, so a killed save leaves nothing behind."""
+the file gets its final name only after that. A writer locks its temporary file, so the next writer in the same
+directory can recognize and delete the file of one that was killed."""
 
 from __future__ import annotations
 
-import errno
+import fcntl
 import json
 import os
+import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import blake2b
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 from rocinante.errors import FailedPrecondition
+from rocinante.files import sync_directory
 from rocinante.limits import SNAPSHOT_CHUNK_BYTES
 
 MAGIC: Final = b"ROCINANTE-SNAPSHOT 1\n"
 HEADER_BYTES: Final = 4096
-_FILE_MODE: Final = 0o600
-"""Owner-only permissions, because the file contains the entire state."""
-_TMPFILE_UNSUPPORTED_ERRNOS: Final = frozenset({errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL})
-_PROC_FD_DIRECTORY: Final = "/proc/self/fd"
+_TEMPORARY_PREFIX: Final = ".rocinante-snapshot-"
+_TEMPORARY_SUFFIX: Final = ".part"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ def encode_header(saved: SavedSnapshot) -> bytes:
 
 class SnapshotWriter:
     """Writes a snapshot to a temporary file in the directory of `path`, and gives it that name in `finish`. Use it as a
-    context manager: the file is discarded unless `finish` is called."""
+    context manager: the file is discarded unless `finish` is called. Only its owner can read it."""
 
     def __init__(self, path: Path, *, replace: bool = False) -> None:
         """Opens the temporary file. Raises FailedPrecondition if `path` exists and `replace` is false, and OSError on
@@ -63,36 +64,31 @@ class SnapshotWriter:
         if not replace and os.path.lexists(path):
             raise _file_exists_error(path)
         self._path, self._replace = path, replace
-        self._temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
-        self._has_temporary_name = False
-        self._file: BinaryIO = self._open()
+        remove_abandoned_files(path.parent)
+        try:
+            descriptor, name = tempfile.mkstemp(_TEMPORARY_SUFFIX, _TEMPORARY_PREFIX, path.parent)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, os.fspath(path.parent)) from None
+        self._temporary = Path(name)
+        self._file = os.fdopen(descriptor, "w+b")
+        with suppress(OSError):  # on a file system without locks, no other writer can lock and delete the file either
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
         self._digest = blake2b(digest_size=32)
-        self._finished = False
         self.size_bytes = 0
         try:
             self._file.write(bytes(HEADER_BYTES))
+            self._file.flush()
         except OSError:
-            self._discard()
+            self.__exit__()
             raise
-
-    def _open(self) -> BinaryIO:
-        if Path(_PROC_FD_DIRECTORY).is_dir():
-            try:
-                return os.fdopen(os.open(self._path.parent, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, _FILE_MODE), "w+b")
-            except OSError as error:
-                if error.errno not in _TMPFILE_UNSUPPORTED_ERRNOS:
-                    raise
-        flags = os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC
-        file = os.fdopen(os.open(self._temporary, flags, _FILE_MODE), "w+b")
-        self._has_temporary_name = True
-        return file
 
     def __enter__(self) -> SnapshotWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if not self._finished:
-            self._discard()
+        with suppress(OSError):  # unwritten data is no longer needed
+            self._file.close()
+        self._temporary.unlink(missing_ok=True)
 
     def write(self, chunk: bytes) -> None:
         self._file.write(chunk)
@@ -116,43 +112,22 @@ class SnapshotWriter:
         self._file.write(encode_header(saved))
         self._file.flush()
         os.fsync(self._file.fileno())
-        directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            self._publish(directory)
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-        self._file.close()
-        self._finished = True
-        return saved
-
-    def _publish(self, directory: int) -> None:
-        """Links or renames the temporary file to its final path atomically."""
-        try:
-            if not self._has_temporary_name:
-                target = self._temporary.name if self._replace else self._path.name
-                # Passing a directory descriptor makes Python call linkat, which follows the /proc symlink to the open
-                # file.
-                os.link(
-                    f"{_PROC_FD_DIRECTORY}/{self._file.fileno()}", target, dst_dir_fd=directory, follow_symlinks=True
-                )
-                self._has_temporary_name = self._replace
-            elif not self._replace:
-                os.link(self._temporary, self._path)
+            (os.replace if self._replace else os.link)(self._temporary, self._path)
         except FileExistsError:
             raise _file_exists_error(self._path) from None
-        if self._replace:
-            self._temporary.replace(self._path)
-        else:
-            self._temporary.unlink(missing_ok=True)
+        self._temporary.unlink(missing_ok=True)
+        sync_directory(self._path.parent)
+        return saved
 
-    def _discard(self) -> None:
-        try:
-            self._file.close()
-        except OSError:
-            pass  # unwritten data is no longer needed
-        if self._has_temporary_name:
-            self._temporary.unlink(missing_ok=True)
+
+def remove_abandoned_files(directory: Path) -> None:
+    """Deletes the temporary files of killed writers, as far as the permissions allow."""
+    for path in directory.glob(f"{_TEMPORARY_PREFIX}*{_TEMPORARY_SUFFIX}"):
+        with suppress(OSError), path.open("r+b") as file:
+            if os.fstat(file.fileno()).st_size:  # the writer of an empty file may be about to lock it
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                path.unlink()
 
 
 def _file_exists_error(path: Path) -> FailedPrecondition:

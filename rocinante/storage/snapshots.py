@@ -49,7 +49,6 @@ _LENGTH: Final = struct.Struct(">Q")
 _CRC: Final = struct.Struct(">I")
 _FILE_NAME_PATTERN: Final = re.compile(r"(\d{20})-(\d{20})\.snap")
 _TEMP_PREFIX: Final = ".writing-"
-_O_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
 _OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_DSYNC
 
 
@@ -129,7 +128,7 @@ class SyncedBlockWriter:
         try:
             return os.write(self._fd, part)
         except OSError as error:
-            if error.errno != errno.EINVAL or not fcntl.fcntl(self._fd, fcntl.F_GETFL) & _O_DIRECT:
+            if error.errno != errno.EINVAL or not fcntl.fcntl(self._fd, fcntl.F_GETFL) & os.O_DIRECT:
                 raise
             self._set_direct_io(False)  # some file systems reject O_DIRECT only on the first write
             return os.write(self._fd, part)
@@ -137,11 +136,11 @@ class SyncedBlockWriter:
     def _set_direct_io(self, enabled: bool) -> None:
         """Enables or disables direct I/O (O_DIRECT), which bypasses the page cache. It works only for full blocks and
         not on every file system."""
-        if not _O_DIRECT or len(self._block) % mmap.PAGESIZE:
+        if len(self._block) % mmap.PAGESIZE:
             return
         with suppress(OSError):
             flags = fcntl.fcntl(self._fd, fcntl.F_GETFL)
-            fcntl.fcntl(self._fd, fcntl.F_SETFL, flags | _O_DIRECT if enabled else flags & ~_O_DIRECT)
+            fcntl.fcntl(self._fd, fcntl.F_SETFL, flags | os.O_DIRECT if enabled else flags & ~os.O_DIRECT)
 
 
 class SnapshotRecycler:

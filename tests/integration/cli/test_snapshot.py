@@ -6,6 +6,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import stat
 from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
@@ -282,19 +283,32 @@ def test_verify_reports_contents_and_corruption(
 
 def test_unfinished_save_leaves_no_file(tmp_path: Path) -> None:
     file = tmp_path / "backup.snap"
-    writer = SnapshotWriter(file)
-    writer.write(b"half")
-    assert list(tmp_path.iterdir()) == [], (
-        "the file must have no name until it is complete, so that a crash leaves nothing behind"
-    )
-    writer.write(b" and half")
-    saved = writer.finish(cluster="test", datacenter="dc1", index=1, term=1)
+    with SnapshotWriter(file) as writer:
+        writer.write(b"half")
+        assert not file.exists()
+        writer.write(b" and half")
+        saved = writer.finish(cluster="test", datacenter="dc1", index=1, term=1)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert b"".join(read_content(file, saved)) == b"half and half"
     with SnapshotWriter(file, replace=True) as other:
         other.write(b"more")
     assert (list(tmp_path.iterdir()), read_header(file)) == ([file], saved)
     with pytest.raises(FailedPrecondition, match="already exists"):
         SnapshotWriter(file)
+
+
+def test_save_deletes_temporary_file_of_killed_save_but_not_of_running_one(tmp_path: Path) -> None:
+    file = tmp_path / "backup.snap"
+    with SnapshotWriter(file) as running:
+        (temporary,) = tmp_path.iterdir()
+        abandoned, starting = (temporary.with_stem(temporary.stem + suffix) for suffix in "ab")
+        abandoned.write_bytes(b"half")
+        starting.touch()
+        with SnapshotWriter(file) as other:
+            other.finish(cluster="test", datacenter="dc1", index=1, term=1)
+        assert set(tmp_path.iterdir()) == {file, temporary, starting}
+        with pytest.raises(FailedPrecondition, match="already exists"):
+            running.finish(cluster="test", datacenter="dc1", index=1, term=1)
 
 
 @pytest.mark.parametrize("path_kind", ["none", "empty", "file"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -98,6 +99,21 @@ def test_backup_deletes_nothing_after_failed_verification(
     assert (tmp_path / "history.json").read_bytes() == history
 
 
+@pytest.mark.parametrize("command", ["save", "backup"])
+def test_sigterm_leaves_no_temporary_file(
+    cli: RunCli, running_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(SnapshotWriter, "write", lambda *_: signal.raise_signal(signal.SIGTERM))
+    options = ("--min-free-mib", "1") if command == "backup" else ()
+    previous_handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        result = cli("snapshot", command, str(tmp_path / "target"), "-c", running_cluster.endpoint(1), *options)
+    finally:
+        signal.signal(signal.SIGTERM, previous_handler)
+    assert result.status == 128 + signal.SIGTERM
+    assert list(tmp_path.rglob("*.part")) == []
+
+
 def test_backup_leaves_minimum_free_space(run_backup: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = get_backup_path(run_backup())
     usage = shutil.disk_usage(tmp_path)._replace(free=2**20 + read_header(first).bytes // 2)
@@ -105,6 +121,13 @@ def test_backup_leaves_minimum_free_space(run_backup: RunCli, tmp_path: Path, mo
     result = run_backup("--keep", "1")
     assert (result.status, "1 MiB must remain free" in result.err) == (1, True)
     assert list(tmp_path.glob("*.snap")) == [first]
+
+
+def test_file_of_killed_backup_is_deleted_before_free_space_is_checked(tmp_path: Path) -> None:
+    abandoned = tmp_path / ".rocinante-snapshot-1.part"
+    abandoned.write_bytes(b"half")
+    with open_backup_directory(tmp_path, None, 1, 0):
+        assert not abandoned.exists()
 
 
 def test_backup_minimum_free_space_is_derived_from_disk_reserve_setting(cli: RunCli, tmp_path: Path) -> None:
