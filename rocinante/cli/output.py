@@ -14,22 +14,22 @@ All commands follow these rules:
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shutil
 import signal
 import sys
-import textwrap
 import time
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
 from functools import partial
-from itertools import islice, zip_longest
+from itertools import islice
 from operator import attrgetter
 from types import MappingProxyType
-from typing import IO, Any, Final, NamedTuple, NoReturn
+from typing import IO, Any, Final, Literal, NamedTuple, NoReturn
 
 import typer
 
@@ -213,19 +213,21 @@ def print_table(table: OutputTable, *heading_lines: str) -> None:
         or (bool(first_batch) and all(isinstance(row[index], int | float) for row in first_batch))
         for index in visible
     ]
-    _shrink_columns(widths, available_width)
-    lines = [apply_style(_format_row([columns[position] for position in visible], widths, is_right_aligned), "1")]
+    rows = [[columns[position] for position in visible]]
     batch = first_batch
-    while batch or lines:
-        for row in batch:
-            cells = [_format_cell(row[position]) for position in visible]
-            lines += (
-                _format_wrapped_row(cells, widths, is_right_aligned)
-                if is_terminal
-                else [_format_row(cells, widths, is_right_aligned)]
-            )
+    while batch or rows:
+        rows += ([_format_cell(row[position]) for position in visible] for row in batch)
+        # rich formats only 4,000 rows per second, so it gets only the batches that may need wrapping.
+        if is_terminal and any(_display_width(cell) > _UNWRAPPED_WIDTH_MAX for row in rows for cell in row):
+            widths = [max(width, *map(_display_width, cells)) for width, *cells in zip(widths, *rows, strict=True)]
+            widths = [min(width, _UNWRAPPED_WIDTH_MAX) for width in widths]
+            lines = _fit_to_terminal(rows, widths, is_right_aligned, "fold")
+        else:
+            lines = [_format_row(row, widths, is_right_aligned) for row in rows]
+        if batch is first_batch:
+            lines[0] = apply_style(lines[0], "1")
         write_stdout("\n".join(lines) + "\n")
-        lines = []
+        rows = []
         batch = list(islice(source, _ROWS_PER_BATCH))
     if is_terminal and (hidden := [title for index, title in enumerate(columns) if index not in visible]):
         write_stdout(apply_style(f"hidden columns: {', '.join(hidden)} (use -o wide)", "2") + "\n")
@@ -266,17 +268,10 @@ def format_screen_table(
     visible = _select_visible_columns(
         columns, [*widths[:-1], min(widths[-1], last_column_width)], optional_columns, width
     )
-    widths = [widths[index] for index in visible]
-    is_right_aligned = [columns[index] in right_aligned for index in visible]
-    available_width = max(width - sum(widths[:-1]) - _COLUMN_GAP * (len(visible) - 1), 1)
-    widths[-1] = min(widths[-1], available_width)
-    lines = []
-    for row in (columns, *rows):
-        *cells, last_cell = (escape_unprintable(row[index]) for index in visible)
-        cells.append(
-            last_cell if _display_width(last_cell) <= available_width else last_cell[: available_width - 1] + "…"
-        )
-        lines.append(_format_row(cells, widths, is_right_aligned, styles))
+    cells = [[escape_unprintable(row[index]) for index in visible] for row in (columns, *rows)]
+    cells = [[apply_style(cell, styles[cell]) if cell in styles else cell for cell in row] for row in cells]
+    min_widths = [*(widths[index] for index in visible[:-1]), 1]
+    lines = _fit_to_terminal(cells, min_widths, [columns[index] in right_aligned for index in visible], "ellipsis")
     return [apply_style(lines[0], "1"), *lines[1:]]
 
 
@@ -290,38 +285,39 @@ def _format_cell(value: Any) -> str:
     return escape_unprintable(value) if isinstance(value, str) else str(value)
 
 
-def _shrink_columns(widths: list[int], available_width: int) -> None:
-    """Narrows wide columns in place until a row fits the terminal. Addresses are never wrapped, so a row may remain too
-    wide."""
-    while (excess := sum(widths) + _COLUMN_GAP * (len(widths) - 1) - available_width) > 0 and max(
-        widths
-    ) > _UNWRAPPED_WIDTH_MAX:
-        index = widths.index(max(widths))
-        widths[index] = max(_UNWRAPPED_WIDTH_MAX, widths[index] - excess)
-
-
-def _format_wrapped_row(cells: Sequence[str], widths: list[int], right_aligned: Sequence[bool]) -> list[str]:
-    """Formats a row for a terminal, wrapping long cells onto additional lines."""
-    if all(len(cell) <= max(width, _UNWRAPPED_WIDTH_MAX) for cell, width in zip(cells, widths, strict=True)):
-        return [_format_row(cells, widths, right_aligned)]
-    parts = [textwrap.wrap(cell, max(width, _UNWRAPPED_WIDTH_MAX)) for cell, width in zip(cells, widths, strict=True)]
-    return [_format_row(line, widths, right_aligned) for line in zip_longest(*parts, fillvalue="")]
-
-
-def _format_row(
-    cells: Sequence[str],
-    widths: list[int],
+def _fit_to_terminal(
+    rows: Sequence[Sequence[str]],
+    min_widths: Sequence[int],
     right_aligned: Sequence[bool],
-    styles: Mapping[str, str] = MappingProxyType({}),
-) -> str:
+    overflow: Literal["fold", "ellipsis"],
+) -> list[str]:
+    """Formats rows of escaped and possibly styled cells as lines, and wraps or truncates the cells that do not fit the
+    terminal. No column becomes narrower than its minimum, so a line may remain too wide."""
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    texts = [[Text.from_ansi(cell, no_wrap=overflow == "ellipsis", overflow=overflow) for cell in row] for row in rows]
+    table = Table.grid(padding=(0, _COLUMN_GAP, 0, 0))
+    for min_width, is_right_aligned, *cells in zip(min_widths, right_aligned, *texts, strict=True):
+        is_fixed = all(cell.cell_len <= min_width for cell in cells)
+        table.add_column(justify="right" if is_right_aligned else "left", min_width=min_width, no_wrap=is_fixed)
+    for row in texts:
+        table.add_row(*row)
+    width = max(shutil.get_terminal_size().columns, sum(min_widths) + _COLUMN_GAP * (len(min_widths) - 1))
+    text = io.StringIO()
+    Console(file=text, width=width, height=1, force_terminal=True, color_system="standard").print(table, crop=False)
+    return [line.rstrip() for line in text.getvalue().splitlines()]
+
+
+def _format_row(cells: Sequence[str], widths: list[int], right_aligned: Sequence[bool]) -> str:
     """Formats cells as one aligned line. Updates `widths` for any cell that does not fit its column."""
     padded = []
     for index, cell in enumerate(cells):
         width = _display_width(cell)
         widths[index] = max(widths[index], width)
         gap = " " * (widths[index] - width)
-        text = apply_style(cell, styles[cell]) if cell in styles else cell
-        padded.append(gap + text if right_aligned[index] else text + gap)
+        padded.append(gap + cell if right_aligned[index] else cell + gap)
     return (" " * _COLUMN_GAP).join(padded).rstrip()
 
 

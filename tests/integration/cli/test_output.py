@@ -68,6 +68,18 @@ def test_narrow_terminal_wraps_cells_and_hides_columns(monkeypatch: pytest.Monke
     assert "[2001:db8::1]:41234  [2001:db8::2]:443" in screen, "addresses must not be wrapped"
 
 
+def test_wrapped_cells_keep_markup_escapes_and_alignment(
+    capfdbinary: BinaryCapture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "20")
+    monkeypatch.setattr(output, "_is_terminal", lambda _: True)
+    print_table(OutputTable(["KEY", "VALUE", "N"], [("[red]:smile:\x1b[1m", "鍵" * 25, 10)]))
+    assert capfdbinary.readouterr().out.decode().splitlines()[1:] == [
+        f"[red]:smile:\\x1b[1m  {'鍵' * 23}   10",
+        f"{'':19}  鍵鍵",
+    ]
+
+
 JSON_LISTS = [[], [1], [{"a": [1, {"b": "x\ny"}]}, "é鍵🐴"], [[], {}]]
 
 
