@@ -16,18 +16,16 @@ import httpx
 from tests.compatibility.surface import Surface, describe_metrics
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
-from tests.support.tools import ROOT
 
 
-def collect_monitoring_surface(software: Path = ROOT) -> Surface:
-    """Runs the `rocinante` package in the directory `software`. A peer and an unreachable datacenter make the leader
+def collect_monitoring_surface() -> Surface:
+    """Runs a cluster. A peer and an unreachable datacenter make the leader
     report its peer metrics, its link metrics and an alert."""
     (unused_port,) = free_ports(1)
     remote = {"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": unused_port}]}
-    environment = {"PYTHONPATH": str(software), "PYTHONSAFEPATH": "1"}
     with (
         TemporaryDirectory() as directory,
-        Cluster(Path(directory), nodes=2, environment=environment, datacenters=[remote]) as cluster,
+        Cluster(Path(directory), nodes=2, datacenters=[remote]) as cluster,
     ):
         cluster.start()
         leader = cluster.wait_leader()
@@ -42,7 +40,7 @@ def collect_monitoring_surface(software: Path = ROOT) -> Surface:
                 "the status has an alert, metrics and a peer",
             )
             command = [sys.executable, "-m", "rocinante", "-c", cluster.endpoint(leader), "status", "-o", "json"]
-            output = subprocess.run(command, env=environment, check=True, capture_output=True).stdout
+            output = subprocess.run(command, check=True, capture_output=True).stdout
             return {
                 "metrics": describe_metrics(http.get("/metrics").text),
                 "GET /v1/status": sorted(read_status_keys()),

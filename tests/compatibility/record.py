@@ -4,22 +4,26 @@
 
 Creates these files in `releases/VERSION`:
 
-    surface.json, monitoring.json   the public API, and the metrics and status keys of a running node
+    surface.json, monitoring.json   the documented API, and the metrics and status keys of a running node
     files.tar.xz, state.json        a node's data directory after SIGKILL, its configuration, a backup and a token file
     linked.tar.xz, linked.json      the same, without tokens, for two linked datacenters. The log of dc1 continues after
                                     a snapshot and ends with `scripted_log.py`. That of dc2 begins at the bootstrap
 
-The backups and the summaries in the JSON files are the result of this version's own replay."""
+The backups and the summaries in the JSON files are the result of this version's own replay.
+
+The linked samples up to 0.10.0 were recorded afterward in the same way, with each release's nodes, storage and
+`snapshot save`, and without the commands and optional fields of later cluster versions. Their dc2 also ran the script
+under the preceding cluster version, so its log contains an upgrade of that state. 0.1.0 has no links."""
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 import sys
 import tarfile
 from contextlib import closing
+from hashlib import blake2b
 from itertools import permutations
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -31,12 +35,13 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.raft.types import EntryKind, RaftEntry
 from rocinante.server.node.restore import open_stopped_node
+from rocinante.state.machine import StateMachine
 from rocinante.stick_tables import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
 from rocinante.storage import LogWrite, open_disk_engine
 from rocinante.version import __version__
 from tests.compatibility.monitoring import collect_monitoring_surface
 from tests.compatibility.scripted_log import SHARED_PREFIX, LogScript
-from tests.compatibility.surface import collect_surface, format_surface
+from tests.compatibility.surface import collect_surface, format_surface, select_documented
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 from tests.support.link_data import WEB_TABLE, make_stick_entry
@@ -126,8 +131,17 @@ def save_node_files(cluster: Cluster, target_dir: Path) -> dict[str, Any]:
     shutil.copytree(node.data, target_dir / "node", ignore=shutil.ignore_patterns("LOG*", "LOCK"))
     shutil.copy(cluster.config, target_dir / "cluster.yaml")
     command = [sys.executable, "-m", "rocinante", "-o", "json", "snapshot", "save", str(target_dir / "backup.snap")]
-    saved = json.loads(subprocess.check_output([*command, "--data-dir", node.data], env=os.environ | node.environment))
+    saved = json.loads(subprocess.check_output([*command, "--data-dir", node.data]))
     return {name: saved[name] for name in SUMMARY_FIELDS}
+
+
+def compute_backup_digest(state: StateMachine, header: bytes) -> str:
+    """Returns the digest that `snapshot save` prints for a state with this snapshot header."""
+    digest = blake2b(header, digest_size=32)
+    with state.freeze() as frozen:
+        for chunk in frozen.chunks():
+            digest.update(chunk)
+    return digest.hexdigest()
 
 
 def record_files(release: Path) -> None:
@@ -189,7 +203,7 @@ if __name__ == "__main__":
             f"{release} already exists: each release is recorded only once; change the version in version.py first"
         )
     release.mkdir()
-    (release / "surface.json").write_text(format_surface(collect_surface(ROOT)))
+    (release / "surface.json").write_text(format_surface(select_documented(collect_surface(ROOT), ROOT)))
     (release / "monitoring.json").write_text(format_surface(collect_monitoring_surface()))
     record_files(release)
     record_linked_files(release)

@@ -1,9 +1,5 @@
 """Describes the public API surface that programs and operators may rely on: function signatures, CLI flags, REST
-routes with their operation IDs and JSON keys, protobuf messages, settings and metrics.
-
-    python tests/compatibility/surface.py        prints the surface of the first `rocinante` on the path as JSON
-
-This module imports nothing from the tests, so that it can also describe older versions."""
+routes with their operation IDs and JSON keys, protobuf messages, settings and metrics."""
 
 from __future__ import annotations
 
@@ -12,6 +8,7 @@ import enum
 import importlib
 import inspect
 import json
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -56,6 +53,23 @@ def collect_surface(root: Path) -> Surface:
     }
 
 
+def select_documented(surface: Surface, root: Path) -> Surface:
+    """Returns the surface without the Python names, commands and flags that the manual under `root` does not show."""
+    pages = [root / "README.md", *(page for page in root.glob("docs/**/*.md") if "internals" not in page.parts)]
+    words = set(re.findall(r"--?[\w-]+|\w+", " ".join(page.read_text() for page in pages)))
+    headings = re.findall(r"(?m)^#+ `?(rocinante[\w -]*?)`?$", (root / "docs/reference/cli.md").read_text())
+    python = {
+        part: {name: value for name, value in surface[part].items() if words.issuperset(name.split("."))}
+        for part in ("python", "client")
+    }
+    commands = {
+        name: [flag for flag in flags if flag.startswith("-") and flag in words]
+        for name, flags in surface["commands"].items()
+        if name in ("rocinante", *headings)
+    }
+    return surface | python | {"commands": commands}
+
+
 def _describe_parameters(function: Any) -> list[list[Any]] | str | None:
     """Returns [name, kind, is optional] for each parameter, or None if the object has no signature."""
     package = str(getattr(function, "__module__", "")).partition(".")[0]
@@ -79,7 +93,8 @@ def _collect_python_api() -> Iterator[tuple[str, Any]]:
             module, "__all__", [attribute for attribute in vars(module) if not attribute.startswith("_")]
         ):
             value = getattr(module, public)
-            if inspect.ismodule(value):
+            is_imported = not hasattr(module, "__all__") and getattr(value, "__module__", name) != name
+            if inspect.ismodule(value) or is_imported:
                 continue
             yield f"{name}.{public}", _describe_parameters(value) if callable(value) else None
             if inspect.isclass(value):
@@ -272,7 +287,3 @@ def format_surface(surface: Surface) -> str:
         else:
             parts.append(f"{json.dumps(section)}: [\n" + ",\n".join(map(json.dumps, content)) + "\n]")
     return "{\n" + ",\n".join(parts) + "\n}\n"
-
-
-if __name__ == "__main__":
-    sys.stdout.write(format_surface(collect_surface(Path(sys.argv[1] if len(sys.argv) > 1 else "."))))

@@ -1,5 +1,5 @@
-"""Checks this version against the baseline of each release: the public API surface still exists, and the release's data
-opens with the same digests.
+"""Checks that the documented API of the previous release still exists, and that the data of each release opens with
+the same digests.
 
 `record.py` records the baseline once per release."""
 
@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import json
 import tarfile
-from hashlib import blake2b
 from pathlib import Path
+from typing import Final
 
 import pytest
 
-from rocinante.client import types
 from rocinante.config import load_config
 from rocinante.formats.snapshot_file import read_content, read_header
 from rocinante.net.tokens import read_tokens
@@ -20,36 +19,41 @@ from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.restore import StoppedNodeData, load_snapshot_state, open_stopped_node
 from rocinante.state.machine import StateMachine
 from tests.compatibility.monitoring import collect_monitoring_surface
-from tests.compatibility.record import RELEASES, SUMMARY_FIELDS, TOKENS, record_files
-from tests.compatibility.released import extract_archive
-from tests.compatibility.surface import Surface, collect_surface, find_breaking_changes
+from tests.compatibility.record import RELEASES, SUMMARY_FIELDS, TOKENS, compute_backup_digest, record_files
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_archive
+from tests.compatibility.surface import collect_surface, find_breaking_changes, select_documented
 from tests.support.tools import ROOT
 
-for_each_release = pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
+BASELINE: Final = RELEASES / PREVIOUS_RELEASE
 
 
-@pytest.fixture(scope="module")
-def current_surface() -> Surface:
-    surface_json: Surface = json.loads(json.dumps(collect_surface(ROOT)))
-    return surface_json
-
-
-@for_each_release
-def test_released_api_surface_is_preserved(release: Path, current_surface: Surface) -> None:
-    breaking_changes = list(find_breaking_changes(json.loads((release / "surface.json").read_text()), current_surface))
+@pytest.mark.slow
+def test_documented_api_of_previous_release_is_preserved() -> None:
+    current = json.loads(json.dumps(collect_surface(ROOT)))
+    breaking_changes = list(find_breaking_changes(json.loads((BASELINE / "surface.json").read_text()), current))
     assert not breaking_changes, "breaking changes to the public API:\n" + "\n".join(breaking_changes)
+
+
+def test_baseline_omits_undocumented_names(tmp_path: Path) -> None:
+    (tmp_path / "docs/reference").mkdir(parents=True)
+    (tmp_path / "docs/reference/cli.md").write_text("## `rocinante kv`\n`--shown`")
+    (tmp_path / "README.md").write_text("Client.shown")
+    commands = {"rocinante kv": ["--shown", "--hidden"], "rocinante hidden": []}
+    surface = {"python": {"hidden.shown": None}, "client": dict.fromkeys(["Client.shown", "Client.hidden"])}
+    assert select_documented(surface | {"commands": commands}, tmp_path) == {
+        "python": {},
+        "client": {"Client.shown": None},
+        "commands": {"rocinante kv": ["--shown"]},
+    }
 
 
 @pytest.mark.slow
 def test_released_metrics_and_status_keys_are_preserved() -> None:
-    current = collect_monitoring_surface()
-    baselines = sorted(RELEASES.glob("*/monitoring.json"))  # recorded since 0.5.0
-    assert baselines
-    for baseline in baselines:
-        assert not list(find_breaking_changes(json.loads(baseline.read_text()), current)), baseline.parent.name
+    baseline = json.loads((BASELINE / "monitoring.json").read_text())
+    assert not list(find_breaking_changes(baseline, collect_monitoring_surface()))
 
 
-@for_each_release
+@pytest.mark.parametrize("release", sorted(RELEASES.iterdir()), ids=lambda path: path.name)
 def test_data_files_of_earlier_releases_can_be_opened(release: Path, tmp_path: Path) -> None:
     assert_files_open(release, tmp_path)
 
@@ -86,20 +90,13 @@ def assert_files_open(release: Path, work_dir: Path) -> None:
 def summarize_state(node_data: StoppedNodeData) -> dict[str, object]:
     """Returns the state summary that `snapshot save` prints. The digest is that of a saved snapshot in the release's
     format, because a state keeps the cluster version that it was written with."""
-    state, digest = node_data.state, blake2b(node_data.snapshot_header, digest_size=32)
-    with state.freeze() as frozen:
-        for chunk in frozen.chunks():
-            digest.update(chunk)
+    state = node_data.state
+    digest = compute_backup_digest(state, node_data.snapshot_header)
     sizes = state.sizes()
-    values = (state.position.index, sizes["keys"], sizes["flows"], state.revision, digest.hexdigest())
+    values = (state.position.index, sizes["keys"], sizes["flows"], state.revision, digest)
     return dict(zip(SUMMARY_FIELDS, values, strict=True))
 
 
 def compute_digest(state: StateMachine) -> bytes:
     with state.freeze() as frozen:
         return frozen.digest()
-
-
-def test_client_types_keeps_0_3_0_exports() -> None:
-    names = {"CompactResult", "DeleteResult", "EventKind", "KeyValue", "KvEvent", "PutResult", "RangeResult"}
-    assert names | {"TxnResult", "to_bytes"} <= set(types.__all__) & set(dir(types))

@@ -7,7 +7,6 @@ from __future__ import annotations
 import json
 import shutil
 import tarfile
-from hashlib import blake2b
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -24,7 +23,7 @@ from rocinante.server.node.restore import load_snapshot_state, open_stopped_node
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.command import CommandKind, iter_command_kinds
 from rocinante.state.machine import StateMachine
-from tests.compatibility.record import RELEASES, record_linked_files
+from tests.compatibility.record import RELEASES, compute_backup_digest, record_linked_files
 from tests.compatibility.released import extract_archive
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
@@ -78,14 +77,6 @@ def read_contents(state: StateMachine) -> dict[str, Any]:
         "sticks": [(change.table, change.source, change.stamp, bytes(change.batch)) for change in sticks],
         "links": (state.incarnation, state.replicated_prefixes, dict(state.imports), state.links.history),
     }
-
-
-def compute_backup_digest(state: StateMachine, header: bytes) -> str:
-    digest = blake2b(header, digest_size=32)
-    with state.freeze() as frozen:
-        for chunk in frozen.chunks():
-            digest.update(chunk)
-    return digest.hexdigest()
 
 
 def assert_replays_as_recorded(sample: Sample) -> None:
