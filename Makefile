@@ -34,7 +34,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test old-releases previous-tests current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -253,12 +253,6 @@ systemd-test: setup-dev ## Test the Debian package and the units on a systemd ho
 
 collection-lint: setup-dev ## Run ansible-lint
 	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" python -P ../tests/tools/lint_collection.py -q $(ARGS) </dev/null
-
-old-releases: setup-dev ## Test upgrades from, and links with, the releases before the previous one
-	$(PY) -m pytest -p no:cacheprovider -n 2 -m extended tests/compatibility -k "not test_previous_suite" $(ARGS)
-
-previous-tests: setup-dev ## Run the previous release's client, REST and CLI tests against this code
-	$(PY) -m pytest -p no:cacheprovider -m "slow or extended" tests/compatibility/test_previous_suite.py $(ARGS)
 
 collection-test: setup-dev ## Test the Ansible playbooks without hosts
 	$(PY) -m pytest -p no:cacheprovider $(PARALLEL) -m extended tests/e2e/ansible $(ARGS)

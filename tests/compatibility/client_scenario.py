@@ -1,7 +1,7 @@
-"""Uses a cluster through the API of 0.5.0: `python client_scenario.py ENDPOINT ...`.
+"""Uses a cluster through the API of the previous release: `python client_scenario.py ENDPOINT ...`.
 
-Prints the client's version. For each line of input, it then checks that one client's writes reach the other's
-affinity, mirrors and watches, which stay open throughout, and prints "ok"."""
+Prints the client's version. For each round number on its input, it then checks that one client's writes reach the
+other's affinity, mirrors and watches, which stay open throughout, and prints "ok"."""
 
 from __future__ import annotations
 
@@ -55,6 +55,6 @@ if __name__ == "__main__":
     with ExitStack() as resources:
         scenario = Scenario(resources, sys.argv[1:])
         print(__version__, flush=True)
-        for round_number, _ in enumerate(sys.stdin):
-            scenario.run_round(round_number)
+        for line in sys.stdin:
+            scenario.run_round(int(line))
             print("ok", flush=True)

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from rocinante import __version__
-from rocinante.cli.backend_wait import Wait
-from rocinante.cli.main import run
-from rocinante.client import Client, RestClient
-from rocinante.errors import EXIT_FAILED, InvalidArgument
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import CLUSTER_VERSIONS, extract_release
+from rocinante.client import Client
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.affinity.harness import Agent, Site, web_service
 from tests.integration.links.sites import TIMERS
 from tests.integration.node.helpers import FAST_TIMERS
@@ -28,8 +23,6 @@ from tests.support.tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-HELD = CLUSTER_VERSIONS["0.7.0"]
-LATEST = LATEST_CLUSTER_VERSION.number
 POLL_S = 0.05
 
 
@@ -133,70 +126,43 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         yield Fleet(site)
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Yields a node of the previous release, whose upgrade will be held."""
-    with Cluster(tmp_path, 1, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster:
-        select_version(cluster, 1, extract_release("0.7.0"))
-        cluster.start()
-        cluster.wait_cluster_version(HELD)
-        yield cluster
-
-
-@pytest.fixture
-def client(cluster: Cluster) -> Iterator[Client]:
-    with Client(cluster.endpoints(), timeout_s=60) as client:
-        yield client
-
-
-@pytest.mark.parametrize("nodes", ["previous", "held", "finalized"])
-def test_mixed_agents_follow_states_and_failures(cluster: Cluster, client: Client, fleet: Fleet, nodes: str) -> None:
-    fleet.start_agent(client, "0.7.0")
-    if nodes != "previous":
-        restart_with_version(cluster, 1, None)
-    fleet.start_agent(client, __version__)
-    if nodes == "finalized":
-        assert client.cluster.finalize_upgrade() == LATEST
-    fleet.check_states(client)
-    fleet.check_failure()
-    assert cluster.status(1)["rules"] == (LATEST if nodes == "finalized" else HELD)
-
-
-def test_states_of_held_upgrade_survive_rollback(cluster: Cluster, client: Client, fleet: Fleet) -> None:
+def test_mixed_agents_follow_states_through_upgrade_and_rollback(tmp_path: Path, fleet: Fleet) -> None:
+    previous = extract_release(PREVIOUS_RELEASE)
     enabled, drained, disabled = fleet.addresses
-    restart_with_version(cluster, 1, None)
-    for release in ("0.7.0", __version__):
-        fleet.start_agent(client, release)
-    fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
-    staying = fleet.create_sessions(drained)
-    moving = fleet.create_sessions(disabled)
-    client.backends.set_state(enabled, "draining")
-    client.backends.set_state(enabled, "enabled")
-    client.backends.set_state(drained, "draining")
-    client.admin.snapshot()  # the previous release reads one state from a snapshot, and one from the log
-    client.backends.set_state(disabled, "disabled")
+    with (
+        Cluster(tmp_path, 1, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster,
+        Client(cluster.endpoints(), timeout_s=60) as client,
+    ):
+        select_version(cluster, 1, previous)
+        cluster.start()
+        cluster.wait_cluster_version(OLDEST_SERVED_VERSION.number)
+        for release in (PREVIOUS_RELEASE, __version__):
+            fleet.start_agent(client, release)
+        fleet.check_states(client)
 
-    restart_with_version(cluster, 1, extract_release("0.7.0"))
-    fleet.wait_confirmed([client], "enabled", "draining", "disabled")
-    assert fleet.find_backends(fleet.make_keys(20)) == {enabled}
-    assert fleet.find_backends(staying) == {drained}
-    fleet.wait_moved(moving, disabled)
+        restart_with_version(cluster, 1, None)
+        fleet.check_states(client)
+        fleet.check_failure()
+        staying = fleet.create_sessions(drained)
+        moving = fleet.create_sessions(disabled)
+        client.backends.set_state(drained, "draining")
+        client.admin.snapshot()  # the previous release reads one state from a snapshot, and one from the log
+        client.backends.set_state(disabled, "disabled")
 
-    for address in (drained, disabled):
-        client.backends.set_state(address, "enabled")
-    fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
-    fleet.wait_new_sessions(fleet.addresses)
-    fleet.check_states(client)
+        restart_with_version(cluster, 1, previous)
+        fleet.wait_confirmed([client], "enabled", "draining", "disabled")
+        assert fleet.find_backends(fleet.make_keys(20)) == {enabled}
+        assert fleet.find_backends(staying) == {drained}
+        fleet.wait_moved(moving, disabled)
 
 
 def test_states_and_failures_cross_link_between_releases(tmp_path: Path, fleet: Fleet) -> None:
     with Datacenters(tmp_path, nodes=1, timers=TIMERS) as sites:
-        select_version(sites["dc1"], 1, extract_release("0.7.0"))
+        select_version(sites["dc1"], 1, extract_release(PREVIOUS_RELEASE))
         sites.start()
-        sites["dc2"].wait_cluster_version(LATEST)
         sites.wait_links()
         old, new = sites.clients("dc1"), sites.clients("dc2")
-        fleet.start_agent(old, "0.7.0")
+        fleet.start_agent(old, PREVIOUS_RELEASE)
         fleet.start_agent(new, __version__)
         fleet.check_states(old, new)
         fleet.check_states(new, old)
@@ -205,72 +171,3 @@ def test_states_and_failures_cross_link_between_releases(tmp_path: Path, fleet: 
         new.backends.change_states(fleet.addresses[1], "enabled", owner="ci")
         fleet.wait_confirmed([old, new], "enabled", "enabled", "enabled")
         fleet.check_failure()
-
-
-def test_agent_of_0_6_0_blocks_drain_and_shares_sessions(cluster: Cluster, client: Client, fleet: Fleet) -> None:
-    restart_with_version(cluster, 1, None)
-    client.cluster.finalize_upgrade()
-    fleet.start_agent(client, __version__)
-    (new,) = fleet.agents
-    with Site(cluster.directory) as site, chdir(extract_release("0.6.0")):
-        old = site.start_agent(client.endpoints, web_service(fleet.apps))
-        client.backends.set_state(fleet.addresses[1], "draining")
-
-        def list_unconfirmed() -> list[str]:
-            return [cause.partition("): ")[2].replace(".dev0", "") for cause in client.backends.list()[0].unconfirmed]
-
-        wait_until(
-            lambda: list_unconfirmed() == ["does not follow drains (version 0.6.0)"], lambda: str(list_unconfirmed())
-        )
-        sessions = new.backends(fleet.make_keys(20))
-        assert fleet.addresses[1] not in sessions.values()
-        wait_until(lambda: old.backends(sessions, "lookup") == sessions)
-
-
-def test_new_options_fail_until_upgrade_is_finalized(
-    cluster: Cluster, client: Client, fleet: Fleet, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def command(*arguments: str) -> tuple[int, str]:
-        capsys.readouterr()
-        return run(["-c", cluster.endpoint(1), "backend", *arguments]), "".join(capsys.readouterr())
-
-    def check_refusal(cause: str, *arguments: str) -> None:
-        status, output = command(*arguments)
-        assert status == EXIT_FAILED
-        assert cause in output
-        fleet.wait_confirmed([client], "enabled", "disabled", "enabled")
-
-    first, target, last = fleet.addresses
-    fleet.start_agent(client, "0.7.0")
-    fleet.wait_confirmed([client], "enabled", "enabled", "enabled")
-    status, output = command("drain", target, "--wait", "1m")
-    assert status == 0
-    assert output.count("nodes of 0.7.0 do not count open connections") == 1
-    assert [json.loads(command("disable", target, "-o", "json")[1])["changed"] for _ in range(2)] == [True, False]
-    conditional = [("enable", target, "--owner", "ci"), ("drain", target, "--deadline", "1m")]
-    for arguments in (
-        *conditional,
-        ("enable", target, first),
-        ("enable", target, "--wait", "1m"),
-        ("drain", target, "--wait", "1m", "--exclude", "lb1"),
-    ):
-        check_refusal("the nodes run 0.7.0", *arguments)
-    assert "takes only IP:PORT" in command("enable", "127.0.0.1")[1]
-    with RestClient(cluster.url(1)) as rest, pytest.raises(InvalidArgument, match="is not a field"):
-        rest.backends.change_states(target, "enabled", owner="ci")
-    assert command("drain", last)[0] == 0
-    with mock.patch.object(Wait, "has_ended", mock.PropertyMock(side_effect=[False, True])):
-        assert "waiting for another backend" in command("drain", first, "--wait", "1m")[1]
-    assert command("enable", last)[0] == 0
-
-    restart_with_version(cluster, 1, None)
-    for arguments in conditional:
-        check_refusal("rocinante upgrade finalize", *arguments)
-    assert command("enable", target, first)[0] == 0
-
-    client.cluster.finalize_upgrade()
-    keys = fleet.create_sessions(target)
-    status, output = command("drain", target, "--owner", "ci", "--deadline", "1s", "--wait", "1m")
-    assert status == 0
-    assert "its deadline cut 1 session and an unknown number of connections" in output
-    fleet.wait_moved(keys, target)

@@ -3,6 +3,7 @@ upgrade."""
 
 from __future__ import annotations
 
+import itertools
 import os
 import subprocess
 import sys
@@ -13,8 +14,8 @@ import pytest
 
 from rocinante import __version__
 from rocinante.client import Client, FlowSelection
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, defer_old_releases, extract_release
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
@@ -41,7 +42,7 @@ def start_old_cluster(stack: ExitStack, directory: Path, nodes: int) -> Cluster:
     for number in cluster.nodes:
         select_version(cluster, number, extract_release(PREVIOUS_RELEASE))
     cluster.start()
-    cluster.wait_cluster_version(CLUSTER_VERSIONS[PREVIOUS_RELEASE])
+    cluster.wait_cluster_version(OLDEST_SERVED_VERSION.number)
     return cluster
 
 
@@ -51,32 +52,31 @@ def upgrade_node(cluster: Cluster, number: int) -> None:
         cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
 
 
-@pytest.mark.parametrize(
-    "version", [*defer_old_releases("0.6.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE), __version__]
-)
-def test_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path, version: str) -> None:
+def test_old_and_new_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path) -> None:
     with ExitStack() as stack:
         cluster = start_old_cluster(stack, tmp_path, 3)
-        tree = ROOT if version == __version__ else extract_release(version)
         script = str(Path(__file__).with_name("client_scenario.py"))
+        round_numbers = itertools.count()
 
-        def start_client() -> subprocess.Popen[str]:
+        def start_client(version: str, tree: Path) -> subprocess.Popen[str]:
             process = start_python(stack, tree, script, *cluster.endpoints())
             assert process.stdout is not None
             assert process.stdout.readline().startswith(version)
             return process
 
-        def run_round(process: subprocess.Popen[str]) -> None:
-            print(file=process.stdin, flush=True)
-            assert process.stdout is not None
-            assert process.stdout.readline() == "ok\n"
+        def run_rounds(*processes: subprocess.Popen[str]) -> None:
+            for process in processes:
+                print(next(round_numbers), file=process.stdin, flush=True)
+                assert process.stdout is not None
+                assert process.stdout.readline() == "ok\n"
 
-        client = start_client()
-        run_round(client)
+        previous = extract_release(PREVIOUS_RELEASE)
+        clients = start_client(PREVIOUS_RELEASE, previous), start_client(__version__, ROOT)
+        run_rounds(*clients)
         for number in cluster.nodes:
             upgrade_node(cluster, number)
-            run_round(client)
-        run_round(start_client())  # loads its snapshots from the new nodes
+            run_rounds(*clients)
+        run_rounds(start_client(PREVIOUS_RELEASE, previous))  # loads its snapshots from the new nodes
         cluster.wait_equal_digests()
 
 

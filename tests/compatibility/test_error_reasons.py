@@ -1,6 +1,4 @@
-"""Provokes errors on real nodes, and checks their reasons in each interface.
-
-Nodes of 0.6.0 send no reasons, but Python and the command line must report the same ones."""
+"""Provokes errors on real nodes, and checks their reasons in each interface."""
 
 from __future__ import annotations
 
@@ -33,12 +31,10 @@ from rocinante.server.monitoring.health_checks import check_datacenter_links
 from rocinante.state.command import decode_outcome, encode_outcome
 from rocinante.state.stick_tables.constants import TABLES_MAX
 from rocinante.stick_tables import KeyType, StickEntry, StickTable
-from tests.compatibility.released import extract_release
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.write_stream import RawWriteStream, claim, make_flow
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import select_version
 from tests.support.tools import ROOT
 
 PUT, PUT_REQUEST = "/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=b"k")
@@ -48,20 +44,20 @@ MIB = 2**20
 class NodeUnderTest:
     """The first node of a cluster, with a client for each interface."""
 
-    def __init__(self, stack, cluster, *, sends_reasons):
-        self.cluster, self.sends_reasons = cluster, sends_reasons
+    def __init__(self, stack, cluster):
+        self.cluster = cluster
         self.client = stack.enter_context(Client([cluster.endpoint(1)]))
         self.rest = stack.enter_context(RestClient(cluster.url(1)))
         self.grpc = stack.enter_context(closing(RawGrpcClient(cluster.endpoint(1))))
 
     def check_grpc(self, reason, path, request, **options):
         failure = self.grpc.expect_error(path, request, **options)
-        assert failure.trailing.get("rocinante-reason") == (reason if self.sends_reasons else None), failure
+        assert failure.trailing.get("rocinante-reason") == reason, failure
 
     def check_rest(self, reason, method, path, **options):
         response = httpx.request(method, self.cluster.url(1) + path, trust_env=False, timeout=30, **options)
         assert response.is_error
-        assert response.headers.get("Rocinante-Reason") == (reason if self.sends_reasons else None), response.text
+        assert response.headers.get("Rocinante-Reason") == reason, response.text
 
     def run_failing_command(self, *arguments):
         command = [sys.executable, "-m", "rocinante", "-c", self.cluster.endpoint(1), *arguments]
@@ -84,22 +80,21 @@ def reason_of(call):
     return None
 
 
-@pytest.fixture(params=[pytest.param(version, marks=pytest.mark.slow) for version in ("current", "0.6.0")])
-def start_node(request, tmp_path):
+@pytest.fixture
+def start_node(tmp_path):
     def start(nodes=1, token="", timers=FAST_TIMERS, **options):
         cluster = stack.enter_context(Cluster(tmp_path / "cluster", nodes, timers=timers, **options))
-        for number, node in cluster.nodes.items():
+        for node in cluster.nodes.values():
             node.headers = bearer_header(token) if token else {}
-            if request.param != "current":
-                select_version(cluster, number, extract_release(request.param))
         cluster.start()
         cluster.wait_leader()
-        return NodeUnderTest(stack, cluster, sends_reasons=request.param == "current")
+        return NodeUnderTest(stack, cluster)
 
     with ExitStack() as stack:
         yield start
 
 
+@pytest.mark.slow
 def test_each_quota_has_its_own_reason(start_node):
     node = start_node(flows={"max": 1000}, limits={"keyBytes": MIB})
     node.client.flows.put([FlowRecord(make_flow(number)) for number in range(1000)])
@@ -112,11 +107,10 @@ def test_each_quota_has_its_own_reason(start_node):
     node.check_grpc("KEY_QUOTA", PUT, PUT_REQUEST)
     node.check_rest("KEY_QUOTA", "PUT", "/v1/kv/k")
     node.check_rest("KEY_QUOTA", "POST", "/v3/kv/put", json={"key": "aw=="})
-    if node.sends_reasons:
-        stream = RawWriteStream(node.grpc)
-        stream.send(claim(flow), claim(flow, fields=["color"]))
-        errors = [(response.error.code, response.error.reason) for response in stream.finish()]
-        assert errors == [(8, "FLOW_QUOTA"), (3, "")]
+    stream = RawWriteStream(node.grpc)
+    stream.send(claim(flow), claim(flow, fields=["color"]))
+    errors = [(response.error.code, response.error.reason) for response in stream.finish()]
+    assert errors == [(8, "FLOW_QUOTA"), (3, "")]
 
     *tables, excess = (StickTable(f"t{number}", KeyType.IPV4, 4, 600_000, ()) for number in range(TABLES_MAX + 1))
     entries = [StickEntry(bytes(4), b"")]
@@ -125,6 +119,7 @@ def test_each_quota_has_its_own_reason(start_node):
     node.wait_for_reason("STICK_QUOTA", partial(node.client.sticks.put, excess, entries))
 
 
+@pytest.mark.slow
 def test_unfulfillable_requests_have_reasons(start_node):
     node = start_node()
     expected = {"code": "FAILED_PRECONDITION", "reason": "ALREADY_VOTER", "message": "node1 is a voter already"}
@@ -144,6 +139,7 @@ def test_unfulfillable_requests_have_reasons(start_node):
     node.check_grpc("RESPONSE_TOO_LARGE", "/etcdserverpb.KV/Txn", reads)
 
 
+@pytest.mark.slow
 def test_unavailable_node_reports_why(start_node):
     node = start_node(2, timers=FAST_TIMERS | {"requestTimeoutMs": 500})
     node.cluster.kill(2)
@@ -158,6 +154,7 @@ def test_unavailable_node_reports_why(start_node):
     node.check_rest("NOT_READY", "PUT", "/v1/kv/k")
 
 
+@pytest.mark.slow
 def test_expired_access_differs_from_unknown_token(start_node, tmp_path):
     own, expired, unknown = (generate_token() for _ in range(3))
     tokens, access = tmp_path / "tokens", tmp_path / "access.yaml"
@@ -172,6 +169,7 @@ def test_expired_access_differs_from_unknown_token(start_node, tmp_path):
             assert reason_of(partial(client.kv.get, "k")) == (reason or "")
 
 
+@pytest.mark.slow
 def test_full_disk_has_reason(start_node, tmp_path):
     if shutil.disk_usage(tmp_path).free >= 2**40:
         pytest.skip("the disk has more free space than the largest reserve")

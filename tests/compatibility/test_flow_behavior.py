@@ -8,15 +8,14 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import pytest
 
 from rocinante import __version__
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import CLUSTER_VERSIONS, PREVIOUS_RELEASE, extract_release
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.support.cluster import Cluster
 from tests.support.node_versions import select_version
 from tests.support.tools import ROOT
@@ -50,17 +49,6 @@ class Difference(NamedTuple):
         changes = [f"{name} was {self.old.get(name)}, and is {self.new.get(name)}" for name in sorted(self.names)]
         return "\n".join(calls + changes)
 
-    @property
-    def concerns_explicit_lifetime(self) -> bool:
-        """Whether only the deadline differs, after a write without `ttl` changed the state of a flow that had one."""
-        if self.names != {"deadline_ms"} or "ttl" in self.new["options"] or self.new["result"]["applied"] is None:
-            return False
-        before = self.earlier[-1]["record"]
-        if before is None or all(before[name] == self.new["record"][name] for name in ("tcp_state", "flags")):
-            return False
-        deadline_step = next(step for step in reversed(self.earlier) if step["deadline_ms"] != "kept")
-        return "ttl" in deadline_step["options"] or deadline_step["method"] == "cut"
-
 
 def is_intended(_difference: Difference) -> bool:
     """Returns whether the upgrade notes announce this difference from the previous release. They announce none."""
@@ -76,7 +64,7 @@ def record_trace(tmp_path_factory: pytest.TempPathFactory) -> TraceRecorder:
         with Cluster(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
             select_version(cluster, 1, tree)
             cluster.start()
-            cluster.wait_cluster_version(CLUSTER_VERSIONS[release] if release else LATEST_CLUSTER_VERSION.number)
+            cluster.wait_cluster_version(OLDEST_SERVED_VERSION.number if release else LATEST_CLUSTER_VERSION.number)
             output = subprocess.check_output(
                 [sys.executable, Path(__file__).with_name("flow_scenario.py"), cluster.endpoint(1), SEED, str(FLOWS)],
                 env={**os.environ, "PYTHONPATH": str(tree or ROOT), "PYTHONSAFEPATH": "1"},
@@ -87,7 +75,7 @@ def record_trace(tmp_path_factory: pytest.TempPathFactory) -> TraceRecorder:
         assert len(flows) == FLOWS
         return [json.loads(line) for line in flows]
 
-    return cache(run_scenario)
+    return run_scenario
 
 
 def are_equivalent(name: str, old: object, new: object) -> bool:
@@ -114,16 +102,3 @@ def test_flow_operations_behave_as_in_previous_release(record_trace: TraceRecord
     assert succeeded == {"put", "update", "renew", "delete", "delete_where", "cut"}
     unintended = [each for each in find_differences(record_trace(PREVIOUS_RELEASE), trace) if not is_intended(each)]
     assert not unintended, f"seed {SEED}: {len(unintended)} flows differ, such as\n{unintended[0]}"
-
-
-@pytest.mark.extended
-def test_comparison_finds_behavior_changes_of_0_6_0(record_trace: TraceRecorder) -> None:
-    differences = list(find_differences(record_trace("0.5.0"), record_trace("0.6.0")))
-    assert any(
-        each.new["method"] == "update" and each.concerns_explicit_lifetime and each.old["deadline_ms"] == "kept"
-        for each in differences
-    ), "in 0.6.0, a state update discards an explicit lifetime"
-    assert any(
-        each.new["method"] == "renew" and each.names == {"updated_ms"} and each.new["updated_ms"] == "kept"
-        for each in differences
-    ), "in 0.6.0, a renewal does not advance updated_ms"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import runpy
 import sys
+from operator import attrgetter
 from types import SimpleNamespace
 from unittest import mock
 
@@ -18,6 +19,7 @@ from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
+from rocinante.client import FlowChange
 from rocinante.flows import parse_address
 from tests.compatibility.released import extract_release
 from tests.sim.conntrack import gateway as simulated_gateway
@@ -52,7 +54,9 @@ def old_gateway_class():
         conntrack.__path__ = [str(path)]
         module = importlib.import_module(f"{prefix}gateway")
     assert module.__file__.startswith(str(path))
-    return lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
+    # The old modules receive the changes of the current client.
+    with mock.patch.object(FlowChange, "is_early", property(attrgetter("is_uncommitted")), create=True):
+        yield lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
 
 
 class MixedPair:

@@ -1,4 +1,4 @@
-"""Tests replication in both directions between a datacenter that runs a release and one that runs this version."""
+"""Tests replication in both directions between datacenters of the previous release and of this version."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from rocinante import __version__
 from rocinante.flows import FlowRecord
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from tests.compatibility.released import PREVIOUS_RELEASE, defer_old_releases, extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.links.sites import (
     TIMERS,
     flow_versions,
@@ -31,25 +31,19 @@ from tests.support.node_versions import select_version
 
 pytestmark = pytest.mark.slow
 
-RELEASES: Final = ("0.4.0", "0.5.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE)
 OLD, NEW = "dc1", "dc2"
 DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))
 
 
-@pytest.fixture(params=defer_old_releases(*RELEASES))
-def sites(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Datacenters]:
-    """Starts one old and one new site. Each verifies its replica, except with 0.4.0, which lacks that option."""
-    release = request.param
-    shared = {"keys": ["shared/"]}
-    overrides = {
-        name: {"links": {**shared, "verifySeconds": 1}} for name in ([NEW] if release == "0.4.0" else [OLD, NEW])
-    }
-    with Datacenters(tmp_path, nodes=1, timers=TIMERS, links=shared, own=overrides) as sites:
-        select_version(sites[OLD], 1, extract_release(release))
+@pytest.fixture
+def sites(tmp_path: Path) -> Iterator[Datacenters]:
+    """Starts one old and one new site, each of which verifies its replica."""
+    with Datacenters(tmp_path, nodes=1, timers=TIMERS, links={"keys": ["shared/"], "verifySeconds": 1}) as sites:
+        select_version(sites[OLD], 1, extract_release(PREVIOUS_RELEASE))
         sites.start()
         sites[NEW].wait_cluster_version(LATEST_CLUSTER_VERSION.number)
         sites.wait_links()
-        wait_equal(lambda: sites.links(NEW)[OLD]["version"].startswith(release), True, f"{OLD} runs {release}")
+        wait_equal(lambda: sites.links(NEW)[OLD]["version"].startswith(PREVIOUS_RELEASE), True, "the old version")
         wait_link(sites, OLD, NEW, version=__version__)
         yield sites
 
@@ -77,10 +71,9 @@ def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
         flows = flows | {number: 1}
         assert visible_flows(sites.clients(subscriber)) == flows
     assert sites.links(NEW)[OLD]["mismatchesTotal"] == 0
-    assert sites.links(OLD)[NEW].get("mismatchesTotal", 0) == 0
+    assert sites.links(OLD)[NEW]["mismatchesTotal"] == 0
 
 
-@pytest.mark.parametrize("sites", defer_old_releases(*RELEASES, "0.6.0"), indirect=True)
 @pytest.mark.parametrize(("source", "subscriber"), DIRECTIONS, ids=["old-to-new", "new-to-old"])
 def test_cross_version_link_replicates_flows_keys_and_stick_tables(
     sites: Datacenters, source: str, subscriber: str
@@ -151,9 +144,6 @@ def test_upgraded_site_keeps_flows_and_resumes_links(sites: Datacenters) -> None
     assert_replicating(sites, flows | {1: 2})
 
 
-@pytest.mark.parametrize(
-    "sites", defer_old_releases("0.5.0", "0.7.0", "0.8.0", "0.9.0", PREVIOUS_RELEASE), indirect=True
-)
 def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) -> None:
     flows = {name: sites.clients(name).flows for name in sites}
     tuples = make_tuples(range(2))
@@ -165,7 +155,6 @@ def test_renewals_cross_versions_and_new_ones_lose_to_moves(sites: Datacenters) 
     for flow, (owner, other) in zip(tuples, DIRECTIONS, strict=True):
         flows[owner].put(FlowRecord(flow, backend="10.0.0.1:1"), ttl=5, until=f"applied:{other}")
         assert flows[other].renew(flow, 600).applied
-    # 0.5.0 returns the original record until that expires, and then the renewed copy.
     wait_equal(lambda: read("origin"), [[NEW, OLD]] * 2, "the renewed records")
 
     sites.partition(OLD, NEW)

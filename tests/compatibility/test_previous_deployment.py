@@ -1,4 +1,4 @@
-"""Runs the deployment script of a release's manual, with that release's files for HAProxy and nginx."""
+"""Runs the deployment script of the previous release's manual, with that release's files for HAProxy and nginx."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from rocinante.client import Client
-from tests.compatibility.released import PREVIOUS_RELEASE, defer_old_releases, export_release, extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, export_release, extract_release
 from tests.integration.agents.affinity import generated, harness
 from tests.integration.agents.affinity.harness import Site, load_recipe, send, web_service
 from tests.support.cluster import Cluster
@@ -24,22 +24,13 @@ from tests.support.tools import requires
 pytestmark = [pytest.mark.slow, requires("nginx", "haproxy"), pytest.mark.timeout(400)]
 
 
-def read_released_example(docs: Path, name: str) -> str:
-    """Returns an example of a release. Up to 0.9, each is a block of a page, and its first line has the file's name."""
-    if (docs / "examples" / name).exists():
-        return (docs / "examples" / name).read_text()
-    pages = "".join(page.read_text() for page in sorted(docs.glob("*.md")))
-    (text,) = re.findall(rf"^```\w+\n(# (?:\S*/)?{re.escape(Path(name).name)}\n.*?)^```", pages, re.M | re.S)
-    return text
-
-
-@pytest.fixture(params=defer_old_releases("0.8.0", "0.9.0", PREVIOUS_RELEASE))
-def release(request, tmp_path, monkeypatch):
-    """Makes the harness use the manual and the generator of a release, and returns its version."""
-    export_release(request.param, tmp_path, "docs")
-    monkeypatch.setattr(harness, "read_example", partial(read_released_example, tmp_path / "docs"))
-    monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, request.param))
-    return request.param
+@pytest.fixture
+def release(tmp_path, monkeypatch):
+    """Makes the harness use the manual and the generator of the previous release, and returns its source."""
+    export_release(PREVIOUS_RELEASE, tmp_path, "docs/examples")
+    monkeypatch.setattr(harness, "read_example", lambda name: (tmp_path / "docs/examples" / name).read_text())
+    monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE))
+    return extract_release(PREVIOUS_RELEASE)
 
 
 def has_connections(pid, ports):
@@ -61,7 +52,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
             haproxy = site.start_haproxy(checks, peer_port, [app.port for app in apps])
             return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
 
-        with chdir(extract_release(release)):
+        with chdir(release):
             nginx, agent, haproxy, checks = add_hosts()
         wait_until(lambda: [item.balancers for item in client.backends.list()] == [2])
         first = send(nginx.port).headers
@@ -69,8 +60,6 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         for process in agent, checks:  # they crash, and return as this release
             process.kill()
             process.start()
-        if release == "0.8.0":  # its agents had other IDs, so they count twice until they are silent
-            wait_until(lambda: client.backends.list()[0].balancers > 2, poll_s=0.2)
         new_nginx, *_ = add_hosts()
         for proxy in nginx, new_nginx:
             assert send(proxy.port, "/", cookie).headers["X-Served-By"] == first["X-Served-By"]

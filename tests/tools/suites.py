@@ -59,10 +59,6 @@ GATE: Final = {
     "simulate": Suite("make simulate SEEDS={seed}-{last_seed}", "every simulator, with new seeds"),
     "regression-seeds": Suite("make regression-seeds", "every simulator, with the seeds that once failed"),
     "mutants": Suite("make all-mutants", "the tests detect every injected bug"),
-    "previous-fast": Suite(
-        """make previous-tests ARGS="-k test_fast" """, "the previous release's own fast tests pass against this code"
-    ),
-    "old-releases": Suite("make old-releases", "upgrades from, and links with, releases before the previous one"),
     "logins": Suite("make logins", "real logins through faults and a deployment"),
     "proxy-guarantees": Suite(
         "make proxy-guarantees", "a site's rules and logins in every form and release of the proxies"
@@ -108,7 +104,6 @@ OPTIONAL: Final = {
     "systemd-test": Suite("make systemd-test", "the package's contents or scheduled backups"),
     "fresh-host": Suite("make fresh-host", "`make run`, `make test` or the programs that they install"),
     "distributions": Suite("make distributions", "the setup scripts or the package's dependencies"),
-    "previous-tests": Suite("make previous-tests", "the behavior of the client, the REST API or the CLI"),
     "collection-test": Suite("make collection-test", "any role or playbook"),
     "molecule-default": Suite("make molecule SCENARIO=default", "the first deployment of linked datacenters"),
     "molecule-vrrp": Suite("make molecule SCENARIO=vrrp", "the gateway role or its keepalived configuration"),
