@@ -277,8 +277,10 @@ def test_third_party_imports_are_declared() -> None:
     """The package may import only its dependencies. Tests may also import those of the dependency groups."""
     problems = find_undeclared_imports(package_sources(), declared_dependencies())
     assert not problems, f"not in pyproject.toml's dependencies: {problems}"
-    problems = find_undeclared_imports(sources_of_tests(), declared_dependencies("build", "dev", "docs", "fuzz"))
-    assert not problems, f"not in pyproject.toml's dependency groups build, dev, docs and fuzz: {problems}"
+    problems = find_undeclared_imports(
+        sources_of_tests(), declared_dependencies("build", "dev", "docs", "fuzz", "mutate")
+    )
+    assert not problems, f"not in pyproject.toml's dependency groups build, dev, docs, fuzz and mutate: {problems}"
 
 
 def test_declared_dependencies_are_imported() -> None:
