@@ -336,9 +336,9 @@ def restore_snapshot(
 ) -> None:
     """Create the data directories of a new cluster from a snapshot file.
 
-    Run this command with the same --lineage on every host before starting any node. The new cluster has the members
-    listed in the configuration file, which may differ from those of the old cluster. It rejects nodes with data from
-    the old cluster or from a restore with a different --lineage.
+    Run this command with the same file and --lineage on every host before starting any node. The new cluster has the
+    members listed in the configuration file, which may differ from those of the old cluster, and starts once all of
+    them run. It rejects nodes with data from the old cluster, from another file or with a different --lineage.
 
     JSON output: the fields of `snapshot save` without `path`, and `{paths, moved, cluster_id}`. `lineage` is the new
     one."""
@@ -363,7 +363,7 @@ def restore_snapshot(
         state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved, keys)
         counts = _count_snapshot_contents(state)
         state.advance_index_and_revision(skip, skip)
-        moved = create_data_directories(directories, cluster_config, state, new_lineage)
+        moved = create_data_directories(directories, cluster_config, state, new_lineage, saved.digest)
     cluster_id = format_id(cluster_config.cluster_id(new_lineage))
     paths, moved_paths = (list(map(os.fspath, path_group)) for path_group in (directories.values(), moved))
     document = {

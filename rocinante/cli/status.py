@@ -255,15 +255,10 @@ def _print_status_table(
 
 def _select_best_health_status(first_status: Status, nodes: dict[str, Status | None]) -> Status:
     """Returns the node status from which to take the cluster health summary: the leader's, which has the most
-    information about other nodes, or else that of the first node that responded."""
-    return next(
-        (
-            node_status
-            for node_status in nodes.values()
-            if node_status is not None and node_status.id == node_status.leader
-        ),
-        first_status,
-    )
+    information about other nodes, or else that of the first node that responded. A leader whose cluster does not have
+    that node is ignored."""
+    leaders = (node for node in nodes.values() if node is not None and node.id == node.leader)
+    return next((node for node in leaders if any(peer.id == first_status.id for peer in node.peers)), first_status)
 
 
 def _format_node_row(node_status: Status, commit_index: int) -> list[Any]:

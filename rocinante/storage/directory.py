@@ -5,6 +5,7 @@
     log/            WAL segments (wal.py) and the number of acknowledged writes (`WalHighWaterMark`)
     snapshots/      snapshot files (snapshots.py)
     keys/           keys and values (leveldb.py)
+    HISTORY         the history ID (server/node/consensus/history.py)
     RESTORING       exists while a restore is replacing the contents (directory_replacement.py)
     before-*/       previous contents, if the directory is a mount point
 

@@ -21,6 +21,7 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import MessageType, RaftRole
 from rocinante.server.node.bootstrap import StartupState, create_raft_core, load_node_storage
+from rocinante.server.node.consensus.history import UNNAMED_HISTORY, HistoryFile, HistoryGuard
 from rocinante.server.node.consensus.recovery import CatchUpMarker
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
@@ -197,7 +198,16 @@ def _new_node_info() -> pb.PeerMessage:
 
 def _make_startup_state(node: Node, loaded: LoadedLog) -> StartupState:
     members = node.replica.membership.known_nodes
-    return StartupState(node.engine, node.identity, loaded, node.state, members, CatchUpMarker(None), recovering=False)
+    return StartupState(
+        node.engine,
+        node.identity,
+        loaded,
+        node.state,
+        members,
+        CatchUpMarker(None),
+        HistoryGuard(HistoryFile(None), UNNAMED_HISTORY),
+        recovering=False,
+    )
 
 
 async def _stream(batches: Iterable[bytes]) -> AsyncIterator[bytes]:

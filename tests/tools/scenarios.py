@@ -10,6 +10,7 @@ SCENARIOS: Final = {
     "routed datacenters": "e2e/layer4/test_routed_sites.py::test_only_clients_of_dead_backends_reconnect",
     "VRRP": "e2e/layer4/test_vrrp_pair.py::test_failed_checks_and_restarts_end_no_connection_and_move_no_address",
     "Raft under faults": "faults/test_faults.py::test_short_fault_scenario_violates_no_invariants",
+    "the first start": "integration/node/test_histories.py",
     "membership": "integration/node/test_membership.py",
     "backups": "integration/node/test_restored_cluster.py",
     "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",

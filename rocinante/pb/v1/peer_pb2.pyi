@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("cluster_id", "sender", "to", "protocol_version", "channel", "address", "port", "name", "rules")
+    __slots__ = ("cluster_id", "sender", "to", "protocol_version", "channel", "address", "port", "name", "rules", "history")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class Hello(_message.Message):
     PORT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     RULES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     sender: int
     to: int
@@ -26,7 +27,8 @@ class Hello(_message.Message):
     port: int
     name: str
     rules: int
-    def __init__(self, cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., protocol_version: _Optional[int] = ..., channel: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., name: _Optional[str] = ..., rules: _Optional[int] = ...) -> None: ...
+    history: int
+    def __init__(self, cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., protocol_version: _Optional[int] = ..., channel: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., name: _Optional[str] = ..., rules: _Optional[int] = ..., history: _Optional[int] = ...) -> None: ...
 
 class LogEntryFrame(_message.Message):
     __slots__ = ("index", "term", "kind", "data")
@@ -121,7 +123,7 @@ class ReadResponse(_message.Message):
     def __init__(self, context: _Optional[int] = ..., index: _Optional[int] = ..., refused: _Optional[str] = ...) -> None: ...
 
 class NodeInfo(_message.Message):
-    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "holds_upgrades")
+    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "holds_upgrades", "history", "voters")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -141,6 +143,8 @@ class NodeInfo(_message.Message):
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     HOLDS_UPGRADES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
     role: str
     term: int
     commit: int
@@ -160,7 +164,9 @@ class NodeInfo(_message.Message):
     balancers: bytes
     impairment: int
     holds_upgrades: bool
-    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., holds_upgrades: _Optional[bool] = ...) -> None: ...
+    history: int
+    voters: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., holds_upgrades: _Optional[bool] = ..., history: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TransferRequest(_message.Message):
     __slots__ = ("to",)

@@ -23,6 +23,13 @@ from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import HardState, MembershipConfig, SnapshotMeta
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ClusterMember
+from rocinante.server.node.consensus.history import (
+    HISTORY_FILE_NAME,
+    NO_HISTORY,
+    UNNAMED_HISTORY,
+    HistoryFile,
+    HistoryGuard,
+)
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX, CATCH_UP_MARKER_NAME, CatchUpMarker
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.fatal import abort_process
@@ -66,6 +73,7 @@ class NodeDependencies:
     raft_options: Callable[[ClusterConfig], RaftOptions] = build_raft_options
     open_storage: StorageOpener = open_disk_engine
     create_marker: Callable[[Path], CatchUpMarker] = CatchUpMarker
+    create_history_file: Callable[[Path], HistoryFile] = HistoryFile
     create_state: Callable[[BackendFactory], StateMachine] = StateMachine
     key_writer: type[KeyStoreWriter] = KeyStoreWriter
     transport: type[PeerTransport] = PeerTransport
@@ -92,6 +100,7 @@ class StartupState:
     state: StateMachine
     members: dict[int, ClusterMember]
     marker: CatchUpMarker
+    history: HistoryGuard
     recovering: bool
     """Whether the node starts without data, or did so earlier and has not caught up yet. See consensus/recovery.py."""
     key_source: DiskKeyStoreFactory | None = None
@@ -139,12 +148,15 @@ def load_node_storage(
     engine: NodeStorage
     if in_memory:
         engine = open_memory_engine()
-        marker = CatchUpMarker(None)
+        marker, history_file = CatchUpMarker(None), HistoryFile(None)
     else:
         engine = deps.open_storage(directory, identity, cleanup_on_failure=config.cleanup_on_failure)
         marker = deps.create_marker(directory / CATCH_UP_MARKER_NAME)
+        history_file = deps.create_history_file(directory / HISTORY_FILE_NAME)
     try:
-        startup_state = _load_startup_state(config, engine, identity, marker, deps, join=join, progress=progress)
+        startup_state = _load_startup_state(
+            config, engine, identity, marker, history_file, deps, join=join, progress=progress
+        )
         return replace(startup_state, directory=None if in_memory else directory)
     except BaseException as error:
         engine.abort_startup()
@@ -158,6 +170,7 @@ def _load_startup_state(
     engine: NodeStorage,
     identity: NodeIdentity,
     marker: CatchUpMarker,
+    history_file: HistoryFile,
     deps: NodeDependencies,
     *,
     join: bool,
@@ -194,17 +207,10 @@ def _load_startup_state(
         loaded.hard_state.term,
         deps.env.monotonic() - started_at,
     )
-    return StartupState(
-        engine,
-        identity,
-        loaded,
-        state,
-        members,
-        marker,
-        recovering=is_new or marker.exists(),
-        key_source=source,
-        bootstrap_position=marker.read_initial_snapshot_meta(),
-    )
+    recovering, base = is_new or marker.exists(), marker.read_initial_snapshot_meta()
+    has_data = not recovering or loaded.hard_state.term > base[1]
+    history = HistoryGuard(history_file, history_file.read() or (UNNAMED_HISTORY if has_data else NO_HISTORY))
+    return StartupState(engine, identity, loaded, state, members, marker, history, recovering, source, base)
 
 
 def _create_key_store_factory(engine: NodeStorage, config: ClusterConfig) -> DiskKeyStoreFactory | None:

@@ -30,6 +30,7 @@ from rocinante.server.node.bootstrap import NodeDependencies, StartupState, crea
 from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader
 from rocinante.server.node.consensus.drain import DrainController
 from rocinante.server.node.consensus.driver import PublishedStatus, RaftDriver
+from rocinante.server.node.consensus.history import NO_HISTORY
 from rocinante.server.node.consensus.leadership import LeadershipManager
 from rocinante.server.node.consensus.log_conflict import LogConflictGuard
 from rocinante.server.node.consensus.membership import MembershipManager
@@ -97,6 +98,9 @@ class Replica:
             dial=dial,
             env=env,
         )
+        self._history = startup_state.history
+        self._history.on_adopted = self._announce_history
+        self.transport.set_history(self._history.id)
         self.transport.election_ms = lambda: admission.config.timers.election_ms
         send, wake = self.transport.send_frame, self.ingress.wake
 
@@ -135,7 +139,10 @@ class Replica:
         self.recovery = DataLossRecovery(
             core,
             startup_state.marker,
+            startup_state.history,
             active=startup_state.recovering,
+            rng=env.rng,
+            describe_peer=self._describe_peer,
             on_done=self.broadcast_node_info,  # the leader does not promote a node that is still catching up
             base=startup_state.bootstrap_position,
         )
@@ -298,9 +305,19 @@ class Replica:
         if not replayed and index >= self._replay_target_index:
             self.ingress.wake()
 
+    def _announce_history(self, history: int) -> None:
+        self.transport.set_history(history)
+        self.broadcast_node_info()
+
+    def _describe_peer(self, peer: int) -> str:
+        name, problem = self.membership.get_member_name(peer), self.transport.get_connect_error(peer)
+        return f"{name} ({problem})" if problem else name
+
     def _on_membership_rejected(self, peer: int, index: int) -> None:
-        """Handles a report that this node is not a member, from a peer whose log reaches `index`."""
-        self.membership.on_not_member(peer, index, self.driver.core.log.commit)
+        """Handles a report that this node is not a member, from a peer whose log reaches `index`. A node without a
+        history has not been removed, and keeps waiting to be added."""
+        if self._history.id != NO_HISTORY:
+            self.membership.on_not_member(peer, index, self.driver.core.log.commit)
 
     def _encode_timestamp_command(self) -> bytes:
         """Returns the timestamp command that precedes the commands of each entry, or b"" if no keys are replicated to
@@ -348,6 +365,8 @@ class Replica:
             report=self.monitor.report,
             balancers=self.balancers.take_relay(),
             impairment=core.impairment,
+            history=self._history.id,
+            voters=core.config.voters,
         )
         frame = pb.PeerMessage(info=info)
         for peer in self.transport.list_peer_ids():

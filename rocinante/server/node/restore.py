@@ -12,6 +12,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from hashlib import blake2b
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from rocinante.server.node.bootstrap import (
     configured_members,
     write_bootstrap_snapshot,
 )
+from rocinante.server.node.consensus.history import HISTORY_FILE_NAME
 from rocinante.server.node.consensus.recovery import CATCH_UP_MARKER_NAME
 from rocinante.server.node.persistence.data_directory import write_directory_name
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
@@ -189,16 +191,17 @@ def is_missing_or_empty(directory: Path) -> bool:
 
 
 def create_data_directories(
-    directories: Mapping[NodeConfig, Path], config: ClusterConfig, state: StateMachine, lineage: str
+    directories: Mapping[NodeConfig, Path], config: ClusterConfig, state: StateMachine, lineage: str, digest: str
 ) -> list[Path]:
     """Creates the nodes' data directories for a cluster that starts with `state`, and returns the paths to which old
-    contents were moved. No directory is modified until the new contents of all of them are written.
+    contents were moved. No directory is modified until the new contents of all of them are written. `digest`
+    identifies the backup that `state` comes from.
 
     Raises `FailedPrecondition`, `OSError`, `StorageError` or `DataDirectoryError`."""
     with ExitStack() as stack:
         replacements = [stack.enter_context(replace_directory(path, lineage)) for path in directories.values()]
         for (node_config, directory), replacement in zip(directories.items(), replacements, strict=True):
-            initialize_directory(replacement.staging_dir, config, node_config, state, lineage)
+            initialize_directory(replacement.staging_dir, config, node_config, state, lineage, digest)
             write_directory_name(replacement.staging_dir, directory.name)
         return [backup_path for replacement in replacements if (backup_path := replacement.commit())]
 
@@ -209,6 +212,7 @@ def initialize_directory(
     node_config: NodeConfig,
     state: StateMachine,
     lineage: str,
+    digest: str,
     deps: NodeDependencies = DEFAULT_DEPENDENCIES,
 ) -> None:
     """Initializes a new data directory with a bootstrap snapshot of `state`."""
@@ -218,5 +222,7 @@ def initialize_directory(
         engine.log.load()
         write_bootstrap_snapshot(engine, configured_members(config), state)
         deps.create_marker(directory / CATCH_UP_MARKER_NAME).write(state.position)
+        history = blake2b(f"{digest} {state.position.index}".encode(), digest_size=8).digest()
+        deps.create_history_file(directory / HISTORY_FILE_NAME).write(int.from_bytes(history))
     finally:
         engine.close()

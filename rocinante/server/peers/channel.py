@@ -152,7 +152,7 @@ class PeerChannel:
 
     async def _connect_once(self) -> str:
         """Connects to the peer and runs one stream until it closes. Returns a human-readable reason for the closure."""
-        self._rejected = False
+        was_rejected, self._rejected = self._rejected, False
         try:
             async with asyncio.timeout(self.dial_timeout_s()):
                 channel = await self._dial(self.peer.endpoint, keepalive=KEEPALIVE)
@@ -160,7 +160,8 @@ class PeerChannel:
             reason = describe_dial_error(error, self.peer.endpoint)
             self.connect_error = "" if reason == UNREACHABLE else format_dial_error_clause(error, reason)
             return reason
-        self.connect_error = ""
+        if not was_rejected:  # a rejection follows the dial, so its reason stays until the peer reports
+            self.connect_error = ""
         self._peer_ip, self._connection = peer_address(channel), channel
         try:
             return await self._run_stream(
@@ -201,6 +202,7 @@ class PeerChannel:
     def _handle_call_failure(self, failure: CallFailed) -> str:
         self._rejected = failure.status in _REJECTION_STATUSES
         if self._rejected:
+            self.connect_error = f"it rejects this node: {failure.text}"
             self._peer_ip = ""  # the hostname may resolve to another node, whose exit says nothing about this peer
         for key, value in failure.metadata:
             if key == METADATA_NOT_MEMBER and self._on_not_member is not None and value.isdigit():

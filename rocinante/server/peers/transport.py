@@ -110,6 +110,7 @@ class PeerTransport:
         self._protocol_version = PROTOCOL_VERSION
         self._lock = threading.Lock()
         self._connections: dict[int, _PeerConnection] = {}
+        self._history = 0
         self._paused = False
         self.dropped_messages = 0
 
@@ -160,7 +161,16 @@ class PeerTransport:
             port=self._local_member.port,
             name=self._local_member.name,
             rules=self._max_cluster_version,
+            history=self._history,
         )
+
+    def set_history(self, history: int) -> None:
+        """Sets the history ID that is announced at the start of every new stream."""
+        with self._lock:
+            self._history = history
+            for link in self._connections.values():
+                for channel in link.channels:
+                    channel.hello.history = history
 
     def set_protocol_version(self, protocol_version: int) -> None:
         """Sets the protocol version that is announced at the start of every new stream."""
@@ -252,6 +262,7 @@ class PeerTransport:
         The lag is computed on arrival, because the report may be a second old by the time it is read."""
         if link := self._connections.get(sender):
             link.info = info
+            link.heartbeat.connect_error = ""
             link.report_timer.record_report(self._monotonic())
             link.lag = max(0, commit - info.applied)
             self.on_balancer_relay(sender, info.balancers)

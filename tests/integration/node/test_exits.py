@@ -29,10 +29,13 @@ FILE_BYTES_MAX = 512 * 1024
 
 @pytest.fixture(scope="module")
 def stopped_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Yields a stopped three-node cluster in which two nodes have data and node3 has never started."""
+    """Yields a stopped three-node cluster in which two nodes have data and node3 has none."""
     with Cluster(tmp_path_factory.mktemp("exits"), timers=FAST_TIMERS) as cluster:
-        cluster.start(1, 2)
+        cluster.start()
         put_entries(cluster, 20, prefix="exits")
+        cluster.wait_applied()
+        cluster.kill(3)
+        cluster.wipe(3)
         cluster.stop(1)
         cluster.kill(2)
         yield cluster

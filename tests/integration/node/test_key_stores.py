@@ -103,7 +103,7 @@ def test_key_migration_loads_state_once(tmp_path: Path) -> None:
     driver.machine.upgrade_cluster_version(1, 1, encode_cluster_version(LATEST_CLUSTER_VERSION.number))
     driver = Driver(driver.machine)
     driver.put(b"key", b"value")
-    create_data_directories({node: tmp_path / "node1"}, config, driver.machine, "")
+    create_data_directories({node: tmp_path / "node1"}, config, driver.machine, "", "")
     path = tmp_path / "node1" / "identity.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": SEGMENTS_FORMAT}))
     created: list[StateMachine] = []

@@ -88,16 +88,11 @@ def test_wiped_and_lagging_nodes_elect_no_leader(cluster: Cluster) -> None:
     writers.check()
 
 
-def test_cluster_bootstraps_with_majority_and_late_node(tmp_path: Path) -> None:
+def test_nodes_with_data_vote_at_once_after_a_power_failure(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
-        cluster.start(1, 2)
-        cluster.wait_leader()
+        cluster.start()
         cluster.put(1, "early", "v")
-        cluster.start(3)
-        wait_log(cluster, 3, "started without data and can now vote")
-        assert cluster.get(3, "early") == "v"
-        cluster.wait_equal_digests()
-        cluster.wait_until(lambda: not get_alarms(cluster, 3), "the alarm is cleared")
+        cluster.wait_voting()
         # Kill all nodes, as in a power outage. All of them have data, so none withholds its vote.
         for number in cluster.nodes:
             cluster.kill(number)

@@ -95,17 +95,13 @@ def test_restored_and_old_nodes_reject_each_other(scenario: RestoreScenario) -> 
     for number in (1, 2):
         restore_node(cluster, scenario.file, number, "second")
     cluster.start(1, 2)
-    leader = cluster.wait_leader()
-    assert leader in (1, 2)
     new, old = cluster.status(1), cluster.status(3)
     assert (new["lineage"], old["lineage"], new["cluster"] == old["cluster"]) == ("second", "", True)
     assert new["cluster_id"] != old["cluster_id"]
     rejection = (
         f"cluster_id: {old['cluster_id']} does not match the local cluster ID {new['cluster_id']}, restored as 'second'"
     )
-    cluster.wait_until(
-        lambda: rejection in cluster.nodes[leader].log.read_text(), "the new leader logs that it rejected node3"
-    )
+    cluster.wait_until(lambda: rejection in cluster.nodes[1].log.read_text(), "node1 logs that it rejected node3")
     reverse_rejection = (
         f"cluster_id: {new['cluster_id']} does not match the local cluster ID {old['cluster_id']}; compare name"
     )
@@ -113,6 +109,19 @@ def test_restored_and_old_nodes_reject_each_other(scenario: RestoreScenario) -> 
         lambda: reverse_rejection in cluster.nodes[3].log.read_text(), "node3 rejects the restored nodes"
     )
     assert cluster.nodes[1].data.with_name("node1.before-second").is_dir(), "the previous data should be kept"
+
+
+def test_wiped_node_joins_restored_cluster(scenario: RestoreScenario) -> None:
+    cluster = scenario.cluster
+    cluster.kill(3)
+    cluster.wipe(3)
+    cluster.start(3)
+    cluster.wait_until(lambda: cluster.status(3)["lineage"] == "second", "node3 adopts the new lineage")
+    assert cluster.get(3, "key-7") == "before"
+    cluster.wait_equal_digests()
+    assert (
+        "was restored with lineage 'second'; this node has no data and will join it" in cluster.nodes[3].log.read_text()
+    )
 
 
 def test_restore_contains_only_saved_data(scenario: RestoreScenario) -> None:
@@ -144,19 +153,6 @@ def test_watch_from_before_restore_fails(scenario: RestoreScenario) -> None:
         )
         first = next(iter(watch(flow_pb2.WatchFlowsRequest(from_index=scenario.index), timeout=30)))
     assert first.state == flow_pb2.WatchFlowsResponse.FELL_BEHIND
-
-
-def test_wiped_node_joins_restored_cluster(scenario: RestoreScenario) -> None:
-    cluster = scenario.cluster
-    cluster.kill(3)
-    cluster.wipe(3)
-    cluster.start(3)
-    cluster.wait_until(lambda: cluster.status(3)["lineage"] == "second", "node3 adopts the new lineage")
-    cluster.wait_equal_digests()
-    assert cluster.get(3, "key-7") == "again"
-    assert (
-        "was restored with lineage 'second'; this node has no data and will join it" in cluster.nodes[3].log.read_text()
-    )
 
 
 def test_offline_backup_recovers_from_quorum_loss(scenario: RestoreScenario) -> None:

@@ -153,7 +153,6 @@ def test_wiped_node_joins_restored_cluster_with_tokens(secured_cluster: tuple[Cl
         restored = run_cli("snapshot", "restore", str(file), *node_args, "--lineage", "second", "--force")
         assert restored.returncode == 0, restored.stderr
     cluster.start(1, 2)
-    cluster.wait_leader()
     shutil.rmtree(cluster.nodes[3].data)
     cluster.start(3)
     cluster.wait_until(lambda: are_connected(cluster), "all peers are connected")

@@ -8,6 +8,7 @@ from rocinante.config import NodeConfig
 from rocinante.raft.types import MembershipConfig, RaftEntry
 from tests.sim.cluster.base_client import BaseClient
 from tests.sim.cluster.clients import CallHistory, KeyClient, KeyWatcher
+from tests.sim.cluster.empty_disks import EmptyDiskFaults
 from tests.sim.cluster.faults import DiskFaults, FaultActions, FaultSchedule, NetworkFaults, ProcessFaults
 from tests.sim.cluster.final_checks import FinalChecks
 from tests.sim.cluster.flow_clients import FlowClient
@@ -84,12 +85,9 @@ class Cluster:
 
     def may_lose_data(self, host: Host) -> bool:
         """Returns whether a host may lose its data. The nodes that still have everything they acknowledged must remain
-        a majority.
-
-        No data may be lost until all nodes are bootstrapped: members without data and one that lost its data would
-        together form a new cluster (ARCHITECTURE, caveats)."""
+        a majority."""
         active_hosts = [other for other in self.hosts if not other.is_retired]
-        catching_up = [other for other in active_hosts if other is not host and other.storage.catching_up]
+        catching_up = [other for other in active_hosts if other is not host and other.storage.lacks_data]
         voters = self.oracle.membership.config.voters
         return (
             self.member_operator.is_settled()
@@ -97,9 +95,6 @@ class Cluster:
             and not self.oracle.membership.config.joint
             and not self.pending_changes()
             and len(catching_up) + 1 <= (len(voters) - 1) // 2
-            and all(
-                other.storage.files.is_durable(self.bootstrap_index + 1) for other in active_hosts if other.id in voters
-            )
         )
 
     def pending_changes(self) -> list[RaftEntry]:
@@ -144,13 +139,18 @@ class Cluster:
         """Starts the hosts and the clients."""
         for node_config in self.config.controllers:
             self.add_host(node_config)
+        delay_s_max = self.scheduler.random.choice((0.5, 4.0)) if self.params.empty_disks else 0.5
         for host in self.hosts:
-            self.scheduler.schedule(self.scheduler.random.uniform(0, 0.5), None, "start", host.restart)
+            self.scheduler.schedule(self.scheduler.random.uniform(0, delay_s_max), None, "start", host.restart)
         self._start_clients()
 
     def start_faults(self) -> None:
         """Starts injecting faults."""
         self.fault_schedule.start_injecting(self._all_fault_actions())
+        if self.params.empty_disks:
+            self.fault_schedule.add_fault_kind(
+                "empty disks", EmptyDiskFaults(self.fault_schedule).start_majority_without_data
+            )
         if self.params.hung_disks:
             self.fault_schedule.add_fault_kind(
                 "hung disk", self.fault_schedule.on_random_host(DiskFaults(self.fault_schedule).hang_disk)

@@ -26,7 +26,7 @@ from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
 from rocinante.storage.types import NodeIdentity
 from rocinante.tables.flow_reads import AppliedPosition
-from tests.sim.cluster.disk import SimRecoveryMarker, SimStorage, SimWalWriter
+from tests.sim.cluster.disk import SimHistoryFile, SimRecoveryMarker, SimStorage, SimWalWriter
 from tests.sim.cluster.network import SimTransport
 from tests.sim.cluster.state_invariants import ExecutedCommands
 from tests.sim.cluster.wan import dial
@@ -240,6 +240,7 @@ def build_node_dependencies(scheduler: Scheduler) -> NodeDependencies:
         env=RuntimeEnv(scheduler.monotonic, scheduler.wall_ms, scheduler.random),
         raft_options=raft_options,
         open_storage=_open_storage,
+        create_history_file=lambda _path: SimHistoryFile(current_host().storage),  # type: ignore[arg-type, return-value]
         create_marker=lambda _path: SimRecoveryMarker(current_host().storage),  # type: ignore[arg-type, return-value]
         create_state=CheckedStateMachine,
         transport=SimTransport,

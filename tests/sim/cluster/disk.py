@@ -214,6 +214,19 @@ class SimRecoveryMarker:
         return self._storage.bootstrap_position if self._storage.catching_up else (1, 1)
 
 
+class SimHistoryFile:
+    """Implements the file of the history ID on the simulated disk."""
+
+    def __init__(self, storage: SimStorage) -> None:
+        self._storage = storage
+
+    def read(self) -> int:
+        return self._storage.history
+
+    def write(self, history: int) -> None:
+        self._storage.history = history
+
+
 class SimStorage(NodeStorage):
     """The contents of one host's disk, which also serve as the storage engine of its node."""
 
@@ -224,6 +237,7 @@ class SimStorage(NodeStorage):
         self.files = WalFiles(scheduler)
         self.mark = MemoryHighWaterMark()
         self.catching_up = False
+        self.history = 0
         self.bootstrap_position = (1, 1)
         """Index and term at which the cluster was bootstrapped."""
         self.is_initialized = False
@@ -234,6 +248,11 @@ class SimStorage(NodeStorage):
         self._snapshots = SimSnapshotStore()
         self.snapshots: SnapshotStore = self._snapshots
         self.log: LogStore
+
+    @property
+    def lacks_data(self) -> bool:
+        """Whether the node has never started with this disk, or has not caught up since."""
+        return self.catching_up or not self.is_initialized
 
     def flip_bit(self, *, in_snapshot: bool) -> tuple[str, int]:
         """Flips a bit in data that startup reads. Returns its location and the index of the corrupted snapshot, or 0 if

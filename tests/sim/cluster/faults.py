@@ -299,7 +299,6 @@ class DiskFaults(FaultGroup):
 
     def _wipe_and_restart(self, host: Host) -> None:
         host.wipe()
-        host.storage.catching_up = True  # for `may_lose_data`, until the node starts and sets the marker itself
         self._fault_schedule.schedule_fault_end(0.05, 3.0, host.restart)
 
     def _inject_bit_rot(self, host: Host, *, in_snapshot: bool) -> None:

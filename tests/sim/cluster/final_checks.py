@@ -84,7 +84,7 @@ class FinalChecks:
         committed, so the hosts form a majority in each of these configurations."""
         cluster, membership = self._cluster, self._oracle.membership
         members = [host for host in cluster.hosts if host.id in membership.config.members]
-        if any(host.is_retired or host.storage.catching_up for host in members):
+        if any(host.is_retired or host.storage.lacks_data for host in members):
             return []
         configs = membership.configs_since(min(host.storage.files.snapshot_index() for host in members))
         pending = self._cluster.pending_changes()

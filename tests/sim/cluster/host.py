@@ -285,6 +285,6 @@ class Host:
         self.shutdown_state = None
         self.oracle.wiped = True
         if len(self.config.controllers) == 1:
-            # Its configuration dates from when it was the only node, so it would bootstrap a separate cluster
-            # (ARCHITECTURE, caveats). The operator starts it in join mode instead.
+            # Its configuration dates from when it was the only node, so it would bootstrap a separate cluster.
+            # The operator starts it in join mode instead.
             self.join = True

@@ -95,7 +95,7 @@ class MembershipOperator:
     def _start_random_change(self, *, joint: bool = False) -> None:
         """Starts a random membership change that is currently possible."""
         leader = self._find_leader()
-        if leader is None or self._lost_hosts or any(host.storage.catching_up for host in self._active_hosts()):
+        if leader is None or self._lost_hosts or any(host.storage.lacks_data for host in self._active_hosts()):
             return  # one node already cannot vote, and a second could cost the cluster its quorum
         config = leader.core.config
         if joint:

@@ -64,6 +64,8 @@ class ClusterParams:
     lease_clients: int = 0
     uses_host_names: bool = False
     """Whether the nodes have host names and get a new address at each start."""
+    empty_disks: bool = False
+    """Whether a majority can start with empty disks, and nodes can start late."""
     hung_disks: bool = False
     """Whether disks can also stall for several election timeouts."""
 

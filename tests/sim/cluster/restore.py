@@ -37,4 +37,6 @@ def restore_cluster(cluster: LinkedCluster, backup: bytes, lineage: str) -> None
 
 
 def _make_restore_callback(host: Host, state: StateMachine, lineage: str) -> Callable[[], None]:
-    return lambda: initialize_directory(Path("/simulated"), host.config, host.node_config, state, lineage, host.deps)
+    return lambda: initialize_directory(
+        Path("/simulated"), host.config, host.node_config, state, lineage, "backup", host.deps
+    )

@@ -38,6 +38,8 @@ HOST_NAMES_REMAINDERS: Final = (6,)
 start."""
 HUNG_DISKS_REMAINDERS: Final = (8,)
 """Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have disks that hang."""
+EMPTY_DISKS_REMAINDERS: Final = (1, 3)
+"""Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have late starts, and majorities with empty disks."""
 INCREMENTAL_DELETE_BOUNDS: Final = {
     "KV_SYNC_DELETE_KEYS_MAX": 0,
     "KV_DELETE_STEP_KEYS": 1,
@@ -95,6 +97,7 @@ class ClusterSimulation(runner.Simulation):
             if has_host_names(seed):
                 self.params.uses_host_names, self.params.config = True, with_host_names(self.params.config)
             self.params.hung_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in HUNG_DISKS_REMAINDERS
+            self.params.empty_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in EMPTY_DISKS_REMAINDERS
             self.single_cluster = Cluster(self.scheduler, self.params)
 
     @property

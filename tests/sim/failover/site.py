@@ -179,7 +179,7 @@ class Site:
                 host,
                 "restore",
                 lambda: initialize_directory(
-                    Path("/simulated"), host.config, host.node_config, state, lineage, host.deps
+                    Path("/simulated"), host.config, host.node_config, state, lineage, "backup", host.deps
                 ),
             )
 

@@ -41,7 +41,7 @@ backup_restore_command:
 
 # --- recovery
 # The hosts whose nodes may be started. After a rollback these have the most common previous lineage: nodes without data
-# could form an empty cluster, and an interrupted earlier run may have left two lineages.
+# cannot serve, and an interrupted earlier run may have left two lineages.
 backup_startable: >-
   {%- set stored = backup_hosts | selectattr('backup_rollback.stdout', 'defined') | selectattr('backup_rollback.stdout', 'match', 'lineage=') | list -%}
   {%- set largest = namespace(hosts=[]) -%}

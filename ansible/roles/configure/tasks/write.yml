@@ -140,7 +140,7 @@
     name: "rocinante@{{ facts_node.name }}"
     enabled: true
     state: started
-    # A new cluster becomes ready only once a majority is up. The health check then waits for all nodes.
+    # A new cluster becomes ready only once all nodes are up, which the health check waits for.
     no_block: true
   when: configure_start and not ansible_check_mode
 

@@ -44,7 +44,7 @@ def read_directory(path: Path) -> dict[str, Any] | None:
             "node": str(identity["node"]),
             # A directory that was moved aside still records its earlier name.
             "in_place": read_text(path / "PLACE").rstrip("\n") == path.name,
-            # The node started without data, and has not yet met a majority or caught up with a leader.
+            # The node started without data, and has not yet met all voters or caught up with a leader.
             "is_new": (path / "CATCHING-UP").exists(),
         }
     except (ValueError, KeyError, TypeError):

@@ -52,6 +52,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_DIVERGED: Final = (
+    "history: the two nodes have the data of different clusters, which were started empty or restored separately. "
+    "Stop the node whose data is unwanted, move its data directory away, and start it again"
+)
 _PUBLIC_ROLE_NAMES: Final = frozenset(role.public_name for role in RaftRole)
 
 
@@ -70,6 +74,7 @@ class PeerService:
     ) -> None:
         self._identity = opened.identity
         self._state = opened.state
+        self._history = opened.history
         self._snapshots = opened.engine.snapshots
         self._core = core
         self._ingress = ingress
@@ -125,6 +130,9 @@ class PeerService:
             )
         if hello.sender == identity.node_id:
             return "sender: must differ from the receiving node's ID"
+        self._history.record_peer(hello.sender, hello)
+        if self._history.has_diverged(hello.sender):
+            return _DIVERGED
         if not self._membership.is_known(hello.sender):
             self._unknown_peers.record_hello(hello)
         self._transport.on_peer_connected(hello.sender)
@@ -150,9 +158,12 @@ class PeerService:
         """Rejects a sender that is not a member of the cluster.
 
         The check runs for each batch. A removed node is not sent the entry that removes it, so it learns of its removal
-        from this rejection."""
+        from this rejection. A stream also ends if one of its nodes has since joined another history."""
+        if self._history.has_diverged(sender):
+            self._record_rejection(sender, _DIVERGED)
+            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, _DIVERGED)
         if applied_index := self.find_non_member_index(sender):
-            reason = f"sender: {format_id(sender)} is not a member of this cluster"
+            reason = f"sender: {format_id(sender)} is not a member of this cluster; see `rocinante members add`"
             self._record_rejection(sender, reason)
             raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason, ((METADATA_NOT_MEMBER, str(applied_index)),))
 
@@ -221,14 +232,19 @@ class PeerService:
             else:
                 validate_frame(frame)
                 frames.append((sender, frame))
-        self._ingress.put_messages(raft_messages, frames)
+                if frame.HasField("info"):
+                    self._history.record_peer(sender, frame.info)
+        if self._history.admits(sender):
+            self._ingress.put_messages(raft_messages, frames)
+        elif not self._history.has_diverged(sender):
+            self._ingress.put_messages([], [(sender, frame) for _, frame in frames if frame.HasField("info")])
 
     def receive_decoded(self, sender: int, messages: list[Message]) -> bool:
         """Queues already decoded Raft messages for the driver.
 
-        Returns False if the sender is not in the local configuration. Its messages must then go through
-        `receive_messages`."""
-        if not self._membership.is_known(sender):
+        Returns False if the sender is not in the local configuration, or not known to have this node's history. Its
+        messages must then go through `receive_messages`."""
+        if not self._membership.is_known(sender) or not self._history.admits(sender):
             return False
         self._transport.record_contact(sender)
         for message in messages:
@@ -294,8 +310,10 @@ class PeerService:
     def receive_snapshot(
         self, sender: int, term: int, meta: SnapshotMeta, total_bytes: int, digest: bytes
     ) -> IncomingSnapshot | None:
-        """Starts receiving a snapshot. Returns None if the snapshot is stale, another one is being received, or this
-        node has a log conflict."""
+        """Starts receiving a snapshot. Returns None if the snapshot is stale, another one is being received, this
+        node has a log conflict, or the sender is not known to have its history."""
+        if not self._history.admits(sender):
+            return None
         message = Message(MessageType.SNAPSHOT, self._identity.node_id, sender, term, snapshot=meta)
         if meta.index <= self._applied.value:
             # The leader does not know this node's progress, so let the core respond. Without a response, the leader

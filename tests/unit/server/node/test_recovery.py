@@ -4,13 +4,32 @@ simulated peer reports."""
 from __future__ import annotations
 
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType, RaftRole
+from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryFile, HistoryGuard
 from rocinante.server.node.consensus.recovery import CatchUpMarker, DataLossRecovery
 from tests.unit.raft.harness import FakeDisk, InMemoryCluster, InMemoryNode
+
+
+def make_history(history=NO_HISTORY):
+    return HistoryGuard(HistoryFile(None), history)
+
+
+def make_recovery(core, marker, history, base=(1, 1)):
+    return DataLossRecovery(
+        core,
+        marker,
+        history,
+        active=True,
+        rng=Random(1),
+        describe_peer="node{}".format,
+        on_done=lambda: None,
+        base=base,
+    )
 
 
 class WipedNode:
@@ -29,7 +48,8 @@ class WipedNode:
         self.node: InMemoryNode = self.cluster.restart(3)
         self.marker = CatchUpMarker(path / "CATCHING-UP")
         self.marker.write()
-        self.recovery = DataLossRecovery(self.node.raft, self.marker, active=True, on_done=lambda: None)
+        self.history = make_history()
+        self.recovery = make_recovery(self.node.raft, self.marker, self.history)
 
     def withholds_vote(self) -> bool:
         """Returns whether the node still withholds its vote."""
@@ -134,13 +154,89 @@ def test_recovered_node_durably_votes_for_leader(wiped: WipedNode) -> None:
     assert wiped.cluster.nodes[3].raft.vote == 1
 
 
-def test_majority_of_new_nodes_forms_new_cluster(tmp_path: Path) -> None:
-    cluster = InMemoryCluster([1, 2, 3], index=1)
-    recovery = DataLossRecovery(
-        cluster.nodes[1].raft, CatchUpMarker(tmp_path / "CATCHING-UP"), active=True, on_done=lambda: None
-    )
+def test_wiped_node_with_edited_member_list_does_not_vote(wiped):
+    wiped.catch_up()
+    log = wiped.leader.raft.log
+    info = pb.NodeInfo(term=2, commit=log.commit, last_index=log.last_index, voters=[1, 3, 4])
+    for peer in (1, 2):
+        wiped.recovery.on_node_info(peer, info)
+    assert wiped.withholds_vote()
+    assert "other controllers than the cluster has" in wiped.recovery.alarm_message
+
+
+def test_wiped_node_follows_only_the_history_of_its_first_leader(wiped):
+    for peer, history in ((1, NO_HISTORY), (2, 20)):
+        wiped.history.record_peer(peer, pb.Hello(history=history))
+    assert not wiped.recovery.filter_message(Message(MessageType.APPEND, 3, 1, 2))
+    assert not wiped.recovery.filter_message(Message(MessageType.PRE_VOTE, 3, 2, 2))
+    wiped.history.record_peer(1, pb.Hello(history=10))
+    assert wiped.recovery.filter_message(Message(MessageType.APPEND, 3, 1, 2))
+    assert not wiped.recovery.filter_message(Message(MessageType.APPEND, 3, 2, 2))
+    assert wiped.history.id == 10
+
+
+def report_new(**fields):
+    return pb.NodeInfo(**{"term": 1, "last_index": 1, "voters": [1, 2, 3], "history": NO_HISTORY} | fields)
+
+
+def start_new_node(number):
+    history = make_history()
+    core = InMemoryCluster([1, 2, 3], index=1).nodes[number].raft
+    return make_recovery(core, CatchUpMarker(None), history), history
+
+
+def test_new_cluster_waits_for_every_voter_and_names_it():
+    recovery, history = start_new_node(1)
+    assert recovery.alarm_message.endswith("waiting for node2, node3")
+    recovery.on_node_info(2, report_new())
     assert recovery.active
-    recovery.on_node_info(2, pb.NodeInfo(term=1, last_index=1, commit=1))
+    assert recovery.alarm_message.endswith("waiting for node3")
+    recovery.on_node_info(3, report_new())
+    assert not recovery.active
+    assert not recovery.alarm_message
+    assert history.id > UNNAMED_HISTORY
+
+
+def test_only_the_lowest_voter_draws_the_history_id():
+    recovery, history = start_new_node(2)
+    recovery.on_node_info(1, report_new())
+    recovery.on_node_info(3, report_new())
+    assert recovery.alarm_message.endswith("waiting for node1")
+    recovery.on_node_info(1, report_new(history=77))
+    assert not recovery.active
+    assert history.id == 77
+
+
+def test_voter_that_waits_for_a_snapshot_draws_no_history_id():
+    recovery, _ = start_new_node(2)
+    recovery.on_node_info(1, report_new(voters=[]))
+    recovery.on_node_info(3, report_new())
+    assert not recovery.active
+
+
+def test_new_cluster_with_a_node_of_the_previous_release_has_the_unnamed_history():
+    recovery, history = start_new_node(1)
+    recovery.on_node_info(2, report_new())
+    recovery.on_node_info(3, pb.NodeInfo(term=1, last_index=1))
+    assert not recovery.active
+    assert history.id == UNNAMED_HISTORY
+
+
+def test_new_nodes_with_different_member_lists_form_no_cluster():
+    recovery, _ = start_new_node(1)
+    recovery.on_node_info(2, report_new())
+    recovery.on_node_info(3, report_new(voters=[1, 2, 3, 4, 5]))
+    assert recovery.active
+    assert "node3 started with other controllers" in recovery.alarm_message
+
+
+def test_new_majority_waits_until_the_voter_with_data_is_emptied_too():
+    recovery, _ = start_new_node(1)
+    recovery.on_node_info(2, report_new())
+    recovery.on_node_info(3, report_new(term=2, last_index=9, history=77))
+    assert recovery.active
+    assert "restore the cluster from a node that has it" in recovery.alarm_message
+    recovery.on_node_info(3, report_new())
     assert not recovery.active
 
 
@@ -153,14 +249,14 @@ def make_restored_recovery(tmp_path: Path) -> DataLossRecovery:
     marker = CatchUpMarker(tmp_path / "CATCHING-UP")
     marker.write(BASE)
     node = InMemoryCluster([1, 2, 3], index=BASE[0]).nodes[1]
-    return DataLossRecovery(
-        node.raft, marker, active=True, on_done=lambda: None, base=marker.read_initial_snapshot_meta()
-    )
+    return make_recovery(node.raft, marker, make_history(77), marker.read_initial_snapshot_meta())
 
 
-def test_majority_of_restored_nodes_forms_new_cluster(tmp_path: Path) -> None:
+def test_restored_nodes_form_new_cluster(tmp_path: Path) -> None:
     recovery = make_restored_recovery(tmp_path)
-    recovery.on_node_info(2, pb.NodeInfo(term=BASE[1], last_index=BASE[0], commit=BASE[0]))
+    for peer in (2, 3):
+        assert recovery.active
+        recovery.on_node_info(peer, pb.NodeInfo(term=BASE[1], last_index=BASE[0], commit=BASE[0]))
     assert (recovery.active, (tmp_path / "CATCHING-UP").exists()) == (False, False)
 
 
@@ -168,6 +264,7 @@ def test_majority_of_restored_nodes_forms_new_cluster(tmp_path: Path) -> None:
 def test_restored_node_withholds_vote_if_peers_advanced(tmp_path: Path, entries: int, terms: int) -> None:
     """Before the second restore, the node may have voted and acknowledged entries under the same lineage."""
     recovery = make_restored_recovery(tmp_path)
+    recovery.on_node_info(3, pb.NodeInfo(term=BASE[1], last_index=BASE[0], commit=BASE[0]))
     recovery.on_node_info(2, pb.NodeInfo(term=BASE[1] + terms, last_index=BASE[0] + entries, commit=BASE[0]))
     assert recovery.active
 

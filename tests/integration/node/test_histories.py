@@ -1,0 +1,131 @@
+"""Tests that nodes without data start no second history, and that two histories are never taken for one."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest, wait_log
+from tests.integration.node.membership import change_membership
+from tests.support.cluster import ADDRESS, Cluster
+
+pytestmark = pytest.mark.slow
+
+DIVERGED = "the two nodes have the data of different clusters"
+
+
+def wait_status(cluster, number, text):
+    """Waits until `status --check` fails at a node with a message that contains the text."""
+
+    def is_reported():
+        result = run_cli("status", "--check", "-c", cluster.endpoint(number))
+        return result.returncode != 0 and text in " ".join((result.stdout + result.stderr).split())
+
+    cluster.wait_until(is_reported, f"the status of node{number} says {text!r}")
+
+
+def unmount(cluster, *numbers):
+    for number in numbers:
+        data = cluster.nodes[number].data
+        data.rename(data.with_suffix(".disk"))
+
+
+def mount(cluster, number):
+    cluster.kill(number)
+    cluster.wipe(number)
+    data = cluster.nodes[number].data
+    data.with_suffix(".disk").rename(data)
+    cluster.start(number)
+
+
+@pytest.fixture
+def stopped(tmp_path):
+    """A cluster that had the key `old` on all nodes when the power failed."""
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
+        cluster.start()
+        cluster.put(1, "old", "v")
+        cluster.wait_applied()
+        for number in cluster.nodes:
+            cluster.kill(number)
+        yield cluster
+
+
+def test_first_start_waits_for_all_nodes_and_names_the_missing_one(tmp_path):
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
+        cluster.start(1)
+        cluster.start(2)
+        wait_status(cluster, 1, "needs all its nodes for the first start; waiting for node3")
+        wait_log(cluster, 2, "waiting for node3")
+        cluster.start(3)
+        cluster.put(3, "first", "v")
+
+
+def test_empty_majority_serves_nothing_until_a_disk_returns(stopped):
+    unmount(stopped, 1, 2)
+    stopped.start(1, 2)
+    wait_status(stopped, 1, "waiting for node3")
+    stopped.start(3)
+    wait_status(stopped, 1, "the cluster has data, but no leader")
+    assert stopped.leader() is None
+    mount(stopped, 2)
+    assert stopped.get(1, "old") == "v"
+
+
+@pytest.mark.parametrize("is_from_previous_release", [False, True])
+def test_disk_of_an_earlier_cluster_is_rejected_and_kept(stopped, is_from_previous_release):
+    if is_from_previous_release:
+        for node in stopped.nodes.values():
+            (node.data / "HISTORY").unlink()
+    unmount(stopped, 1, 2, 3)
+    stopped.start()
+    stopped.put(1, "new", "v")
+    mount(stopped, 3)
+    wait_status(stopped, 1, DIVERGED)
+    wait_status(stopped, 3, DIVERGED)
+    assert send_rest(stopped, 3, "GET", "/v1/kv/old").status == 503
+    mount(stopped, 2)
+    assert stopped.get(3, "old") == "v"
+    assert stopped.get(3, "new") is None
+
+
+def test_nodes_added_only_to_the_file_wait_until_they_are_members(tmp_path):
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
+        cluster.start()
+        cluster.put(1, "old", "v")
+        cluster.stop(1)
+        second = cluster.add()
+        cluster.add()
+        cluster.write_config(cluster.config)
+        cluster.start(2, 3)
+        cluster.start(1)
+        wait_status(cluster, 2, "is not a member of this cluster")
+        change_membership(
+            cluster,
+            lambda client: client.cluster.add(ADDRESS, second.grpc, name=second.name, rest=second.rest),
+            {"node1": "voter", "node2": "learner"},
+            [1],
+        )
+        assert cluster.get(2, "old") == "v"
+
+
+def test_restores_of_different_files_form_no_cluster(tmp_path):
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
+        cluster.start()
+        for name in ("older", "newer"):
+            cluster.put(1, name, "v")
+            assert run_cli("snapshot", "save", str(tmp_path / name), "-c", cluster.endpoint(1)).returncode == 0
+
+        def restore(number, name):
+            node = cluster.nodes[number]
+            cluster.kill(number)
+            cluster.wipe(number)
+            place = ("--config", str(cluster.config), "--name", node.name, "--data-dir", str(node.data))
+            assert run_cli("snapshot", "restore", str(tmp_path / name), *place, "--lineage", "again").returncode == 0
+
+        for number, name in enumerate(("older", "older", "newer"), 1):
+            restore(number, name)
+        cluster.start()
+        wait_status(cluster, 1, DIVERGED)
+        assert cluster.leader() is None
+        restore(3, "older")
+        cluster.start(3)
+        assert cluster.get(3, "older") == "v"
