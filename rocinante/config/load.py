@@ -81,7 +81,7 @@ class _BoundedYamlLoader(Composer, CParser, Resolver):
         self.depth = 0
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
-        mark = self.peek_event().start_mark
+        mark = self._get_next_mark()
         self._count_nodes(1, mark)
         self.depth += 1
         if self.depth > constants.CONFIG_DEPTH_MAX:
@@ -92,6 +92,10 @@ class _BoundedYamlLoader(Composer, CParser, Resolver):
             return super().compose_node(parent, index)
         finally:
             self.depth -= 1
+
+    def _get_next_mark(self) -> Any:
+        event: Any = self.peek_event()
+        return event.start_mark
 
     def _count_nodes(self, nodes: int, mark: Any) -> None:
         self.nodes += nodes
@@ -127,7 +131,7 @@ class _BoundedYamlLoader(Composer, CParser, Resolver):
     def get_single_node(self) -> yaml.Node | None:
         root = None
         while self.check_node():
-            mark = self.peek_event().start_mark
+            mark = self._get_next_mark()
             node = self.get_node()
             if root is None or is_null(root):
                 root = node
