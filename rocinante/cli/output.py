@@ -298,13 +298,13 @@ def _fit_to_terminal(
     from rich.text import Text
 
     texts = [[Text.from_ansi(cell, no_wrap=overflow == "ellipsis", overflow=overflow) for cell in row] for row in rows]
-    table = Table.grid(padding=(0, _COLUMN_GAP, 0, 0))
+    table = Table.grid(padding=(0, _COLUMN_GAP, 0, 0), pad_edge=True)  # rich miscounts if the last column has no gap
     for min_width, is_right_aligned, *cells in zip(min_widths, right_aligned, *texts, strict=True):
         is_fixed = all(cell.cell_len <= min_width for cell in cells)
         table.add_column(justify="right" if is_right_aligned else "left", min_width=min_width, no_wrap=is_fixed)
     for row in texts:
         table.add_row(*row)
-    width = max(shutil.get_terminal_size().columns, sum(min_widths) + _COLUMN_GAP * (len(min_widths) - 1))
+    width = max(shutil.get_terminal_size().columns + _COLUMN_GAP, sum(min_widths) + _COLUMN_GAP * len(min_widths))
     text = io.StringIO()
     Console(file=text, width=width, height=1, force_terminal=True, color_system="standard").print(table, crop=False)
     return [line.rstrip() for line in text.getvalue().splitlines()]

@@ -80,6 +80,13 @@ def test_wrapped_cells_keep_markup_escapes_and_alignment(
     ]
 
 
+def test_two_wrapped_columns_fill_terminal_exactly(capfdbinary: BinaryCapture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "96")
+    monkeypatch.setattr(output, "_is_terminal", lambda _: True)
+    print_table(OutputTable(["KEY", "VALUE"], [("k" * 94, "v" * 94)]))
+    assert capfdbinary.readouterr().out.decode().splitlines()[1:] == [f"{'k' * 47}  {'v' * 47}"] * 2
+
+
 JSON_LISTS = [[], [1], [{"a": [1, {"b": "x\ny"}]}, "é鍵🐴"], [[], {}]]
 
 
