@@ -50,8 +50,8 @@ _PRELOADED_PACKAGES: Final = ("config", "flows", "net", "raft", "server", "state
 
 enabled = False
 _lock = threading.Lock()
-_servers: dict[tuple[str, str], list[ForkServer]] = {}
-"""Fork servers, by the value of LD_PRELOAD and the additional module."""
+_servers: dict[tuple[frozenset[tuple[str, str]], str], list[ForkServer]] = {}
+"""Fork servers, by the additional module and the variables that select a library or a release (`node_versions.py`)."""
 _fork_counter = itertools.count()
 
 
@@ -117,10 +117,11 @@ def start(
     if not enabled:
         return None
     with _lock:
-        library = environment.get("LD_PRELOAD", "")
-        pair = _servers.setdefault((library, preload), [])
+        names = ("LD_PRELOAD", "PYTHONPATH", "PYTHONSAFEPATH") if "PYTHONSAFEPATH" in environment else ("LD_PRELOAD",)
+        variables = {name: environment[name] for name in names if environment.get(name)}
+        pair = _servers.setdefault((frozenset(variables.items()), preload), [])
         while len(pair) < 2:
-            pair.append(ForkServer({"LD_PRELOAD": library} if library else None, preload=preload))
+            pair.append(ForkServer(variables, preload=preload))
         server = pair[next(_fork_counter) % 2]
         server_env = server.environment
         for name in {*server_env, *environment}:

@@ -50,8 +50,9 @@ def _replace_line(path: Path, pattern: str, replacement: str) -> None:
 def select_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:
     """Makes a node run the release at `source_dir` from its next start, or the current code if `source_dir` is
     `None`."""
-    # PYTHONSAFEPATH prevents imports from the working directory of the tests.
-    cluster.nodes[number].environment = {"PYTHONPATH": str(source_dir), "PYTHONSAFEPATH": "1"} if source_dir else {}
+    # PYTHONSAFEPATH prevents imports from the working directory. `ROOT` provides only the fork server's module.
+    path = f"{source_dir}:{ROOT}"
+    cluster.nodes[number].environment = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"} if source_dir else {}
 
 
 def restart_with_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:
