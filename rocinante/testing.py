@@ -65,8 +65,8 @@ def rocinante_client(rocinante_endpoint: str, monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setenv("ROCINANTE_CLUSTER", rocinante_endpoint)
     with Client() as client:
-        client.kv.delete("", prefix=True)
+        client.kv.delete("", prefix=True, everything=True)
         client.flows.delete_where(everything=True)
         for table in {info.table.name for info in client.sticks.tables() if info.entries}:
-            client.sticks.clear(table)
+            client.sticks.clear(table, everything=True)
         yield client

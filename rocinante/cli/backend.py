@@ -12,7 +12,7 @@ from rocinante.cli.backend_wait import DrainResult, Obstacle, Wait, describe_out
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_error, print_lines
-from rocinante.cli.param_types import duration_parser
+from rocinante.cli.param_types import duration_parser, parse_nonempty
 from rocinante.errors import FailedPrecondition, Reason, RocinanteError
 from rocinante.formats.backends import (
     BackendChanges,
@@ -41,21 +41,19 @@ _RESULT_FIELDS: Final = ("state", "deadline_ms", "health", "safe_to_stop", "cut_
 _STATUS_LINES_MAX: Final = 10
 
 
-def _parse_owner(value: object) -> str:
-    if not str(value).strip():  # with an unset variable, a script would override the state of others
-        raise typer.BadParameter("must not be empty")
-    return str(value)
-
-
 BackendsArgument = Annotated[
     list[str], argument("BACKEND...", "IP:PORT, NAME:PORT for all its addresses, or a host for all its backends.")
 ]
-ServiceOption = Annotated[str, option("--service NAME", "Only this service (default: all).")]
+ServiceOption = Annotated[
+    str | None, option("--service NAME", "Only this service (default: all).", parser=parse_nonempty)
+]
 ReasonOption = Annotated[str, option("--reason TEXT", "A note for other operators, of at most 200 characters.")]
 OwnerOption = Annotated[
     str | None,
     option(
-        "--owner NAME", "Fail instead of changing a state that was set with another owner or none.", parser=_parse_owner
+        "--owner NAME",
+        "Fail instead of changing a state that was set with another owner or none.",
+        parser=parse_nonempty,
     ),
 ]
 ForceOption = Annotated[
@@ -64,7 +62,7 @@ ForceOption = Annotated[
 
 
 @subcommand(app, "list", "rocinante backend list", "rocinante backend list --service web")
-def list_backends(ctx: typer.Context, service: ServiceOption = "") -> None:
+def list_backends(ctx: typer.Context, service: ServiceOption = None) -> None:
     """Show the state, health, sessions and connections of each backend.
 
     Behind a proxy, connections are counted only while a backend gets no new sessions. Lines below the table name the
@@ -73,14 +71,14 @@ def list_backends(ctx: typer.Context, service: ServiceOption = "") -> None:
 
     JSON output: the `services` of `GET /v1/backends/status`."""
     with get_settings(ctx).connect() as client:
-        services = client.backends.list(service)
+        services = client.backends.list(service or "")
     rows = [_format_row(item.name, backend) for item in services for backend in item.backends]
     table = OutputTable(
         _COLUMNS,
         [[row[name] for name in _COLUMNS] for row in rows],
         ("SESSIONS", "CONNECTIONS"),
         ("DATACENTERS", "DEADLINE", "OWNER"),
-        f"no balancer lists a backend{service and f' for {service}'}",
+        f"no balancer lists a backend{f' for {service}' if service else ''}",
         list(_list_notes(services)),
         OutputTable.from_documents(rows, _CSV_COLUMNS),
     )
@@ -131,7 +129,7 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
 def drain_backend(
     ctx: typer.Context,
     address: BackendsArgument,
-    service: ServiceOption = "",
+    service: ServiceOption = None,
     reason: ReasonOption = "",
     owner: OwnerOption = None,
     deadline_s: Annotated[
@@ -166,7 +164,7 @@ def drain_backend(
     adds `{safe_to_stop, deadline_passed, cut_sessions, cut_connections, excluded, unmatched_exclusions, warnings}`."""
     if exclude and wait_s is None:
         raise typer.BadParameter("--exclude requires --wait")
-    request = _Request(address, BackendState.DRAINING, service, reason, owner or "", deadline_s, force)
+    request = _Request(address, BackendState.DRAINING, service, reason, owner, deadline_s, force)
     with get_settings(ctx).connect() as client:
         if wait_s is None:
             _print_change(ctx, request, _change(client, request))
@@ -180,7 +178,7 @@ def drain_backend(
                 if error.reason != Reason.LAST_USABLE_BACKEND or wait.has_ended:
                     raise
                 wait.pause(Obstacle(f"another backend: {error.message}"))
-        outcome = wait.until_drained(result.backends, request.owner)
+        outcome = wait.until_drained(result.backends, owner or "")
     _print_drained(ctx, request, result, outcome)
 
 
@@ -188,7 +186,7 @@ def drain_backend(
 def disable_backend(
     ctx: typer.Context,
     address: BackendsArgument,
-    service: ServiceOption = "",
+    service: ServiceOption = None,
     reason: ReasonOption = "",
     owner: OwnerOption = None,
     force: ForceOption = False,
@@ -196,7 +194,7 @@ def disable_backend(
     """Send no more requests to backends. Each of their sessions moves at its next request, and does not move back.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
-    request = _Request(address, BackendState.DISABLED, service, reason, owner or "", force=force)
+    request = _Request(address, BackendState.DISABLED, service, reason, owner, force=force)
     with get_settings(ctx).connect() as client:
         result = _change(client, request)
         _print_change(ctx, request, result)
@@ -220,7 +218,7 @@ def _warn_of_absent_balancers(client: Client, result: BackendChanges) -> None:
 def enable_backend(
     ctx: typer.Context,
     address: BackendsArgument,
-    service: ServiceOption = "",
+    service: ServiceOption = None,
     owner: OwnerOption = None,
     wait_s: Annotated[
         float | None,
@@ -235,7 +233,7 @@ def enable_backend(
     if the wait ends first, or another user drains or disables the backend.
 
     JSON output: `{address, state, services, changed, backends}`, where `address` is null for several arguments."""
-    request = _Request(address, BackendState.ENABLED, service, owner=owner or "")
+    request = _Request(address, BackendState.ENABLED, service, owner=owner)
     with get_settings(ctx).connect() as client:
         result = _change(client, request)
         if wait_s is not None:
@@ -264,9 +262,9 @@ def forget_balancers(
 class _Request(NamedTuple):
     backends: Sequence[str]
     state: BackendState
-    service: str = ""
+    service: str | None = None
     reason: str = ""
-    owner: str = ""
+    owner: str | None = None
     deadline_s: float | None = None
     force: bool = False
 

@@ -168,7 +168,7 @@ def delete_keys(
     with get_settings(ctx).connect() as client:
         if all_keys:
             confirm_action("this deletes all keys", yes=yes, get_detail=lambda: f"{_count_all_keys(client)} in total")
-        result = client.kv.delete(name, prefix=prefix or all_keys)
+        result = client.kv.delete(name, prefix=prefix or all_keys, everything=all_keys)
         if not (result.deleted or prefix or all_keys) and (prefix_matches := _describe_prefix_matches(client, name)):
             print_error(f"key '{escape_unprintable(name)}' not found; {prefix_matches}: add --prefix to delete them")
     print_result(

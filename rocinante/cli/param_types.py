@@ -34,6 +34,13 @@ _SERVICE_ENDPOINT_PATTERN: Final = re.compile(
 """Matches an IP address followed by a service name instead of a port number."""
 
 
+def parse_nonempty(value: object) -> str:
+    """Parses a condition. Rejects an empty value, which would match everything."""
+    if not str(value).strip():
+        raise typer.BadParameter("must not be empty (is a shell variable unset?)")
+    return str(value)
+
+
 def duration_parser(
     *, above_s: float | None = None, min_s: float = 0, max_s: float = math.inf, reason: str = ""
 ) -> Callable[[object], float]:

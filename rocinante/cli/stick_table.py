@@ -299,28 +299,28 @@ def watch_tables(
     "clear",
     "rocinante stick clear web 192.0.2.7",
     "rocinante stick clear web --server s2",
-    "rocinante stick clear web",
+    "rocinante stick clear web --all",
 )
 def clear_entries(
     ctx: typer.Context,
     table: TableArgument,
-    key: Annotated[str | None, argument("KEY", "Clear only this key (default: all entries).")] = None,
+    key: Annotated[str | None, argument("KEY", "Clear only this key.")] = None,
     server: Annotated[
         str | None, option("--server NAME", "Clear only entries that stick to this server, in order to drain it.")
     ] = None,
+    all_entries: Annotated[bool, option("--all", "Clear all entries.")] = False,
     source: SourceOption = None,
     yes: YesOption = False,
 ) -> None:
     """Clear a stick table, one key, or all entries of a server, in all datacenters and HAProxy instances.
 
-    HAProxy recreates any entry that it is still using. On a terminal, the command prompts for confirmation before
-    clearing an entire table.
+    HAProxy recreates any entry that it is still using. On a terminal, --all prompts for confirmation.
 
     JSON output: `{cleared, index}`."""
-    if key is not None and server is not None:
-        raise typer.BadParameter("KEY and --server are mutually exclusive")
+    if [key is not None, server is not None, all_entries].count(True) != 1:
+        raise typer.BadParameter("specify one of KEY, --server and --all")
     with get_settings(ctx).connect() as client:
-        if key is None and server is None:
+        if all_entries:
             tables = _get_tables(client, table)
             action = f"this clears all entries in {table}" + (f" from {source}" if source else "")
             confirm_action(action, yes=yes, get_detail=lambda: _describe_entry_count(tables, source))
@@ -328,7 +328,7 @@ def clear_entries(
             # If the table has several definitions, use the one with the longest keys so that no other key is cleared by
             # accident.
             key = max(_group_tables_by_lookup_key(_get_tables(client, table), key), key=len)
-        result = client.sticks.clear(table, key, server=server, source=source)
+        result = client.sticks.clear(table, key, server=server, source=source, everything=all_entries)
     server_text = f" for server {escape_cli_argument(server)}" if server is not None else ""
     text = f"cleared {_format_entry_count(result.cleared)} in {table}{server_text}"
     print_result(ctx, {"cleared": result.cleared, "index": result.index}, text)

@@ -53,25 +53,49 @@ FLOW_WAIT_APPLIED: Final = ClientMethod(
 FLOW_WATCH: Final = ClientMethod("/rocinante.v1.Flow/Watch", flow_pb2.WatchFlowsRequest, flow_pb2.WatchFlowsResponse)
 
 
+class _OmittedValues(tuple[()]):
+    """The default of a condition. It is empty, but its type tells it from an empty value that the caller passed."""
+
+    __slots__ = ()
+
+
+class _OmittedText(str):
+    """Like `_OmittedValues`, for a condition that takes a string."""
+
+    __slots__ = ()
+
+
+_OMITTED: Final = _OmittedValues()
+_OMITTED_TEXT: Final = _OmittedText()
+
+
 @dataclass(frozen=True, slots=True)
 class FlowSelection:
     """A filter that selects flows. An omitted condition matches every flow. A condition with several values matches if
-    any of them does, and a single value does not need a list."""
+    any of them does, and a single value does not need a list.
 
-    address: Sequence[Address] | Address = ()
+    `delete_where` and `cut` reject an empty condition, such as `address=[]`. Reads treat it as omitted."""
+
+    address: Sequence[Address] | Address = _OMITTED
     """Addresses or CIDR networks that match either end of the flow."""
-    port: Sequence[int] | int = ()
+    port: Sequence[int] | int = _OMITTED
     """Ports that match either end of the flow."""
-    protocol: Sequence[int | str] | int | str = ()
+    protocol: Sequence[int | str] | int | str = _OMITTED
     """IP protocols, by number or by name (such as tcp, udp or icmp)."""
-    tcp_state: Sequence[int | str] | int | str = ()
+    tcp_state: Sequence[int | str] | int | str = _OMITTED
     """TCP states, by their conntrack names or numbers."""
-    backend: str = ""
+    backend: str = _OMITTED_TEXT
     """The backend, as an address, a network, address:port or a name."""
     zone: int | None = None
     """The zone (VRF or tenant). None matches every zone."""
-    origin: str = ""
-    """The datacenter that owns the flows. "" matches every datacenter."""
+    origin: str = _OMITTED_TEXT
+    """The datacenter that owns the flows."""
+
+    def __post_init__(self) -> None:
+        # Each page of a request reads the conditions again, and an exhausted iterator would match every flow.
+        for name in _MULTI_VALUE_FIELDS:
+            if isinstance(values := getattr(self, name), Iterator):
+                object.__setattr__(self, name, tuple(values))
 
 
 class FlowConditions(TypedDict, total=False):
@@ -143,6 +167,21 @@ def selection_to_pb(selection: FlowSelection | None) -> flow_pb2.FlowFilter | No
         zone=parsed.zone,
         origin=selection.origin,
     )
+
+
+def destructive_selection_to_pb(
+    selection: FlowSelection | None, action: str, *, everything: bool
+) -> flow_pb2.FlowFilter:
+    """Like `selection_to_pb`, for a call that deletes or cuts the selected flows. Also raises InvalidArgument for an
+    empty condition, which the message cannot tell from an omitted one, and for no condition without `everything`."""
+    message = selection_to_pb(selection) or flow_pb2.FlowFilter()
+    for name in (*_MULTI_VALUE_FIELDS, "backend", "origin"):
+        is_given = not isinstance(getattr(selection, name, _OMITTED), _OmittedValues | _OmittedText)
+        if is_given and not getattr(message, name):
+            raise InvalidArgument(name, "is empty: pass a value, or omit the condition to match all flows")
+    if not (everything or message.ByteSize()):
+        raise InvalidArgument("selection", f"is empty: pass everything=True to {action} all flows")
+    return message
 
 
 def _condition_to_list(name: str, value: Any) -> list[int | str]:

@@ -32,6 +32,7 @@ from rocinante.client.flow_messages import (
     FlowConditions,
     FlowSelection,
     as_records,
+    destructive_selection_to_pb,
     encode_flow_keys,
     entry_from_pb,
     is_single_flow,
@@ -440,14 +441,14 @@ class CommonFlows:
 
         The deletion takes several requests. `timeout_s` applies to each, and `on_progress` is called after each. Flows
         written during the deletion may remain. If a request is retried, the flows that its earlier attempt deleted are
-        not counted again. Without any condition or origin, `everything` must be true. Raises InvalidArgument or
-        Unavailable."""
+        not counted again.
+
+        Without any condition, `everything` must be true. Raises InvalidArgument, also for an empty condition such as
+        `address=[]`, or Unavailable."""
         resolved = selected(selection, conditions, others="; everything=True deletes all flows")
-        flow_filter = selection_to_pb(resolved) or flow_pb2.FlowFilter()
+        flow_filter = destructive_selection_to_pb(resolved, "delete", everything=everything)
         if flow_filter.origin:
             raise InvalidArgument("selection.origin", "is not allowed here: use the `origin` argument")
-        if not (everything or origin or flow_filter.ByteSize()):
-            raise InvalidArgument("selection", "is empty: pass everything=True to delete all flows")
         request = flow_pb2.DeleteFlowsRequest(filter=flow_filter, origin=origin, all=everything)
         deleted = index = scanned = 0
         while True:
@@ -589,10 +590,10 @@ class FlowTableClient(CommonFlows):
         """Terminates connections on all hosts that run the conntrack or IPVS agent. `flows` is a selection, one flow or
         several flows. A gateway that is offline terminates them when it reconnects, if that is within a day.
 
-        New connections are not blocked, even if they use the same addresses and ports. An empty selection requires
-        `everything`. `timeout_s` applies to each page, and `on_progress` is called after each page with the number of
-        connections cut so far. Raises InvalidArgument, Unavailable or OutcomeUnknown. Connections that were cut before
-        an error stay cut."""
+        New connections are not blocked, even if they use the same addresses and ports. A selection without conditions
+        requires `everything`, and an empty condition is an error. `timeout_s` applies to each page, and `on_progress`
+        is called after each page with the number of connections cut so far. Raises InvalidArgument, Unavailable or
+        OutcomeUnknown. Connections that were cut before an error stay cut."""
         # Each connection's record is overwritten with a marker record (flows/extensions.py), which makes the gateways'
         # agents delete the connection from the kernel. Nodes of every version accept these records.
         cut = index = cut_ms = 0
@@ -757,8 +758,7 @@ def _find_flows_to_cut(
     table: FlowTableClient, flows: FlowSelection | Flow | Iterable[Flow], everything: bool, timeout_s: float | None
 ) -> Iterator[FlowEntry]:
     if isinstance(flows, FlowSelection):
-        if flows == FlowSelection() and not everything:
-            raise InvalidArgument("flows", "has no condition: pass everything=True to cut all connections")
+        destructive_selection_to_pb(flows, "cut", everything=everything)
         return table.list(flows, timeout_s=timeout_s)
     keys = encode_flow_keys(flows)
     pages = (keys[offset : offset + FLOW_GET_KEYS_MAX] for offset in range(0, len(keys), FLOW_GET_KEYS_MAX))

@@ -236,6 +236,19 @@ def key_range(key: bytes | str, *, prefix: bool = False, range_end: bytes | str 
     return start, b"" if range_end is None else to_bytes(range_end, "range_end")
 
 
+def delete_request(
+    key: bytes | str, *, prefix: bool, range_end: bytes | str | None, previous: bool, everything: bool
+) -> rpc_pb2.DeleteRangeRequest:
+    """Builds the request that deletes a key or a range. Raises InvalidArgument for an empty `range_end`, and for the
+    range of all keys without `everything`."""
+    start, end = key_range(key, prefix=prefix, range_end=range_end)
+    if range_end is not None and not end:
+        raise InvalidArgument("range_end", "is empty")
+    if start == end == UNBOUNDED_RANGE_END and not everything:
+        raise InvalidArgument("key", "selects all keys: pass everything=True to delete them")
+    return rpc_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=previous)
+
+
 def put_request(
     key: bytes | str, value: bytes | str, *, previous: bool = False, keep_value: bool = False
 ) -> rpc_pb2.PutRequest:

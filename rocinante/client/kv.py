@@ -25,6 +25,7 @@ from rocinante.client.key_types import (
     PutResult,
     RangeResult,
     Ttl,
+    delete_request,
     key_range,
     prefix_end,
     put_request,
@@ -233,14 +234,14 @@ class KvClient:
         prefix: bool = False,
         range_end: bytes | str | None = None,
         previous: bool = False,
+        everything: bool = False,
         timeout_s: float | None = None,
     ) -> DeleteResult:
         """Deletes a key, the keys in [key, range_end) or, with `prefix`, the keys that start with `key`. If no key
         matches, the result's `deleted` is 0 and no error is raised.
 
-        Warning: an empty key with `prefix` deletes all keys. Validate a prefix that comes from a variable."""
-        start, end = key_range(key, prefix=prefix, range_end=range_end)
-        request = rpc_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=previous)
+        An empty prefix selects all keys, and raises InvalidArgument unless `everything` is true."""
+        request = delete_request(key, prefix=prefix, range_end=range_end, previous=previous, everything=everything)
         return DeleteResult.from_pb(self._connection.write(KV_DELETE, request, timeout_s))
 
     def txn(self) -> Txn:

@@ -20,8 +20,8 @@ from rocinante.client.constants import CLIENT_ENDPOINTS_MAX, CLIENT_RANGE_PAGE_K
 from rocinante.client.flow_messages import (
     Flow,
     FlowSelection,
+    destructive_selection_to_pb,
     encode_flow_keys,
-    selection_to_pb,
 )
 from rocinante.client.flows import CommonFlows
 from rocinante.client.key_types import (
@@ -197,7 +197,10 @@ class RestFlows(CommonFlows):
     ) -> CutFlowsResult:
         """Terminates connections on all gateways, like `Client.flows.cut`."""
         if isinstance(flows, FlowSelection):
-            params = {**filter_to_query(selection_to_pb(flows)), "all": everything}
+            params = {
+                **filter_to_query(destructive_selection_to_pb(flows, "cut", everything=everything)),
+                "all": everything,
+            }
         else:
             params = {"id": [key.hex() for key in encode_flow_keys(flows)]}
         cut = index = 0

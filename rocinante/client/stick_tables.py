@@ -390,26 +390,30 @@ class StickTableClient:
         *,
         server: str | None = None,
         source: str | None = None,
+        everything: bool = False,
         timeout_s: float | None = None,
     ) -> ClearSticksResult:
-        """Clears the tables with this name, one `key` in them, or all entries that stick to `server`. `source`
-        restricts this to one source.
+        """Clears one `key` in the tables with this name, or all entries that stick to `server`. With neither, it clears
+        all entries, and `everything` must be true. `source` restricts this to one source.
 
         Earlier writes are not restored by replication from another datacenter. The agents remove the entries from their
         HAProxy instances, but an entry that is in use is written again. Raises NotFound if the table does not exist.
 
         Clearing by server takes several requests, and `timeout_s` applies to each. Entries written during that time may
-        remain. Raises FailedPrecondition if the node is too old to clear by server."""
+        remain."""
         if server is not None:
             if key is not None or not server:
                 raise InvalidArgument("server", "cannot be combined with a key" if server else "is empty")
             return self._clear_server(table, server, source, timeout_s)
+        if key is None and not everything:
+            raise InvalidArgument("key", "is missing: pass everything=True to clear all entries")
         request = stick_pb2.ClearSticksRequest(
             table=table,
             key=escape_cli_argument(key or ""),
             one_key=key is not None,
             source=source or "",
             one_source=source is not None,
+            all=everything,
         )
         response = self._connection.write(STICK_CLEAR, request, timeout_s)
         return ClearSticksResult(response.cleared, response.index)

@@ -21,6 +21,7 @@ from rocinante.client.key_types import (
     RangeResult,
     Ttl,
     TxnResult,
+    delete_request,
     key_range,
     put_request,
     to_bytes,
@@ -125,11 +126,16 @@ def get(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None
 
 
 def delete(
-    key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None, previous: bool = False
+    key: bytes | str,
+    *,
+    prefix: bool = False,
+    range_end: bytes | str | None = None,
+    previous: bool = False,
+    everything: bool = False,
 ) -> Operation:
-    """Returns an operation that deletes a key or a range of keys."""
-    start, end = key_range(key, prefix=prefix, range_end=range_end)
-    return Operation(request_delete_range=rpc_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=previous))
+    """Returns an operation that deletes a key or a range of keys, like `client.kv.delete`."""
+    request = delete_request(key, prefix=prefix, range_end=range_end, previous=previous, everything=everything)
+    return Operation(request_delete_range=request)
 
 
 def nested(txn: Txn) -> Operation:

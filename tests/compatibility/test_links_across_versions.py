@@ -179,7 +179,7 @@ def test_leased_keys_and_stick_clears_cross_versions(sites: Datacenters) -> None
         clients[source].sticks.put(WEB_TABLE, [make_stick_entry(1, "s1")])
         wait_equal(count_stick_entries, [1, 1], "the stick entry")
         assert clients[subscriber].kv.get(f"shared/{source}") is not None
-        clients[subscriber].sticks.clear(WEB_TABLE.name)
+        clients[subscriber].sticks.clear(WEB_TABLE.name, everything=True)
         wait_equal(count_stick_entries, [0, 0], "the clear")
     for name, client in clients.items():
         client.kv.put(f"shared/{name}", "2", ttl=2)

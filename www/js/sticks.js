@@ -27,7 +27,8 @@ export async function clearEntry({ table, key, source }) {
     fields: [h("p", { class: "key-title mono" }, `${key} in ${table}`)],
     confirmLabel: "Clear",
     danger: true,
-    onConfirm: () => requestJson("DELETE", `${stickTablePath(table)}${queryString({ key, source })}`),
+    // The empty string is a key too, and `queryString` would omit it.
+    onConfirm: () => requestJson("DELETE", `${stickTablePath(table)}?${new URLSearchParams({ key, ...(source && { source }) })}`),
   });
   if (isCleared) toast("Entry cleared.");
   return isCleared;

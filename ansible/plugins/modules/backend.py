@@ -191,8 +191,9 @@ def _check_options(options: dict[str, Any]) -> None:
             raise InvalidOption(f"{name} does not apply to the state enabled")
     if options["deadline"] and options["state"] in ("enabled", "disabled"):
         raise InvalidOption("deadline applies only to the state draining")
-    if options["owner"] is not None and not options["owner"].strip():
-        raise InvalidOption("owner must not be empty")  # the task would override the states of others
+    for name in ("service", "owner"):  # the task would change all services, or override the states of others
+        if options[name] is not None and not options[name].strip():
+            raise InvalidOption(f"{name} must not be empty")
 
 
 def _build_request(module: AnsibleModule) -> ChangeRequest:

@@ -33,7 +33,7 @@ from rocinante.cli.flow.delete import (
 from rocinante.cli.flow.input import build_record, write_flows_from_file, write_single_flow
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_json
-from rocinante.cli.param_types import duration_parser, integer_parser, resolve_service_port
+from rocinante.cli.param_types import duration_parser, integer_parser, parse_nonempty, resolve_service_port
 from rocinante.errors import NotFound
 from rocinante.flows.session import describe_flow
 
@@ -369,12 +369,17 @@ def delete_flows(
     ctx: typer.Context,
     all_flows: Annotated[bool, option("--all", "Delete all flows owned by the origin.")] = False,
     origin: Annotated[
-        str, option("--origin DC", "Datacenter that owns the flows, or * for all (default: the local datacenter).")
-    ] = "",
+        str | None,
+        option(
+            "--origin DC",
+            "Datacenter that owns the flows, or * for all (default: the local datacenter).",
+            parser=parse_nonempty,
+        ),
+    ] = None,
     yes: YesOption = False,
 ) -> None:
     """Delete flows by ID, one flow by its protocol and endpoints, or all flows that match the filters (--address,
-    --port, --protocol, --state, --backend, --service, --zone, --origin, --all).
+    --port, --protocol, --state, --backend, --service, --zone), or with --all, every flow.
 
     A flow specified by ID or endpoints is deleted in all linked datacenters, regardless of which one wrote it. Filters
     match only the local datacenter's flows, unless --origin names a linked datacenter.
@@ -387,14 +392,14 @@ def delete_flows(
     flows that were written to this cluster under another origin.
 
     JSON output: `{deleted, index}`, and `skipped` if flows of another origin remain."""
-    flows = options.get_flows_or_query(ctx, all_flows=all_flows, standalone_option=origin)
+    flows = options.get_flows_or_query(ctx, all_flows=all_flows)
     with get_settings(ctx).connect() as client:
         if isinstance(flows, list):
-            delete_specified_flows(ctx, client, flows, origin)
+            delete_specified_flows(ctx, client, flows, origin or "")
             return
         if all_flows:
             confirm_action(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
-        delete_matching_flows(ctx, client, flows, origin, all_flows=all_flows)
+        delete_matching_flows(ctx, client, flows, origin or "", all_flows=all_flows)
 
 
 @subcommand(
@@ -408,7 +413,7 @@ def delete_flows(
 )
 def cut_connections(
     ctx: typer.Context,
-    origin: options.OriginFilterOption = "",
+    origin: options.OriginFilterOption = None,
     all_flows: Annotated[bool, option("--all", "Cut all connections.")] = False,
     yes: YesOption = False,
 ) -> None:

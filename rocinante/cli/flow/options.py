@@ -13,7 +13,7 @@ import typer
 from rocinante.cli.common import ClusterCliCommand, extract_parameters
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
-from rocinante.cli.param_types import duration_parser, integer_parser, parse_ports, resolve_service_port
+from rocinante.cli.param_types import duration_parser, integer_parser, parse_nonempty, parse_ports, resolve_service_port
 from rocinante.errors import InvalidArgument
 from rocinante.identity import is_ip
 
@@ -36,7 +36,8 @@ IdsArgument = Annotated[
     ),
 ]
 ProtocolOption = Annotated[
-    str | None, option("--protocol NAME|NUMBER", "Protocol name (tcp, udp, icmp, sctp, …) or number.")
+    str | None,
+    option("--protocol NAME|NUMBER", "Protocol name (tcp, udp, icmp, sctp, …) or number.", parser=parse_nonempty),
 ]
 SourceOption = Annotated[
     str | None, option("--source IP:PORT", "Source of the flow: IP:PORT or [IPv6]:PORT.", parser=resolve_service_port)
@@ -177,11 +178,7 @@ ForeverOption = Annotated[bool, option("--forever", "Keep the flow until it is d
 
 
 def _parse_backend_filter(value: object) -> str:
-    """Parses a backend filter. Rejects an empty value, which would match all flows and may come from an unset shell
-    variable."""
-    if not str(value).strip():
-        raise typer.BadParameter("must not be empty (is a shell variable unset?)")
-    return resolve_service_port(value)
+    return resolve_service_port(parse_nonempty(value))
 
 
 BackendFilterOption = Annotated[
@@ -197,7 +194,9 @@ IfBackendOption = Annotated[
         "--if-backend IP:PORT|NAME", "Write only if the flow currently has this backend.", parser=_parse_backend_filter
     ),
 ]
-OriginFilterOption = Annotated[str, option("--origin DC", "Match only flows owned by this datacenter.")]
+OriginFilterOption = Annotated[
+    str | None, option("--origin DC", "Match only flows owned by this datacenter.", parser=parse_nonempty)
+]
 _FIELD_OPTION_NAMES: Final = {
     "tcp_state": "state",
     "flags": "flag",
@@ -290,7 +289,7 @@ def _declare_filter_options(
     backend: BackendFilterOption = None,
     service: ServiceFilterOption = None,
     zone: ZoneOption = None,
-    origin: OriginFilterOption = "",
+    origin: OriginFilterOption = None,
 ) -> None: ...
 
 
@@ -329,12 +328,11 @@ class FlowTargetCommand(FlowFilterCommand):
 
 
 def get_flows_or_query(
-    ctx: typer.Context, *, all_flows: bool, standalone_option: str = "", origin: str = ""
+    ctx: typer.Context, *, all_flows: bool, origin: str | None = None
 ) -> list[str | FlowTuple] | FlowQuery:
     """Returns the flows specified on the command line, or else a query built from its filters.
 
-    Raises BadParameter if the command line has both or neither. `standalone_option` is the value of an option that is
-    not a filter but makes filters optional when set."""
+    Raises BadParameter if the command line has both or neither."""
     ids, protocol, source, destination, zone, *rest = ctx.meta[_FILTERS_META_KEY].values()
     conditions = dict(zip(("address", "port", "tcp_state", "backend", "service"), rest, strict=True), origin=origin)
     has_conditions = all_flows or any(conditions.values())
@@ -342,7 +340,7 @@ def get_flows_or_query(
         if has_conditions:
             raise typer.BadParameter("specify either flows (ID, or --source and --destination) or filters, not both")
         return parse_flow_arguments(ids, protocol, source, destination, zone)
-    if not (has_conditions or protocol or zone is not None or standalone_option):
+    if not (has_conditions or protocol or zone is not None):
         raise typer.BadParameter("specify flows, a filter or --all")
     return build_flow_query(**conditions, protocol=[protocol] if protocol else None, zone=zone)
 

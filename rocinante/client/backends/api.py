@@ -27,6 +27,13 @@ _CHECK_FAILOVER: Final = ClientMethod("/rocinante.v1.Backend/CheckFailover", pb.
 _CHANGE: Final = ClientMethod("/rocinante.v1.Backend/Change", pb.ChangeBackendsRequest, pb.ChangeBackendsResponse)
 
 
+def _reject_empty(**conditions: str | None) -> None:
+    """Raises InvalidArgument for an empty condition of a change, which the node would treat as omitted."""
+    for name, value in conditions.items():
+        if value == "":
+            raise InvalidArgument(name, "is empty: pass a name, or omit it")
+
+
 class CommonBackends:
     """The methods of `client.backends` that work over gRPC and REST."""
 
@@ -88,7 +95,7 @@ class CommonBackends:
         address: Backend | str,
         state: BackendState | str,
         *,
-        service: str = "",
+        service: str | None = None,
         reason: str = "",
         force: bool = False,
         timeout_s: float | None = None,
@@ -98,6 +105,7 @@ class CommonBackends:
 
         Raises NotFound for an unknown address, and FailedPrecondition for the last usable backend of a service.
         `force` overrides both; an unknown address then needs `service`."""
+        _reject_empty(service=service)
         request = pb.SetBackendStateRequest(
             address=str(address), state=str(state), service=service, reason=reason, force=force
         )
@@ -108,9 +116,9 @@ class CommonBackends:
         backends: Iterable[Backend | str] | Backend | str,
         state: BackendState | str,
         *,
-        service: str = "",
+        service: str | None = None,
         reason: str = "",
-        owner: str = "",
+        owner: str | None = None,
         deadline_s: float | None = None,
         force: bool = False,
         timeout_s: float | None = None,
@@ -122,6 +130,7 @@ class CommonBackends:
         none. `deadline_s` disables a drained backend after that time; the same value again keeps the deadline."""
         from rocinante.flows import Backend  # loads NumPy, which `list` does not need
 
+        _reject_empty(service=service, owner=owner)
         if deadline_s is not None and not 0 < deadline_s <= DRAIN_DEADLINE_S_MAX:
             raise InvalidArgument("deadline_s", f"must be greater than 0 and at most {DRAIN_DEADLINE_S_MAX}")
         request = pb.ChangeBackendsRequest(

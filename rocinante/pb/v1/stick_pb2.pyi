@@ -131,18 +131,20 @@ class StickTablesResponse(_message.Message):
     def __init__(self, tables: _Optional[_Iterable[_Union[StickTablesResponse.Table, _Mapping]]] = ..., index: _Optional[int] = ..., leader: _Optional[int] = ...) -> None: ...
 
 class ClearSticksRequest(_message.Message):
-    __slots__ = ("table", "key", "one_key", "source", "one_source")
+    __slots__ = ("table", "key", "one_key", "source", "one_source", "all")
     TABLE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ONE_KEY_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     ONE_SOURCE_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
     table: str
     key: str
     one_key: bool
     source: str
     one_source: bool
-    def __init__(self, table: _Optional[str] = ..., key: _Optional[str] = ..., one_key: _Optional[bool] = ..., source: _Optional[str] = ..., one_source: _Optional[bool] = ...) -> None: ...
+    all: bool
+    def __init__(self, table: _Optional[str] = ..., key: _Optional[str] = ..., one_key: _Optional[bool] = ..., source: _Optional[str] = ..., one_source: _Optional[bool] = ..., all: _Optional[bool] = ...) -> None: ...
 
 class ClearSticksResponse(_message.Message):
     __slots__ = ("index", "cleared", "leader")

@@ -76,6 +76,7 @@ def serve():
     ("options", "message"),
     [
         ({"owner": " "}, "owner must not be empty"),
+        ({"service": ""}, "service must not be empty"),
         ({"deadline": 0}, "deadline must be greater than 0"),
         ({"deadline": 5, "state": "disabled"}, "only to the state draining"),
         ({"wait_timeout": 5}, "wait_timeout requires wait"),

@@ -420,7 +420,7 @@ class BalancerDeployment:
     def _check_cleanup(self) -> None:
         """Checks that clearing the table leaves no entries and that stopped agents leave nothing behind."""
         self._wait_converged()
-        self._client.sticks.clear(_TABLE)
+        self._client.sticks.clear(_TABLE, everything=True)
         self._wait_converged()
         if remaining := self._balancers[0].sticky_servers():
             raise UserVisibleFailure(f"{_TABLE} still has {len(remaining)} entries after being cleared")

@@ -19,8 +19,11 @@ DC2_LINK = LinkView("dc2", "dc2", LinkState.LIVE, "", "192.0.2.20:35001")
 DESTRUCTIVE_COMMANDS = {
     "flows": (["flow", "del", "--all", "--origin", "dc2"], "This deletes all flows of dc2. Continue? [y/N] "),
     "keys": (["kv", "del", "--all"], "This deletes all keys (2 in total). Continue? [y/N] "),
-    "table": (["stick", "clear", "web"], "This clears all entries in web (2 entries). Continue? [y/N] "),
-    "source": (["stick", "clear", "web", "--source", "lb1"], "This clears all entries in web from lb1 (1 entry)."),
+    "table": (["stick", "clear", "web", "--all"], "This clears all entries in web (2 entries). Continue? [y/N] "),
+    "source": (
+        ["stick", "clear", "web", "--all", "--source", "lb1"],
+        "This clears all entries in web from lb1 (1 entry).",
+    ),
     "member": (["members", "remove", "node7"], "This removes node7 (127.0.0.1:"),
     "takeover": (["link", "takeover", "dc2"], "1 flow of dc2 would be taken over by dc1. Continue? [y/N] "),
     "forget": (["link", "forget", "dc2"], "1 flow of dc2 would be deleted from dc1. Continue? [y/N] "),

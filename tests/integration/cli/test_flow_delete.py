@@ -43,7 +43,7 @@ def put_sample_flows(cluster: InProcessCluster, origin: str = "") -> None:
         (["--zone", "0"], 40),
         (["--zone", "4"], 0),
         (["--state", "established"], 0),
-        (["--origin", "dc2"], 40),
+        (["--origin", "dc2", "--all"], 40),
         (["--origin", "*", "--port", "443"], 80),
         (["--all"], 40),
     ],

@@ -77,8 +77,11 @@ def test_clear_removes_key_source_or_table(cluster_cli: RunCli) -> None:
     assert cluster_cli("stick", "clear", "mypeers/web", "192.0.2.5").text == "cleared 2 entries in mypeers/web\n"
     result = cluster_cli("stick", "get", "mypeers/web", "192.0.2.5")
     assert (result.status, result.err) == (1, "rocinante: mypeers/web has no entry for 192.0.2.5\n")
-    assert cluster_cli("stick", "clear", "mypeers/web", "--source", "lb1").text == "cleared 5 entries in mypeers/web\n"
-    assert json.loads(cluster_cli("stick", "clear", "mypeers/web", "-o", "json").out)["cleared"] == 2
+    assert (
+        cluster_cli("stick", "clear", "mypeers/web", "--all", "--source", "lb1").text
+        == "cleared 5 entries in mypeers/web\n"
+    )
+    assert json.loads(cluster_cli("stick", "clear", "mypeers/web", "--all", "-o", "json").out)["cleared"] == 2
     assert cluster_cli("stick", "list", "mypeers/web").text == "no entries\n"
 
 
@@ -100,7 +103,7 @@ def test_clear_with_server_option_removes_only_entries_of_that_server(cluster_cl
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["clear", "mypeers/web", "192.0.2.1", "--server", "s1"], "KEY and --server are mutually exclusive"),
+        (["clear", "mypeers/web", "192.0.2.1", "--server", "s1"], "specify one of KEY, --server and --all"),
         (["clear", "mypeers/web", "--server", ""], "server: is empty"),
         (["list", "--sum"], "specify TABLE"),
         (["list", "mypeers/web", "--above", "x"], "expected a column and a number"),
@@ -127,5 +130,5 @@ def test_watch_prints_snapshot_and_changes(
     assert [fields[1] for fields in events] == ["RESET", *["PUT"] * 9, "SYNCED"]
     assert events[2][2] == "mypeers/web (lb1)  192.0.2.1  conn_cnt=1 http_req_rate=1/10s server_key=s1\n"
     with Client(cluster.endpoints) as client:
-        client.sticks.clear("mypeers/web", source="lb2")
+        client.sticks.clear("mypeers/web", source="lb2", everything=True)
     assert lines.readline().decode().split(maxsplit=2)[1:] == ["DELETE", "mypeers/web (lb2)  all entries\n"]

@@ -26,7 +26,7 @@ def cluster() -> Iterator[InProcessCluster]:
 def client(cluster: InProcessCluster) -> Iterator[Client]:
     with Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.flows.delete_where(everything=True)
-        client.kv.delete("", prefix=True)
+        client.kv.delete("", prefix=True, everything=True)
         yield client
 
 

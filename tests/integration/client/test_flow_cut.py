@@ -66,7 +66,7 @@ def test_flow_cut_terminates_connections_over_rest(rest: RestClient) -> None:
     rest.flows.put([*WITH_REPLY, FULL_RECORD])
     assert rest.flows.cut(FlowSelection(port=[40003, 40004])).cut == 2
     assert rest.flows.cut([WITH_REPLY[3], WITH_REPLY[5]]).cut == 1
-    with pytest.raises(InvalidArgument, match="all: must be true to cut all connections"):
+    with pytest.raises(InvalidArgument, match="everything=True"):
         rest.flows.cut(FlowSelection())
     assert rest.flows.cut(FlowSelection(), everything=True).cut == 28
     assert len(list_cut_records(rest)) == 31

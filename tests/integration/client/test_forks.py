@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     with Client(cluster.endpoint(1), timeout_s=fork_programs.WAIT_TIMEOUT_S) as client:
-        client.kv.delete("", prefix=True)
+        client.kv.delete("", prefix=True, everything=True)
         client.flows.delete_where(everything=True)
         yield client
 

@@ -127,7 +127,7 @@ def test_uncommitted_counter_update_from_before_clear_is_discarded(client: Clien
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
     wait_until(lambda: remaining_units(other) == 40)
     (entry,) = client.sticks.list(COUNTS_TABLE.name)
-    client.sticks.clear(COUNTS_TABLE.name)
+    client.sticks.clear(COUNTS_TABLE.name, everything=True)
     wait_until(lambda: remaining_units(client) == remaining_units(other) == 100)
     batch = encode_pairs([entry.key], [encode_count(70, 0)])
     late = stick_pb2.PutSticksRequest(batch=batch, definition=table_bytes(COUNTS_TABLE), seen=1, early=True)
@@ -204,7 +204,7 @@ def test_clearing_table_resets_counts(client: Client, other: Client) -> None:
     for peer in (client, other):
         assert peer.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
     wait_until(lambda: remaining_units(client) == remaining_units(other) == 0)
-    other.sticks.clear("rocinante/limits")
+    other.sticks.clear("rocinante/limits", everything=True)
     wait_until(lambda: remaining_units(client) == remaining_units(other) == 100)
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=30)
     wait_until(lambda: remaining_units(other) == 70)
@@ -328,7 +328,7 @@ def test_counter_reset_applies_to_partitioned_client(
         assert not connected.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
         wait_until(lambda: bool(connected.limits.limited()))
         if clear_all:
-            connected.sticks.clear(COUNTS_TABLE.name)
+            connected.sticks.clear(COUNTS_TABLE.name, everything=True)
         else:
             assert connected.limits.clear("login", "ann") == 60
         wait_until(lambda: remaining_units(connected) == 100)

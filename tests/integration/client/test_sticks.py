@@ -117,7 +117,7 @@ def test_stick_watch_reports_changes_and_writer(client: Client) -> None:
         assert client.sticks.clear("mypeers/wéb", "192.0.2.1").cleared == 1
         deletions = [next(changes), next(changes)]  # one for each source
         assert [(change.kind, change.keys) for change in deletions] == [(EventKind.DELETE, (WEB.key("192.0.2.1"),))] * 2
-        assert client.sticks.clear("mypeers/wéb").cleared == 1
+        assert client.sticks.clear("mypeers/wéb", everything=True).cleared == 1
         assert next(changes)._replace(index=0, stamp=0) == StickChange(EventKind.DELETE, 0, WEB, "")
     with client.sticks.watch(from_index=written.index - 1) as changes:
         assert next(changes).index == written.index
@@ -129,7 +129,7 @@ def test_snapshot_can_include_cleared_entries(client: Client) -> None:
     client.sticks.put(WEB, [make_entry("192.0.2.1", "s1"), make_entry("192.0.2.2", "s1")])
     client.sticks.put(WEB, [make_entry("192.0.2.1", "s1")], source="lb1")
     client.sticks.clear("mypeers/wéb", "192.0.2.1", source="")
-    client.sticks.clear("mypeers/wéb", source="lb1")
+    client.sticks.clear("mypeers/wéb", source="lb1", everything=True)
     for include_cleared in (False, True):
         received = {}
         with client.sticks.watch(snapshot=True, cleared=include_cleared) as changes:
@@ -183,7 +183,7 @@ def test_invalid_stick_calls_raise_specific_errors(client: Client, single_node: 
         ),
         (lambda: client.sticks.put(WEB, [make_entry("192.0.2.1", "")], source="x" * 256), InvalidArgument, "source"),
         (lambda: client.sticks.get("web", "192.0.2.1"), NotFound, "stick table 'web' does not exist"),
-        (lambda: client.sticks.clear("web"), NotFound, "stick table 'web' does not exist"),
+        (lambda: client.sticks.clear("web", everything=True), NotFound, "stick table 'web' does not exist"),
         (lambda: client.sticks.page(cursor=b"x"), InvalidArgument, "cursor"),
         (lambda: next(client.sticks.watch(from_index=10**9)), OutOfRange, "no longer retained"),
     ):

@@ -72,7 +72,7 @@ def test_stick_table_api_supports_filtered_queries_and_deletion(rest: RestHarnes
     (item,) = rest.json("GET", f"{WEB_TABLE_PATH}?sum&key=192.0.2.19")["entries"]
     assert (item["values"]["conn_cnt"], item["values"]["http_req_rate"]["per_period"]) == (38, 38)
     assert rest.json("DELETE", f"{WEB_TABLE_PATH}?key=192.0.2.19&source=lb1")["cleared"] == 1
-    assert rest.json("DELETE", WEB_TABLE_PATH)["cleared"] == 49
+    assert rest.json("DELETE", f"{WEB_TABLE_PATH}?all=true")["cleared"] == 49
     assert rest.json("GET", WEB_TABLE_PATH)["entries"] == []
 
 

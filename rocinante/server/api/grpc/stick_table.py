@@ -119,7 +119,7 @@ class StickTableService(GrpcService):
 
     async def clear(self, ctx: GrpcContext, request: pb.ClearSticksRequest) -> pb.ClearSticksResponse:
         key, source = request.key if request.one_key else None, request.source if request.one_source else None
-        result = await stick_tables.clear(ctx, request.table, key, source)
+        result = await stick_tables.clear(ctx, request.table, key, source, match_all=request.all)
         return pb.ClearSticksResponse(index=result.index, cleared=result.entries, leader=self._status().leader)
 
     async def clear_server(self, ctx: GrpcContext, request: pb.ClearServerRequest) -> pb.ClearServerResponse:

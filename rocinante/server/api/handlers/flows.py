@@ -402,7 +402,7 @@ async def delete_where(
     flow_filter = flow_access.restrict_filter(ctx.principal, flow_filter.for_request(), write=True)
     if origin not in ("", ctx.datacenter):
         ctx.principal.check_zone(flow_filter.zone, write=True)
-    if flow_filter.is_empty and not (match_all or origin):
+    if flow_filter.is_empty and not match_all:
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
     flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)

@@ -116,8 +116,13 @@ def check_table_exists(state: StateMachine, name: str) -> None:
 # --- clearing
 
 
-async def clear(ctx: RequestContext, name: str, key: str | None, source: str | None) -> StickTableWriteResult:
-    """Clears one key of a stick table, or the entire table if `key` is None. A `source` of None selects all sources."""
+async def clear(
+    ctx: RequestContext, name: str, key: str | None, source: str | None, *, match_all: bool
+) -> StickTableWriteResult:
+    """Clears one key of a stick table, or the entire table if `key` is None, which `match_all` must confirm. A `source`
+    of None selects all sources."""
+    if key is None and not match_all:
+        raise InvalidArgument("all", "must be true to clear all entries of a table")
     await ctx.read(linearizable=True)  # so that a table that was just written is visible
     state, now_ms = ctx.node.state, ctx.node.now_ms()
     _check_named_table_exists(state, name)

@@ -135,7 +135,7 @@ READ_ORIGIN: Final = text_param("origin", "Return only the record owned by this 
 DELETE_ORIGIN: Final = text_param(
     "origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter"
 )
-DELETE_ALL: Final = flag_param("all", "Required if neither a filter nor an origin is given")
+DELETE_ALL: Final = flag_param("all", "Required if no filter is given")
 CUT_ALL: Final = flag_param("all", "Required if neither an ID nor a filter is given")
 FLOWS_BODY: Final[OpenApiSpec] = {
     "required": True,
@@ -434,6 +434,7 @@ def delete_flows(ctx: RestContext) -> RestResponse:
     """Deletes the flows that match all filters. Repeat with the returned cursor until it is empty.
 
     Flows of a linked datacenter are deleted only if `origin` selects it."""
+    ctx.query.reject_blank(("origin",))
     origin = ctx[DELETE_ORIGIN]
     cursor = ctx[CURSOR]
     match_all = ctx[DELETE_ALL]
