@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from threading import Lock
 from typing import Final, NamedTuple
 from weakref import WeakSet
@@ -27,6 +28,7 @@ from rocinante.state.events import KvRevisionChanges
 from rocinante.state.kv import errors
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.kv.disk import DiskBackend
+from rocinante.state.kv.folders import FolderPage, read_folders
 from rocinante.state.kv.prev_kv import DeletingRequest, PrevKvReader, should_defer_prev_kv
 from rocinante.state.kv.revision_reader import KvView, LargeRangeReader, PinnedKvView, read_events_since, read_range
 from rocinante.state.kv.validation import check_range_request, check_txn_request, txn_is_readonly
@@ -335,6 +337,12 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             return read_range(view, request, allow_truncation=may_truncate)
         finally:
             view.close()
+
+    def kv_folders(self, request: rpc_pb2.RangeRequest, prefix: bytes, delimiter: str) -> FolderPage:
+        """Returns a page of the keys and folders in a range under `prefix`. Raises InvalidArgument or OutOfRange."""
+        check_range_request(request)
+        with closing(PinnedKvView(self._state.store, self.lock)) as view:
+            return read_folders(view, request, prefix, delimiter)
 
     def kv_large_range(self, request: rpc_pb2.RangeRequest) -> LargeRangeReader:
         """Returns a reader that produces the response to a range request of any size in chunks."""

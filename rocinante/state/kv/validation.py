@@ -6,7 +6,7 @@ checks raise InvalidArgument."""
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sized
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -92,17 +92,22 @@ class _BranchWrites(NamedTuple):
     nested: list[tuple[_BranchWrites, _BranchWrites]]
 
 
+def check_operation_count(lists: Iterable[Sized], operations_max: int) -> int:
+    """Checks the lengths of a transaction's conditions and branches, and returns the limit for its nested
+    transactions."""
+    remaining = operations_max - max(map(len, lists), default=0)
+    if remaining < 0:
+        raise errors.too_many_operations()
+    return remaining
+
+
 def _check_txn_operations(
     request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion, operations_max: int, depth_max: int
 ) -> tuple[_BranchWrites, _BranchWrites]:
-    """Validates the operations of a transaction like etcd's checkTxnRequest, and returns the writes of both branches.
-    The operation count at each level is subtracted from the limit for its nested levels."""
-    operation_count = max(len(request.compare), len(request.success), len(request.failure))
-    if operation_count > operations_max:
-        raise errors.too_many_operations()
+    """Validates the operations of a transaction like etcd's checkTxnRequest, and returns both branches' writes."""
+    remaining = check_operation_count((request.compare, request.success, request.failure), operations_max)
     for compare in request.compare:
         check_key(compare.key, compare.range_end)
-    remaining = operations_max - operation_count
     return (
         _check_txn_branch(request.success, cluster_version, remaining, depth_max),
         _check_txn_branch(request.failure, cluster_version, remaining, depth_max),

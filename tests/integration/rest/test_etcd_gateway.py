@@ -232,3 +232,15 @@ def test_health_fails_while_etcd_alarm_is_active(gateway_url: str) -> None:
             assert changed["alarms"] == [{"memberID": "7", "alarm": "NOSPACE"}]
             health = http.get("/health")
             assert (health.status_code, health.json()["reason"]) == (status, reason)
+
+
+@pytest.mark.parametrize("nesting", ["", "request_txn", "requestTxn"])
+def test_oversized_transaction_is_rejected_before_conversion(gateway_url: str, nesting: str) -> None:
+    def send(count: int) -> str:
+        txn: dict[str, Any] = {"failure": [{"request_range": {"key": "not base64!"}}] * count}
+        with closing(GatewayClient(gateway_url)) as api:
+            return str(api("kv/txn", **({"success": [{nesting: txn}]} if nesting else txn))[1]["error"])
+
+    count_max = limits.TXN_OPERATIONS_MAX - bool(nesting)
+    assert "not valid base64" in send(count_max)
+    assert send(count_max + 1) == "etcdserver: too many operations in txn request"

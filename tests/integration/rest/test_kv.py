@@ -7,6 +7,7 @@ import base64
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import httpx
@@ -15,7 +16,10 @@ import pytest
 from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
+from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.interfaces import SnapshotInfo
+from rocinante.state.command import CommandKind
+from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.machine import StateMachine
 from tests.integration.rest.harness import NO_TLS, RestHarness
 
@@ -250,3 +254,39 @@ def test_list_with_delimiter_returns_keys_after_large_common_prefix(rest: RestHa
         ["f/session/1"],
         "f/session/deep/",
     )
+
+
+def put_keys(rest: RestHarness, keys: list[bytes], value: bytes = b"x") -> None:
+    for start in range(0, len(keys), limits.TXN_OPERATIONS_MAX):
+        puts = [{"request_put": {"key": key, "value": value}} for key in keys[start:][: limits.TXN_OPERATIONS_MAX]]
+        rest.node.propose(CommandKind.KV_TXN, rpc_pb2.TxnRequest(success=puts).SerializeToString()).result(30)
+
+
+def test_folder_list_reads_each_key_a_bounded_number_of_times(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_keys(rest, [b"%04d/key" % number for number in range(1500)])
+    get_chunk = KeyBackend.get_chunk
+    sizes: list[int] = []
+
+    def count_keys(*arguments: Any, **options: Any) -> Any:
+        pairs, remainder = get_chunk(*arguments, **options)
+        sizes.append(len(pairs))
+        return pairs, remainder
+
+    monkeypatch.setattr(KeyBackend, "get_chunk", count_keys)
+    assert len(rest.json("GET", "/v1/kv?delimiter=/&limit=10000")["folders"]) == 1500
+    assert 1500 <= sum(sizes) < 5 * 1500
+
+
+def test_folder_list_is_complete_across_chunks_and_short_pages(
+    rest: RestHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rocinante.state.constants.KV_CHUNK_KEYS", 3)
+    monkeypatch.setattr("rocinante.state.constants.RANGE_TRUNCATE_BYTES", 1500)
+    put_keys(rest, [b"a", *(b"b/%d" % number for number in range(7)), b"b0", b"c/1", b"d", b"e/1"], b"x" * 1000)
+    pages = [
+        ([item["key"] for item in page["keys"]], [item["keys"] for item in page["folders"]], page["remaining"])
+        for page in rest.pages("GET", "/v1/kv", delimiter="/")
+    ]
+    assert pages == [(["a"], [7], 4), (["b0"], [1], 2), (["d"], [1], 0)]

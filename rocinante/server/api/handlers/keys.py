@@ -51,15 +51,21 @@ async def read(
 
     If the result is too large, this raises `response_too_large` or, with `may_truncate`, returns fewer keys and sets
     `more`."""
+    point = await prepare_read(ctx, request)
+    is_cheap = not request.range_end or 0 < request.limit <= _CHEAP_READ_KEYS_MAX
+    return await ctx.read_keys(
+        lambda: build_response(ctx.node.state.kv_range(request, may_truncate=may_truncate), point), is_cheap=is_cheap
+    )
+
+
+async def prepare_read(ctx: RequestContext, request: pb.RangeRequest) -> ReadPoint:
+    """Validates and authorizes a read, and waits until the local state can serve it."""
     check_range_request(request)
     ctx.principal.check_keys(request.key, request.range_end)
     # A serializable read does not contact other nodes, but a node that is not ready still rejects it.
     point = await ctx.read(linearizable=not request.serializable)
     ctx.current_principal().check_keys(request.key, request.range_end)
-    is_cheap = not request.range_end or 0 < request.limit <= _CHEAP_READ_KEYS_MAX
-    return await ctx.read_keys(
-        lambda: build_response(ctx.node.state.kv_range(request, may_truncate=may_truncate), point), is_cheap=is_cheap
-    )
+    return point
 
 
 async def validate_put(ctx: RequestContext, request: pb.PutRequest) -> None:

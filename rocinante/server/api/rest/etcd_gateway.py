@@ -42,6 +42,7 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.identity import format_endpoint
+from rocinante.limits import TXN_OPERATIONS_MAX
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
@@ -54,6 +55,7 @@ from rocinante.server.api.rest.security import reason_headers
 from rocinante.server.auth.permissions import PUBLIC
 from rocinante.server.interfaces import LocalCaller, LocalRpcInterface
 from rocinante.state.kv.errors import is_response_too_large
+from rocinante.state.kv.validation import check_operation_count
 from rocinante.version import ETCD_VERSION
 
 
@@ -162,6 +164,8 @@ def parse_messages(body: bytes, message_type: type[Message]) -> Iterator[Message
             value, offset = decoder.raw_decode(text, offset)
             if not isinstance(value, dict):
                 raise TypeError("expected a JSON object")
+            if message_type is pb.TxnRequest:
+                _check_txn_size(value, TXN_OPERATIONS_MAX)
             yield json_format.ParseDict(_drop_unknown_fields(value, message_type.DESCRIPTOR), message_type())
             is_first = False
             while offset < len(text) and text[offset].isspace():
@@ -171,6 +175,17 @@ def parse_messages(body: bytes, message_type: type[Message]) -> Iterator[Message
             raise InvalidArgument(
                 "body", f"is not a valid JSON {message_type.DESCRIPTOR.name}: {str(error)[:200]}"
             ) from None
+
+
+def _check_txn_size(txn: dict[str, Any], operations_max: int) -> None:
+    """Rejects a transaction with too many operations, which would take seconds to convert. A value of the wrong type is
+    left to the conversion, whose error names it."""
+    lists = [items for name in pb.TxnRequest.DESCRIPTOR.fields_by_name if isinstance(items := txn.get(name), list)]
+    remaining = check_operation_count(lists, operations_max)
+    for operation in chain.from_iterable(lists):
+        for name in ("request_txn", "requestTxn"):
+            if isinstance(operation, dict) and isinstance(nested := operation.get(name), dict):
+                _check_txn_size(nested, remaining)
 
 
 def _drop_unknown_fields(value: dict[str, Any], descriptor: Any) -> dict[str, Any]:

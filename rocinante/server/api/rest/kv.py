@@ -9,7 +9,7 @@ of the 412 that RFC 9110 specifies, because clients written for released version
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Final
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -242,8 +242,6 @@ def list_keys(ctx: RestContext) -> RestResponse:
     start = ctx[CURSOR] or prefix
     if not start.startswith(prefix):
         raise InvalidArgument("cursor", "belongs to a listing with a different prefix")
-    if ctx[DELIMITER]:
-        return ctx.run_synchronously(_list_folders(ctx, prefix, ctx[DELIMITER].encode(), start))
     request = rpc_pb2.RangeRequest(
         key=start or b"\0",
         range_end=prefix_range(prefix)[1],
@@ -252,6 +250,8 @@ def list_keys(ctx: RestContext) -> RestResponse:
         keys_only=keys_only,
         serializable=ctx[SERIALIZABLE],
     )
+    if ctx[DELIMITER]:
+        return _list_folders(ctx, request, prefix)
 
     def build_list_response(response: rpc_pb2.RangeResponse, point: ReadPoint) -> RestResponse:
         payload = {
@@ -266,51 +266,18 @@ def list_keys(ctx: RestContext) -> RestResponse:
     return ctx.run_synchronously(keys.read(ctx, request, build_list_response, may_truncate=True))
 
 
-async def _list_folders(ctx: RestContext, prefix: bytes, delimiter: bytes, start: bytes) -> RestResponse:
-    """Returns a page of the keys and folders directly under a prefix, all at the same revision. Each folder costs two
-    short reads, regardless of how many keys it contains."""
-    key_items: list[dict[str, Any]] = []
-    folders: list[dict[str, Any]] = []
-    end = prefix_range(prefix)[1]
-    revision = ctx[REVISION]
-    current_revision = 0
-    is_complete = False
-    while not is_complete and (free_slots := ctx[LIMIT] - len(key_items) - len(folders)) > 0:
-        request = rpc_pb2.RangeRequest(key=start or b"\0", range_end=end, limit=free_slots, revision=revision)
-        request.keys_only, request.serializable = ctx[KEYS_ONLY], ctx[SERIALIZABLE]
-        response, point = await keys.read(ctx, request, _pair_with_read_position, may_truncate=True)
-        current_revision = current_revision or response.header.revision
-        revision = revision or current_revision
-        remaining = response.count
-        is_complete = not response.more
-        for kv in response.kvs:
-            delimiter_offset = kv.key.find(delimiter, len(prefix) + 1)
-            if delimiter_offset < 0:
-                key_items.append(kv_to_json(kv, with_value=not ctx[KEYS_ONLY]))
-                start, remaining = kv.key + b"\0", remaining - 1
-                continue
-            folder, start = prefix_range(kv.key[: delimiter_offset + len(delimiter)])
-            count_request = rpc_pb2.RangeRequest(key=folder, range_end=start, revision=revision, count_only=True)
-            count_request.serializable = ctx[SERIALIZABLE]
-            key_count = (await keys.read(ctx, count_request, _pair_with_read_position))[0].count
-            folders.append(bytes_to_json("prefix", folder) | {"keys": key_count})
-            remaining -= key_count
-            is_complete = not remaining
-            break
+def _list_folders(ctx: RestContext, request: rpc_pb2.RangeRequest, prefix: bytes) -> RestResponse:
+    """Returns a page of the keys and folders directly under a prefix."""
+    point = ctx.run_synchronously(keys.prepare_read(ctx, request))
+    page = ctx.node.state.kv_folders(request, prefix, ctx[DELIMITER])
     payload = {
-        "keys": key_items,
-        "folders": folders,
-        "remaining": remaining,
-        "cursor": "" if is_complete else encode_cursor(start),
-        "revision": current_revision,
+        "keys": [kv_to_json(kv, with_value=not request.keys_only) for kv in page.keys.kvs],
+        "folders": [bytes_to_json("prefix", folder) | {"keys": count} for folder, count in page.folders.items()],
+        "remaining": page.remaining,
+        "cursor": encode_cursor(page.next_key),
+        "revision": page.keys.header.revision,
     }
     return json_response(payload, index=point.index)
-
-
-def _pair_with_read_position(
-    response: rpc_pb2.RangeResponse, point: ReadPoint
-) -> tuple[rpc_pb2.RangeResponse, ReadPoint]:
-    return response, point
 
 
 async def _execute_conditional(
