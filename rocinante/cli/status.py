@@ -470,7 +470,7 @@ def show_events(
             "--since DURATION", "Show events from this far back, such as 2h or 30d.", parser=parse_duration(min_s=1)
         ),
     ] = _DAY_S,
-    limit: Annotated[int, limit_option("Maximum number of events to show. The newest are kept.", minimum=1)] = 1_000,
+    limit: Annotated[int, limit_option("Maximum number of events to show (0 for no limit). The newest are kept.")] = 0,
     follow: Annotated[bool, option("--follow -f", "Stream new events until Ctrl-C.")] = False,
 ) -> None:
     """Show cluster events: problems with their start and end times, elections, restarts, membership changes and

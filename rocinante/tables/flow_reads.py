@@ -236,6 +236,22 @@ class FlowReadMixin:
             raise InvalidArgument("order", f"{order!r} is not one of {', '.join(ORDERS)}")
         if not 1 <= limit <= limits.FLOW_LIST_RECORDS_MAX:
             raise InvalidArgument("limit", f"{limit} is not in 1 to {limits.FLOW_LIST_RECORDS_MAX}")
+        ranks = limit
+        while True:
+            candidates = self._rank_records(flow_filter, order, ranks, now_ms)
+            entries = self._get_flows([candidate.key for candidate in candidates], now_ms, flow_filter.origin)
+            # As in a listing, omit a record if another origin has a newer one.
+            top_flows = [
+                entry
+                for candidate, entry in zip(candidates, entries, strict=True)
+                if entry and entry.origin == candidate.origin
+            ]
+            if len(top_flows) >= limit or len(candidates) < ranks:
+                return top_flows[:limit]
+            ranks *= 2
+
+    def _rank_records(self, flow_filter: FlowFilter, order: str, limit: int, now_ms: int) -> list[RankedFlow]:
+        """Returns the top `limit` matching records. A flow can have one for each origin."""
         candidates: list[RankedFlow] = []
         threshold = -math.inf
         for row_range in self._iter_row_ranges(flow_filter):
@@ -245,14 +261,7 @@ class FlowReadMixin:
             if len(candidates) >= 2 * limit:
                 candidates = _select_top_flows(candidates, limit)
                 threshold = candidates[-1].sort_value
-        candidates = _select_top_flows(candidates, limit)
-        entries = self._get_flows([candidate.key for candidate in candidates], now_ms, flow_filter.origin)
-        # As in a listing, omit a record if another origin has a newer one.
-        return [
-            entry
-            for candidate, entry in zip(candidates, entries, strict=True)
-            if entry and entry.origin == candidate.origin
-        ]
+        return _select_top_flows(candidates, limit)
 
     def count_matching_flows(self, flow_filter: FlowFilter, now_ms: int) -> int:
         """Counts the flows that match a filter. A flow stored under several linked origins counts once."""

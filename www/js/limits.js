@@ -9,6 +9,7 @@ import { PollingView } from "./polling-view.js";
 import { viewUrl } from "./router.js";
 
 const REFRESH_MS = 2000;
+const ROWS_MAX = 1000;
 /** Extracts the IP address from a rate limit key such as `192.0.2.7` or `address=192.0.2.7`. */
 const extractAddress = (key) => key.split(/[\s,;|&=]+/).find(isAddress);
 const perSecond = (value) => `${formatRate(value)}/s`;
@@ -54,11 +55,12 @@ export class LimitsView extends PollingView {
   show(limited) {
     const visible = this.rule ? limited.filter((entry) => entry.name === this.rule) : limited;
     const total = visible.reduce((sum, entry) => sum + entry.per_second, 0);
-    setText(byId("limits-sub"), visible.length ? `${formatCount(visible.length)} rate limited, ${perSecond(total)} rejected` : "");
+    const note = visible.length > ROWS_MAX ? `; the busiest ${formatCount(ROWS_MAX)} are shown` : "";
+    setText(byId("limits-sub"), visible.length ? `${formatCount(visible.length)} rate limited, ${perSecond(total)} rejected${note}` : "");
     setText(byId("limits-summary"), describeTop(visible));
     byId("limits-all").hidden = !this.rule;
     // Sort by name: rows that moved on every refresh would be hard to click.
-    this.rows.show([...visible].sort((a, b) => a.name.localeCompare(b.name) || a.key.localeCompare(b.key)), { isRefresh: true });
+    this.rows.show(visible.slice(0, ROWS_MAX).sort((a, b) => a.name.localeCompare(b.name) || a.key.localeCompare(b.key)), { isRefresh: true });
     byId("limits-table").hidden = !visible.length;
     const empty = byId("limits-empty");
     empty.hidden = visible.length > 0;

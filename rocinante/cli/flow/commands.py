@@ -231,8 +231,8 @@ def list_flows(
 ) -> None:
     """List flows.
 
-    A flow must match all specified filters. If a filter is repeated, any of its values may match. --sort shows at most
-    10,000 flows.
+    A flow must match all specified filters. If a filter is repeated, any of its values may match. With --sort,
+    a --limit of up to 10,000 is much faster on a large table, because the node then sorts the flows.
 
     JSON output: a list of flows as in the REST API, or `{flows}` with --count."""
     query = options.get_flow_query(ctx)

@@ -104,12 +104,15 @@ class FlowQuery:
         return FlowCounts(groups.total(), tuple(counts))
 
     def list_sorted(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
-        limit = limit or FLOW_LIST_RECORDS_MAX
-        if not self.needs_client_filter:
+        """Returns the first `limit` flows in a sort order, or all of them if `limit` is 0."""
+        if 0 < limit <= FLOW_LIST_RECORDS_MAX and not self.needs_client_filter:
             return client.flows.first(order, self.selection, limit=limit, stale=stale)
-        return heapq.nsmallest(
-            limit, self.iter_entries(client, stale=stale), key=lambda entry: _SORT_KEYS[order](entry.record)
-        )
+        entries = self.iter_entries(client, stale=stale)
+
+        def get_rank(entry: FlowEntry) -> int:
+            return _SORT_KEYS[order](entry.record)
+
+        return heapq.nsmallest(limit, entries, key=get_rank) if limit else sorted(entries, key=get_rank)
 
     def filter_changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
         """Yields the watch events that match the query. A removal event does not say which endpoint was the source, so

@@ -79,10 +79,19 @@ def test_list_sorts_by_each_order(cluster_cli: RunCli, cluster: InProcessCluster
         listed = json.loads(cluster_cli("flow", "list", "--sort", order, "-n", "3", "-o", "json").out)
         assert [item["packets_reply"] for item in listed] == expected, order
     assert len(json.loads(cluster_cli("flow", "list", "--sort", "bytes", "--port", "443", "-o", "json").out)) == 10
-    assert cluster_cli("flow", "list", "--sort", "bytes", "-n", "10001").status == 2
     with Client(cluster.endpoints) as client:
         (entry,) = client.flows.first("bytes", FlowSelection(backend="10.0.0.2"), limit=1)
         assert entry.record == make_flow(8)
+
+
+@pytest.mark.parametrize(("limit", "count"), [("0", 10), ("5", 5), ("10001", 10)])
+def test_sorted_list_is_complete_beyond_limit_of_node(
+    cluster_cli: RunCli, cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, limit: str, count: int
+) -> None:
+    put_sample_flows(cluster)
+    monkeypatch.setattr("rocinante.cli.flow.query.FLOW_LIST_RECORDS_MAX", 4)
+    listed = json.loads(cluster_cli("flow", "list", "--sort", "bytes", "-n", limit, "-o", "json").out)
+    assert [item["packets_reply"] for item in listed] == list(range(10, 10 - count, -1))
 
 
 def test_cli_resolves_named_ports_and_shows_dash_for_unknown_time(cluster_cli: RunCli) -> None:

@@ -136,3 +136,14 @@ def test_clear_and_get_suggest_correction_for_mistyped_limit_or_key(
     ):
         result = cluster_cli("limit", command, name, key)
         assert (result.status, problem in result.err) == (1, True), result.err
+
+
+def test_rest_lists_all_rate_limited_clients() -> None:
+    with in_process_cluster(rest=True) as cluster:
+        for name, total in (("shop.user", 501), ("api.user", 1002)):  # each front end publishes only its busiest keys
+            with Client(cluster.endpoints) as client:
+                for number in range(501):
+                    client.limits.take(name, str(number), limit=0, window_s=86_400)
+                wait_until(lambda: len(client.limits.limited()) >= total)  # noqa: B023
+        with urllib.request.urlopen(f"{cluster.urls[0]}/v1/limits", timeout=30) as response:
+            assert len(json.load(response)["limited"]) == 1002

@@ -116,3 +116,11 @@ def test_events_follow_streams_new_events(cluster: InProcessCluster) -> None:
         assert json.loads(process.stdout.readline())["text"] == "the second"
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 0
+
+
+def test_events_are_listed_completely_by_default(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+    for number in range(1001):
+        cluster.node.monitor.queue_event("reload", f"reload {number}")
+        if number % 100 == 0:
+            cluster.node.monitor.run_checks()
+    assert len(json.loads(cluster_cli("events", "-o", "json").out)["events"]) == 1001

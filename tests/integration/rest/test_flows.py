@@ -48,6 +48,14 @@ def test_long_flow_list_is_paginated(rest: RestHarness) -> None:
     assert sorted(seen) == list(range(1, 251))
 
 
+def test_sorted_list_ends_with_error_at_its_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rocinante.limits.FLOW_LIST_RECORDS_MAX", 2)
+    rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in (1, 2, 3)])
+    page = rest.json("GET", "/v1/flows?order=bytes")
+    assert len(page["flows"]) == 2
+    assert "sorts at most 2 flows" in rest.error("GET", f"/v1/flows?order=bytes&cursor={page['cursor']}", 400)
+
+
 def test_flow_list_supports_order_and_count(rest: RestHarness) -> None:
     bytes_by_port = {1000: 5, 2000: 9, 3000: 7, 4000: 1, 5000: 8}
     flows = [make_flow_json(port=port, bytes_original=1, bytes_reply=size) for port, size in bytes_by_port.items()]
@@ -58,6 +66,7 @@ def test_flow_list_supports_order_and_count(rest: RestHarness) -> None:
         assert page["matching"] == page["total"] == 6
         ports += [item["source"]["port"] for item in page["flows"]]
     assert ports == [2000, 5000, 3000, 1000, 4000], "a superseded record must be omitted"
+    assert len(rest.json("GET", "/v1/flows?order=bytes&limit=2")["flows"]) == 2, "and must not shorten the page"
     assert rest.json("GET", "/v1/flows?count&port=3000")["matching"] == 1
     assert "matching" not in rest.json("GET", "/v1/flows")
     rest.json("POST", "/v1/flows", json=page)

@@ -69,7 +69,7 @@ _CUT_PAGE_RECORDS: Final = 4_096
 _CUT_TIME_BYTES: Final = 8
 """Size of the timestamp at the start of a `cut` cursor. It is the time of the first request, and connections that
 started later are not cut."""
-_RANKED_CURSOR: Final = re.compile(rb"(\d{1,5})\.(\d{1,5})")
+_RANKED_CURSOR: Final = re.compile(rb"\d{0,5}")
 
 
 # --- writing
@@ -276,30 +276,22 @@ async def list_ranked(
 ) -> T:
     """Lists one page of flows in a sort order, and counts the flows that match the filter.
 
-    Each page is sorted by the current state. The list ends after `FLOW_LIST_RECORDS_MAX` ranks. The cursor holds the
-    number of ranks already passed and the number of flows found in them. A rank is empty if another datacenter has a
-    newer record of its flow."""
+    Each page is sorted by the current state. The cursor holds the number of flows on the earlier pages. Raises
+    InvalidArgument for a page after `FLOW_LIST_RECORDS_MAX` flows."""
     readable = select_readable(ctx, flow_filter)
-    ranks_passed, flows_returned = _parse_ranked_cursor(cursor)
-    rank_end = min(ranks_passed + limit, limits.FLOW_LIST_RECORDS_MAX)
+    if not _RANKED_CURSOR.fullmatch(cursor):
+        raise InvalidArgument("cursor", "belongs to a listing with a different sort order")
+    start = int(cursor or 0)
+    end = min(start + limit, limits.FLOW_LIST_RECORDS_MAX)
+    if start >= end:
+        raise InvalidArgument("order", f"sorts at most {end} flows: narrow the filter, or list them unsorted")
 
     def build_ranked_page(page: FlowListPage) -> T:
         match_count = ctx.node.state.count_matching_flows(readable, ctx.node.now_ms())
-        is_last = rank_end >= min(match_count, limits.FLOW_LIST_RECORDS_MAX)
-        next_cursor = b"" if is_last else b"%d.%d" % (rank_end, len(page.flows))
-        return build_response(FlowListPage(page.flows[flows_returned:], next_cursor, page.point), match_count)
+        next_cursor = b"%d" % end if len(page.flows) == end < match_count else b""
+        return build_response(FlowListPage(page.flows[start:], next_cursor, page.point), match_count)
 
-    return await list_top(ctx, flow_filter, build_ranked_page, order=order, limit=rank_end, linearizable=linearizable)
-
-
-def _parse_ranked_cursor(cursor: bytes) -> tuple[int, int]:
-    if not cursor:
-        return 0, 0
-    parts = _RANKED_CURSOR.fullmatch(cursor)
-    if parts is None:
-        raise InvalidArgument("cursor", "belongs to a listing with a different sort order")
-    ranks_passed, flows_returned = map(int, parts.groups())
-    return ranks_passed, flows_returned
+    return await list_top(ctx, flow_filter, build_ranked_page, order=order, limit=end, linearizable=linearizable)
 
 
 async def count_by_group(

@@ -380,7 +380,7 @@ HISTORY_METRICS: Final = list_param(
     "figure", STRING | {"enum": [*NODE_METRIC_NAMES]}, "The metrics to return; default: all"
 )
 EVENTS_SECONDS: Final = int_param("seconds", 1, 400 * DAY_S, DAY_S, "Length of the time range, in seconds before now")
-EVENTS_LIMIT: Final = int_param("limit", 1, 5_000, 1_000, "Maximum number of events; the newest are returned")
+EVENTS_LIMIT: Final = int_param("limit", 1, 5_000, 0, "Return only this many of the newest events; default: all")
 _SIGNIFICANT_DIGITS: Final = 7
 """Significant digits of a metric value in a response. Charts do not show more."""
 HISTORY_RESPONSE: Final = response_spec("One value per time step; null if the value is unknown", "History")

@@ -123,7 +123,7 @@ ORDER: Final = choice_param(
     ORDERS,
     ARRIVAL_ORDER,
     "Sort order: by arrival, most bytes or packets first, most recently updated first, or next to expire first. "
-    f"All orders except arrival return at most {limits.FLOW_LIST_RECORDS_MAX} flows",
+    f"Except by arrival, a page after the first {limits.FLOW_LIST_RECORDS_MAX} flows is an error",
 )
 COUNT: Final = flag_param("count", "Also return the number of matching flows")
 WRITE_ORIGIN: Final = text_param(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
 from typing import Any, Final
 
 from rocinante.errors import InvalidArgument, NotFound
@@ -297,8 +296,6 @@ limit_routes = RouteGroup("limits")
 LIMIT_NAME: Final = text_param("name", "The name of the rate limit, as returned by GET, such as `shop.user`")
 LIMITED_KEY: Final = text_param("key", "The rate-limited key, as returned by GET, such as `user=ann`")
 _LIMITS_PAGE_ENTRIES: Final = 4_096
-_PAGES_MAX: Final = 16
-_LIMITED_KEYS_MAX: Final = 1_000
 
 
 def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickEntryColumns]:
@@ -323,12 +320,10 @@ def list_limited(ctx: RestContext) -> RestResponse:
     point = ctx.run_synchronously(ctx.read(linearizable=ctx[LINEARIZABLE]))
     now_ms = ctx.node.now_ms()
     limited_keys: list[Limited] = []
-    for columns in islice(_iter_table_pages(ctx, REJECTIONS_TABLE.name), _PAGES_MAX):
+    for columns in _iter_table_pages(ctx, REJECTIONS_TABLE.name):
         decoded = [decode_rejection(entry.data, now_ms, entry.key) for entry in columns.entries()]
         limited_keys += [item for item in decoded if item is not None]
-    return local_read_response(
-        {"limited": [limited_to_json(item) for item in merge_rejections(limited_keys)[:_LIMITED_KEYS_MAX]]}, point
-    )
+    return local_read_response({"limited": [limited_to_json(item) for item in merge_rejections(limited_keys)]}, point)
 
 
 @limit_routes(
