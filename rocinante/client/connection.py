@@ -60,7 +60,7 @@ class Options(TypedDict, total=False):
 
 
 class ClosingContext(ABC):
-    """Base class for context managers that call `close` on exit. If the `with` block raised, an error from `close` is
+    """Base class for context managers that call `close` on exit. If the `with` block failed, an error from `close` is
     only logged."""
 
     @abstractmethod
@@ -73,7 +73,7 @@ class ClosingContext(ABC):
         try:
             self.close()
         except RocinanteError as close_error:
-            if error is None:
+            if error is None or (isinstance(error, SystemExit) and not error.code):
                 raise
             logger.warning(
                 "failed to close %s while handling another error: %s", type(self).__name__, close_error.message
@@ -167,6 +167,8 @@ class Connection:
             try:
                 writer.close()
             except RocinanteError as error:
+                if first_error is not None:
+                    logger.warning("failed to close another writer: %s", error.message)
                 first_error = first_error or error
         session = self._sessions.detach()
         self.caller.close()

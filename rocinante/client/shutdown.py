@@ -1,6 +1,6 @@
 """Exit hooks that finish pending work, such as flushing writers and cleaning up the files of a shared mirror.
 
-The `finish` method of every object passed to `register` is called when the process exits: at the end of the script, on
+The `finish` method of every registered object is called when the process exits: at the end of the script, on
 `sys.exit`, at the end of a `multiprocessing` worker, and on SIGTERM. The call has no time limit. It logs any work that
 it cannot finish, to standard error if the program has not configured logging.
 
@@ -24,6 +24,8 @@ from weakref import WeakSet
 
 _FORCE_EXIT_DELAY_S: Final = 5.0
 """Time after which the process exits by force if its main thread does not handle the re-sent signal."""
+_FLUSH_FAILED_STATUS: Final = 120
+"""Python's own exit status for buffered data that could not be flushed at exit."""
 
 
 class ExitHook(Protocol):
@@ -52,6 +54,42 @@ def register_exit_hook(hook: ExitHook, *, handles_sigterm: bool = True) -> None:
     is_main_thread = threading.current_thread() is threading.main_thread()
     if handles_sigterm and is_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _handle_sigterm)
+
+
+class _FailingStream:
+    """Wraps standard error, and fails the interpreter's final flush of it."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def flush(self) -> None:
+        self._stream.flush()
+        if sys.is_finalizing():
+            raise OSError("an exit hook has lost data")
+
+
+def fail_exit() -> None:
+    """Makes the exiting process end with `_FLUSH_FAILED_STATUS`. Call it from an exit hook that has lost data.
+
+    Python ignores `sys.exit` in an `atexit` function, and `os._exit` would skip the application's own cleanup and lose
+    its buffered files. A failed final flush of standard error changes only the exit status. A `multiprocessing` worker
+    can end without that flush, so its last finalizer exits instead."""
+    if os.getpid() in _worker_pids:
+        from multiprocessing.util import Finalize
+
+        Finalize(None, _exit_worker, exitpriority=-sys.maxsize)
+    else:
+        sys.stderr = _FailingStream(sys.stderr)
+
+
+def _exit_worker() -> None:
+    try:
+        sys.stdout.flush()
+    finally:
+        os._exit(_FLUSH_FAILED_STATUS)
 
 
 @atexit.register

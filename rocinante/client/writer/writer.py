@@ -23,6 +23,7 @@ between if order matters."""
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import threading
@@ -108,6 +109,14 @@ def build_update_template(
     return build_update_request(origin=origin, fields=fields)
 
 
+def _add_dropped_count(error: RocinanteError, record_count: int) -> RocinanteError:
+    """Returns a copy of an error, which other callers may share, with the number of dropped records in its message."""
+    counted = copy.copy(error)
+    counted.message += f"; dropped {record_count:,} unacknowledged record{'s' if record_count > 1 else ''}"
+    counted.args = (counted.message,)
+    return counted
+
+
 class FlowWriter(ClosingContext):
     """Buffers flow records and writes them to the cluster in batches. Created by `client.flows.writer`.
 
@@ -119,7 +128,8 @@ class FlowWriter(ClosingContext):
     - A batch fails if the cluster rejects it, or if the writer is closed first. It also fails if its response was lost
       and the cluster has since dropped the session (after an hour), because a retry could apply it twice. The next
       `flush`, `barrier` or `close` raises the error; with `on_batch`, that callback gets the error and the records.
-    - Pending records are flushed when the client is closed, at process exit and on SIGTERM."""
+    - Pending records are flushed when the client is closed, at process exit and on SIGTERM. If that fails at exit, the
+      number of dropped records is logged, and the exit status is 120."""
 
     counters: WriterCounters
     """The statistics of this writer."""
@@ -178,6 +188,8 @@ class FlowWriter(ClosingContext):
         self._last_index = 0
         """The log index of the last acknowledged batch."""
         self._unreported_error: RocinanteError | None = None
+        self._dropped_records = 0
+        """Number of failed records that `close` has to report."""
         self.counters = WriterCounters()
         retain_on_outage = self._options.when_unavailable == "keep"
         self._sender = BatchSender(
@@ -343,6 +355,8 @@ class FlowWriter(ClosingContext):
                 waiter.batches_in_flight += 1
                 waiter.records += in_flight_batch.record_count
             waiter.error, self._unreported_error = self._unreported_error, None
+            if not self._is_closing:
+                self._dropped_records = 0
             if waiter.is_done:
                 self._completed_waiters.append(waiter)
             elif waiter.unbatched_keys:
@@ -386,23 +400,34 @@ class FlowWriter(ClosingContext):
         """Flushes the remaining records, then stops the threads and closes the session. Records that are not written in
         time fail. Idempotent.
 
-        Raises the same errors as `flush`."""
+        Raises the same errors as `flush`, with the number of dropped records in the message."""
+        failure: RocinanteError | None = None
         try:
             if not self._is_closing:
                 with self._lock:
                     self._is_closing, self._sender.close_deadline = True, self._make_deadline(timeout_s)
                     self._space_available.notify_all()
                 self.flush(timeout_s=timeout_s)
+        except RocinanteError as error:
+            failure = error
         finally:
             self._stop_and_fail_all(Unavailable("the writer was closed before the records were written"))
             run_blocking(self._sender.close)
+        with self._lock:
+            failure = failure or self._unreported_error
+            dropped = self._dropped_records
+            self._unreported_error = None
+            self._dropped_records = 0
+        if failure is not None:
+            raise _add_dropped_count(failure, dropped) if dropped else failure
 
     def finish(self) -> None:
-        """Closes the writer at process exit, and logs a warning if the remaining records cannot be written."""
+        """Closes the writer at process exit, and makes the exit status nonzero if that drops records."""
         try:
             self.close()
         except RocinanteError as error:
             logger.warning("flow writer could not write all buffered records before exit: %s", error.message)
+            shutdown.fail_exit()
 
     @property
     def waiting(self) -> int:
@@ -541,11 +566,17 @@ class FlowWriter(ClosingContext):
                 waiter.on_batch_done(index, error)
                 if waiter.is_done:
                     self._completed_waiters.append(waiter)
-            if error is not None and not in_flight_batch.waiters and self._on_batch is None:
-                self._unreported_error = self._unreported_error or error
+            is_awaited = sum(waiter.records for waiter in in_flight_batch.waiters) >= in_flight_batch.record_count
+            if error is not None and (self._is_closing or (self._on_batch is None and not is_awaited)):
+                self._record_loss(in_flight_batch.record_count, error)
             self._last_index = max(self._last_index, index)
             self._space_available.notify_all()
             return True
+
+    def _record_loss(self, record_count: int, error: RocinanteError) -> None:
+        """Keeps a failure for the next `barrier` or `close`. The caller holds the lock."""
+        self._dropped_records += record_count
+        self._unreported_error = self._unreported_error or error
 
     def _report_batch(self, in_flight_batch: InFlightBatch, index: int, error: RocinanteError | None) -> None:
         if self._on_batch is None:
@@ -600,7 +631,10 @@ class FlowWriter(ClosingContext):
                 self.counters.count_batch(
                     in_flight_batch.record_count, in_flight_batch.tries, in_flight_batch.throttled_attempts, failed=True
                 )
-            self.counters.failed_records += len(self._pending)
+                self._record_loss(in_flight_batch.record_count, unknown_outcome)
+            if len(self._pending):
+                self.counters.failed_records += len(self._pending)
+                self._record_loss(len(self._pending), error)
             unsent = self._pending.drain(self._options.batch_records, self._options.batch_bytes)
             self._work_available.notify_all()
             self._space_available.notify_all()

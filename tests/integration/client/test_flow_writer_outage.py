@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rocinante.client import BatchReport, Client
-from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError
+from rocinante.errors import FailedPrecondition, OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.flows import decode_batch
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.command import CommandKind
@@ -86,3 +86,21 @@ def test_writer_close_reports_all_unwritten_records(client: Client, single_node:
     returned = {flow.key for report in reports for flow in decode_batch(report.batch)}
     assert returned == {make_record(number).key for number in range(30)}
     assert writer.counters.failed_records == 30
+
+
+def test_close_counts_records_that_failed_earlier(client: Client, single_node: InProcessCluster) -> None:
+    client.flows.put(make_record(0))
+    single_node.node.be_refusing(FailedPrecondition("rejected"))
+    writer = client.flows.writer()
+    writer.put(make_record(1))
+    wait_until(lambda: writer.counters.failed_records == 1)
+    with pytest.raises(FailedPrecondition):
+        writer.flush()  # reports that record
+    with pytest.MonkeyPatch.context() as patch:  # so that the records share a batch
+        patch.setattr(writer, "_wake_sender_thread", lambda: None)
+        writer.put([make_record(2), make_record(3)])
+    with pytest.raises(FailedPrecondition):
+        writer.put(make_record(4), until="committed")
+    with pytest.raises(FailedPrecondition, match=r"rejected; dropped 3 unacknowledged records$"):
+        writer.close()
+    writer.close()

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[3]
 FLOW_COUNT = 20_000
 PROGRAM_PRELUDE = f"""
-import multiprocessing, os, signal, sys, threading, time
+import atexit, multiprocessing, os, signal, sys, threading, time
+atexit.register(print, "cleaned up")  # runs after the hooks of the client
 from rocinante.client import Client
 from rocinante.flows import FlowColumns
 
@@ -41,6 +42,10 @@ threading.Thread(target=lambda: (threading.main_thread().join(), write(sys.argv[
     "client context exit": """
 with Client(sys.argv[1]) as client:
     client.flows.writer().put(columns())""",
+    "sys.exit in context": """
+write(sys.argv[1])
+with writer:
+    sys.exit(0)""",
     "multiprocessing worker": """
 worker = multiprocessing.get_context("fork").Process(target=write, args=(sys.argv[1],))
 worker.start()
@@ -72,10 +77,19 @@ def test_buffered_records_are_written_on_exit(single_node: InProcessCluster, tmp
         assert client.flows.count().flows == FLOW_COUNT
 
 
-def test_unwritten_records_are_logged_on_exit(free_port: int, tmp_path: Path) -> None:
-    result = run_program(tmp_path, "end of script", f"127.0.0.1:{free_port}", PATIENCE="0.5")
-    assert "flow writer could not write all buffered records before exit" in result.stderr
-    assert len(result.stderr.splitlines()) == 1
+@pytest.mark.parametrize(
+    ("exit_mode", "status"),
+    [("end of script", 120), ("multiprocessing worker", 120), ("sys.exit in context", 1), ("SIGTERM", -signal.SIGTERM)],
+)
+def test_dropped_records_are_counted_and_fail_the_exit(
+    free_port: int, tmp_path: Path, exit_mode: str, status: int
+) -> None:
+    result = run_program(tmp_path, exit_mode, f"127.0.0.1:{free_port}", PATIENCE="0.2")
+    assert f"dropped {FLOW_COUNT:,} unacknowledged records" in result.stderr
+    assert result.returncode == status
+    if exit_mode == "end of script":
+        assert len(result.stderr.splitlines()) == 1
+        assert result.stdout == "cleaned up\n"
 
 
 GRACEFUL_PROGRAM = """
