@@ -7,7 +7,7 @@ get the same texts."""
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -50,17 +50,16 @@ class AlertDefinition(NamedTuple):
     prefix "over: "."""
 
 
-_SERVICE_AVAILABLE: Final = "Service remains available."
-_IMPACT_CLIENTS_FAIL_OVER: Final = f"{_SERVICE_AVAILABLE} Clients of {{subject}} use the other nodes."
+_IMPACT_CLIENTS_FAIL_OVER: Final = "Clients of {subject} use the other nodes."
 _IMPACT_REQUESTS_FAIL: Final = "Requests to {subject} fail; its clients must use other nodes."
-_IMPACT_INBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{subject}} fails now, its newest connections will be dropped."
-_IMPACT_OUTBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{own}} fails now, its newest connections will be dropped."
-_IMPACT_AGENT_LAG: Final = f"{_SERVICE_AVAILABLE} If that host fails now, its newest connections will be dropped."
-_IMPACT_LOCAL_CHOICES: Final = f"{_SERVICE_AVAILABLE} A balancer may send known clients to other backends."
-_IMPACT_NEARLY_FULL: Final = f"{_SERVICE_AVAILABLE} Once the limit is reached, new {{what}} will be rejected."
-_IMPACT_RELOAD_FAILED: Final = f"{_SERVICE_AVAILABLE} The latest changes to the files have not taken effect."
+_IMPACT_INBOUND_LAG: Final = "If {subject} fails now, its newest connections will be dropped."
+_IMPACT_OUTBOUND_LAG: Final = "If {own} fails now, its newest connections will be dropped."
+_IMPACT_AGENT_LAG: Final = "If that host fails now, its newest connections will be dropped."
+_IMPACT_LOCAL_CHOICES: Final = "A balancer may send known clients to other backends."
+_IMPACT_NEARLY_FULL: Final = "Once the limit is reached, new {what} will be rejected."
+_IMPACT_RELOAD_FAILED: Final = "The latest changes to the files have not taken effect."
 _IMPACT_TLS_REJECTED: Final = "Nodes and clients refuse to connect to {subject}."
-_IMPACT_TLS_EXPIRING: Final = f"{_SERVICE_AVAILABLE} After it expires, nodes and clients will reject {{subject}}."
+_IMPACT_TLS_EXPIRING: Final = "After it expires, nodes and clients will reject {subject}."
 _REMEDY_KEY_QUOTA: Final = "delete keys, compact, or raise limits.keyBytes", "rocinantekeysnearlyfull"
 _REMEDY_FLOW_QUOTA: Final = (
     "raise flows.max or flows.maxBytes, shorten flows.timeouts, or delete flows",
@@ -82,10 +81,11 @@ _AGENT_STATUS_COMMAND: Final = "systemctl status 'rocinante-*'"
 ALERT_DEFINITIONS: Final = {
     MEMBER_SILENT: AlertDefinition(
         WARN, "check the node's process, its host and the network path to it", "rocinantenodedown",
-        _SERVICE_AVAILABLE, "systemctl status rocinante@{subject}", resolved_text="{subject} is responding again"),
+        _IMPACT_CLIENTS_FAIL_OVER, "systemctl status rocinante@{subject}",
+        resolved_text="{subject} is responding again"),
     NO_LEADER: AlertDefinition(
         BAD, "start the nodes that are down; a majority must be running and connected", "rocinantenoleader",
-        "Writes are unavailable, and only reads that may be stale are served.", "{cluster} status",
+        "Only reads that may be stale are served.", "{cluster} status",
         resolved_text="{subject} has a leader again"),
     "not-ready": AlertDefinition(
         WARN, "wait for the node to become ready; if it does not, check its log", "rocinantenotready",
@@ -98,13 +98,13 @@ ALERT_DEFINITIONS: Final = {
         "It is unknown whether {subject} is serving requests.", _LOG_COMMAND),
     "disk-slow": AlertDefinition(
         WARN, "check for a failing or busy disk; if the node is the leader, transfer leadership",
-        "rocinantediskslow", f"{_SERVICE_AVAILABLE} If {{subject}} is the leader, all writes are slow.", _TOP_COMMAND),
+        "rocinantediskslow", "If {subject} is the leader, all writes are slow.", _TOP_COMMAND),
     "processor-short": AlertDefinition(
         WARN, "check the host for other busy processes and for swapping", "rocinantedriverlate",
-        f"{_SERVICE_AVAILABLE} Requests to {{subject}} are slow.", _TOP_COMMAND),
+        "Requests to {subject} are slow.", _TOP_COMMAND),
     "behind": AlertDefinition(
         WARN, "check the node's disk and CPU; after a restart, wait for it to catch up", "rocinantefollowerbehind",
-        f"{_SERVICE_AVAILABLE} Reads from {{subject}} are delayed or stale.", _TOP_COMMAND),
+        "Reads from {subject} are delayed or stale.", _TOP_COMMAND),
     BACKEND_DOWN: AlertDefinition(
         WARN, "restart the application, or disable the backend", "rocinantebackenddown",
         "Its sessions move to other backends.", "{cluster} backend list",
@@ -124,7 +124,7 @@ ALERT_DEFINITIONS: Final = {
 
     "link-down": AlertDefinition(
         BAD, "check whether {subject} is running; if it is, repair the link", "rocinantelinkdown",
-        f"{_SERVICE_AVAILABLE} If {{subject}} is lost, its flows are served here and no action is needed. "
+        "If {subject} is lost, its flows are served here and no action is needed. "
         "If it is running, its new connections would not survive a failover.",
         _LINK_LIST_COMMAND, resolved_text="replication from {subject} has resumed"),
     "link-behind": AlertDefinition(
@@ -147,21 +147,21 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} is no longer paused"),
     "link-out-ahead": AlertDefinition(
         WARN, "wait for the recovery to finish; it requires a connection to {subject}", "rocinantelinkdown",
-        f"{_SERVICE_AVAILABLE} Until the recovery finishes, some flows of {{own}} are missing or stale "
+        "Until the recovery finishes, some flows of {own} are missing or stale "
         "in this cluster.",
         _LINK_LIST_COMMAND,
         resolved_text="{subject} no longer has a newer replica of the local flows"),
     "link-clock-skew": AlertDefinition(
         WARN, "check NTP on the nodes of both datacenters (chronyc tracking)", "rocinantelinkclockskew",
-        f"{_SERVICE_AVAILABLE} Flows may expire early or late, and the earlier of two concurrent writes may win.",
+        "Flows may expire early or late, and the earlier of two concurrent writes may win.",
         "chronyc tracking", resolved_text="the clock skew to {subject} is back within the limit"),
     "link-diverged": AlertDefinition(
         WARN, "wait; the replica is repaired automatically by a full sync", "rocinantelinkdiverged",
-        f"{_SERVICE_AVAILABLE} If {{subject}} fails now, some of its connections may be dropped.", _LINK_LIST_COMMAND,
+        "If {subject} fails now, some of its connections may be dropped.", _LINK_LIST_COMMAND,
         resolved_text="the local replica of {subject} has been repaired"),
     "link-duplicated": AlertDefinition(
         BAD, "stop the copy of {subject}, or give it another cluster name", "rocinantelinkduplicated",
-        f"{_SERVICE_AVAILABLE} If this datacenter replicates from the copy, its writes and deletions reach production.",
+        "If this datacenter replicates from the copy, its writes and deletions reach production.",
         _LINK_LIST_COMMAND, resolved_text="only one cluster claims to be {subject} again"),
 
     "agent-silent": AlertDefinition(
@@ -177,7 +177,7 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_AGENT_LAG, _TOP_COMMAND),
     "agent-coverage": AlertDefinition(
         WARN, "do not take this gateway down yet; the other gateways do not have all of its flows", "agents",
-        f"{_SERVICE_AVAILABLE} If that host fails now, its unreplicated connections will be dropped.",
+        "If that host fails now, its unreplicated connections will be dropped.",
         _AGENT_STATUS_COMMAND),
     "balancer-silent": AlertDefinition(
         WARN, "check the balancer's process, and its network path to the nodes", "balancers",
@@ -202,7 +202,7 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_REQUESTS_FAIL, _TOP_COMMAND, Alarm.NOT_SERVING, resolved_text="{subject} is serving requests again"),
     "disk-full": AlertDefinition(
         BAD, "free up disk space on that host, but do not delete anything in a data directory", "a-full-disk",
-        "{subject} exits when its disk is full. Writes fail unless a majority of the voters has free space.", "df -h",
+        "{subject} exits when its disk is full.", "df -h",
         Alarm.DISK_FULL),
     "log-conflict": AlertDefinition(
         BAD, "stop {subject}, move its data directory aside and keep it, then restart the node", "a-conflicting-log",
@@ -210,21 +210,21 @@ ALERT_DEFINITIONS: Final = {
         "systemctl stop rocinante@{subject}", Alarm.LOG_CONFLICT),
     "no-snapshot": AlertDefinition(
         BAD, "free up the resource named in the alarm: disk space, inodes or file descriptors", "alarms",
-        f"{_SERVICE_AVAILABLE} The log will grow until the disk of {{subject}} is full.", "df -h; df -i",
+        "The log will grow until the disk of {subject} is full.", "df -h; df -i",
         Alarm.NO_SNAPSHOT),
     "keys-full": AlertDefinition(
-        BAD, *_REMEDY_KEY_QUOTA, "Clients cannot write new keys.", _TOP_COMMAND,
+        BAD, *_REMEDY_KEY_QUOTA, "Keys can still be read and deleted.", _TOP_COMMAND,
         Alarm.KEYS_FULL),
     "etcd-alarm": AlertDefinition(
-        BAD, "fix the cause, then run etcdctl alarm disarm", "alarms", "Clients cannot write keys.",
+        BAD, "fix the cause, then run etcdctl alarm disarm", "alarms", "Keys can still be read.",
         "etcdctl alarm list", Alarm.ETCD_ALARM),
     "flows-full": AlertDefinition(
         BAD, *_REMEDY_FLOW_QUOTA,
-        "Service remains available, but new connections will be dropped if a gateway or load balancer fails.",
+        "New connections will be dropped if a gateway or load balancer fails.",
         "{cluster} flow top", Alarm.FLOWS_FULL),
     "sticks-full": AlertDefinition(
         BAD, *_REMEDY_STICK_QUOTA,
-        "Service remains available, but new clients may be sent to a different server if a load balancer fails.",
+        "New clients may be sent to a different server if a load balancer fails.",
         "{cluster} stick list", Alarm.STICKS_FULL),
     "keys-nearly-full": AlertDefinition(
         WARN, *_REMEDY_KEY_QUOTA, _IMPACT_NEARLY_FULL.format(what="keys"), _TOP_COMMAND,
@@ -241,19 +241,19 @@ ALERT_DEFINITIONS: Final = {
         "ss -tn state established", Alarm.CONNECTIONS_FULL),
     "clock-off": AlertDefinition(
         WARN, "fix NTP on that host (chronyc tracking)", "rocinanteclockoff",
-        f"{_SERVICE_AVAILABLE} Timestamps from {{subject}} are incorrect.", "chronyc tracking",
+        "Timestamps from {subject} are incorrect.", "chronyc tracking",
         Alarm.CLOCK_OFF),
     "time-ahead": AlertDefinition(
         BAD, *_REMEDY_SET_TIME, "Flows with a deadline set by their writer expire too early, or immediately.",
         "{cluster} time set",
         Alarm.TIME_AHEAD),
     "time-behind": AlertDefinition(
-        WARN, *_REMEDY_SET_TIME, f"{_SERVICE_AVAILABLE} Flows with a deadline set by their writer expire too late.",
+        WARN, *_REMEDY_SET_TIME, "Flows with a deadline set by their writer expire too late.",
         "{cluster} time set",
         Alarm.TIME_BEHIND),
     "catching-up": AlertDefinition(
         WARN, "wait; if this persists, start the other nodes, because this node must contact them first", "a-lost-node",
-        f"{_SERVICE_AVAILABLE} {{subject}} cannot vote yet.", "{cluster} status --watch",
+        "{subject} cannot vote yet.", "{cluster} status --watch",
         Alarm.CATCHING_UP),
     "configuration-refused": AlertDefinition(
         WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.CONFIGURATION_REFUSED),
@@ -275,9 +275,15 @@ ALERT_DEFINITIONS: Final = {
         "The impact on users is unknown.", _LOG_COMMAND),
 }  # fmt: skip
 """Alert definitions by kind. The kind `alarm` covers every node alarm that has no kind of its own."""
-_IMPACT_QUORUM_AT_RISK: Final = (
-    f"{_SERVICE_AVAILABLE} If one more node fails, the cluster will lose quorum and writes will fail."
-)
+_IMPACT_QUORUM_AT_RISK: Final = "If one more node fails, the cluster will lose quorum."
+_WRITES_REJECTED: Final = "Writes are rejected."
+_KINDS_THAT_STOP_A_VOTER: Final = ("disk-full", "disk-stalled", "stalled", "not-ready", "catching-up", "log-conflict")
+_WRITES_REJECTED_BY_KIND: Final = {
+    "keys-full": "keys",
+    "etcd-alarm": "keys",
+    "flows-full": "new flows",
+    "sticks-full": "new stick table entries",
+}
 
 
 def create_alert(kind: str, subject: str, text: str, **overrides: Any) -> Alert:
@@ -314,13 +320,41 @@ def format_resolved_text(alert: Alert) -> str:
     )
 
 
-def annotate_alerts(alerts: Iterable[Alert], status: NodeStatus) -> tuple[Alert, ...]:
-    """Returns the alerts with their impact on users and a suggested command filled in."""
+def annotate_alerts(alerts: Sequence[Alert], status: NodeStatus) -> tuple[Alert, ...]:
+    """Returns all alerts of a cluster with their impact on users and a suggested command filled in. Each impact begins
+    with the same sentence on whether writes are accepted."""
+    admission = _describe_write_admission(alerts, status)
     cli_prefix = f"rocinante -c {format_endpoint(status.address, status.port)}"
-    return tuple(_annotate_alert(alert, status, cli_prefix) for alert in alerts)
+    return tuple(_annotate_alert(alert, status, cli_prefix, admission) for alert in alerts)
 
 
-def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str) -> Alert:
+def _describe_write_admission(alerts: Sequence[Alert], status: NodeStatus) -> str:
+    """Returns a sentence on whether writes are accepted. No single alert decides that: with one of three nodes down, a
+    full disk on another one rejects all writes."""
+
+    def find_subjects(*kinds: str) -> set[str]:
+        return {alert.subject for alert in alerts if alert.kind in kinds}
+
+    if status.cluster in find_subjects(NO_LEADER):
+        return _WRITES_REJECTED
+    leader = status.leader_member()
+    if leader is None or status.role == "not_ready":
+        return f"{status.name} rejects writes."
+    voters = {status.name} | {peer.member.name for peer in status.peers if not peer.member.learner}
+    impaired = voters & find_subjects(*_KINDS_THAT_STOP_A_VOTER)
+    unusable = impaired | {peer.member.name for peer in status.peers if not peer.connected}
+    # A follower that is cut off from other followers still has a leader that reaches them.
+    has_majority = 2 * len(voters - unusable) > len(voters) or (leader.id != status.id and not impaired)
+    if leader.name in unusable or not has_majority:
+        return _WRITES_REJECTED
+    if leader.name in find_subjects("untold", STARTING):
+        return "It is unknown whether writes are accepted."
+    if rejected := [what for kind, what in _WRITES_REJECTED_BY_KIND.items() if find_subjects(kind)]:
+        return f"Writes are accepted, except for {' and '.join(dict.fromkeys(rejected))}."
+    return "Writes are accepted."
+
+
+def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str, admission: str) -> Alert:
     definition = ALERT_DEFINITIONS.get(alert.kind, ALERT_DEFINITIONS["alarm"])
     if alert.kind == NO_LEADER and alert.subject != status.cluster:
         # Other nodes have a leader.
@@ -331,4 +365,4 @@ def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str) -> Alert:
         )
     effect = definition.effect.format(subject=alert.subject, own=status.datacenter)
     command = definition.command.format(subject=shlex.quote(alert.subject), cluster=cli_prefix)
-    return replace(alert, effect=alert.effect or effect, command=alert.command or command)
+    return replace(alert, effect=f"{admission} {alert.effect or effect}", command=alert.command or command)

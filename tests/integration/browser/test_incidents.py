@@ -80,7 +80,7 @@ def stop_agent_reports(node: DemoNode) -> None:
 SCENARIOS = {
     "leader killed": IncidentScenario(
         lose_leader,
-        "If one more node fails, the cluster will lose quorum and writes will fail.",
+        "If one more node fails, the cluster will lose quorum.",
         "node3 is not responding for",
         "systemctl status rocinante@node3",
         "node1 became the leader in term 2, replacing node3",
@@ -89,7 +89,7 @@ SCENARIOS = {
     ),
     "link down": IncidentScenario(
         cut_link,
-        "Service remains available. If dc2 is lost, its flows are served here and no action is needed. "
+        "Writes are accepted. If dc2 is lost, its flows are served here and no action is needed. "
         "If it is running, its new connections would not survive a failover.",
         "replication from dc2 is down: connection refused for",
         "link list",
@@ -178,7 +178,7 @@ def test_peer_alarm_is_shown_with_duration_and_runbook(page: DemoPage) -> None:
         "alerts", "node3: no room for more flows: 100 of 100 records (flows.max); new ones are rejected for 12 min"
     )
     page.wait_text(
-        "health-text", "Critical. Service remains available, but new connections will be dropped if a gateway"
+        "health-text", "Critical. Writes are accepted, except for new flows. New connections will be dropped if"
     )
     page.wait_until(
         lambda: page.driver.title.startswith("(1) node3: no room for more flows"), "the alarm in the tab title"

@@ -77,6 +77,16 @@ def test_entry_with_html_key_is_cleared(page: DemoPage) -> None:
     assert page.console_errors() == []
 
 
+def test_clearing_empty_key_names_that_key(page: DemoPage) -> None:
+    page.open("sticks")
+    page.wait_text("sticks-range", "1 to 50")
+    page.run_script("import('./js/sticks.js').then((module) => module.clearEntry({ table: 'none', key: '' }))")
+    page.wait_dialog("Clear this entry?")
+    page.click("dialog .danger")
+    requests = "return performance.getEntriesByType('resource').map((entry) => entry.name)"
+    page.wait_until(lambda: any(url.endswith("/none?key=") for url in page.run_script(requests)), "the request")
+
+
 def test_server_is_drained_after_confirmation(page: DemoPage) -> None:
     page.open("sticks?table=mypeers/web&server=app1")
     page.wait_until(lambda: len(page.run_script(GET_ROWS)) == STICK_COUNT // 4, "the entries of that server")

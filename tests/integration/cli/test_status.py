@@ -21,7 +21,7 @@ def test_status_shows_alert_with_advice_and_command(cluster_cli: RunCli, cluster
     cluster.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
     lines = cluster_cli("status").text.splitlines()
     assert lines[1].startswith(
-        "Critical: replication from dc2 is down: connection refused. Service remains available. If dc2 is lost, "
+        "Critical: replication from dc2 is down: connection refused. Writes are accepted. If dc2 is lost, "
     )
     assert lines[2].startswith("ALARM dc2: replication from dc2 is down: connection refused, for 8")
     assert lines[3].endswith(f"(http://{cluster.endpoints[0]}/docs/alerts.md#rocinantelinkdown)")

@@ -77,11 +77,11 @@ def test_healthy_cluster_has_no_alerts() -> None:
 
 
 def test_summary_includes_peer_alarm_and_runbook() -> None:
-    report = HealthReport((alert_from_alarm("node2", "the disk is nearly full (3 MiB left); writes are rejected"),))
+    report = HealthReport((alert_from_alarm("node2", "the disk is nearly full (3 MiB left)"),))
     summary = summarize_health(peer_reports={2: report})
     assert summary.level is HealthLevel.BAD
     assert summary.text.startswith(
-        "Critical: node2: the disk is nearly full (3 MiB left); writes are rejected. node2 exits when its disk"
+        "Critical: node2: the disk is nearly full (3 MiB left). Writes are accepted. node2 exits when its disk"
     )
     assert summary.concerns[0].runbook == "a-full-disk"
 
@@ -112,6 +112,34 @@ def test_unresponsive_member_critical_when_quorum_at_risk(
     assert {alert.level for alert in summary.concerns} == {level}
     assert all(effect in alert.effect for alert in summary.concerns)
     assert summary.concerns[0].since_ms == NOW_MS - 3_500
+
+
+DISK_FULL = f"{Alarm.DISK_FULL} (3 MiB free)"
+ONE_DOWN = (make_peer(2), make_peer(3, connected=False))
+FOUR_CUT_OFF = (make_peer(2), *(make_peer(number, connected=False) for number in (3, 4, 5)))
+
+
+@pytest.mark.parametrize(
+    ("changes", "peer_alarm", "sentence"),
+    [
+        ({"peers": ONE_DOWN}, "", "Writes are accepted."),
+        ({}, DISK_FULL, "Writes are accepted."),
+        ({"peers": ONE_DOWN}, DISK_FULL, "Writes are rejected."),
+        ({"peers": ONE_DOWN, "leader": 2, "alarms": (DISK_FULL,)}, "", "Writes are rejected."),
+        ({"leader": 2}, DISK_FULL, "Writes are rejected."),
+        ({"peers": FOUR_CUT_OFF}, "", "Writes are rejected."),
+        ({"peers": FOUR_CUT_OFF, "leader": 2}, "", "Writes are accepted."),
+        ({"peers": ONE_DOWN, "leader": 0}, "", "Writes are rejected."),
+        ({"peers": (make_peer(2, role="leader"),), "leader": 0}, "", "node1 rejects writes."),
+        ({"awaits_first_read": True}, "", "It is unknown whether writes are accepted."),
+        ({"peers": ONE_DOWN}, Alarm.FLOWS_FULL, "Writes are accepted, except for new flows."),
+    ],
+)
+def test_summary_says_whether_writes_are_accepted(changes: dict[str, Any], peer_alarm: str, sentence: str) -> None:
+    reports = {2: HealthReport((alert_from_alarm("node2", peer_alarm),))} if peer_alarm else {}
+    summary = summarize_health(replace(STATUS, **changes), dict(reports))
+    assert f". {sentence} " in summary.text
+    assert all(alert.effect.startswith(sentence) for alert in summary.concerns), "the web UI shows the first effect"
 
 
 def test_partition_is_distinguished_from_dead_node() -> None:
