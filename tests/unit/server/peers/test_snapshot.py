@@ -152,11 +152,8 @@ class FakeReceiver(PeerService):
         self._snapshot_executor = ThreadPoolExecutor(1)
         self.ended = threading.Event()
 
-    def validate_hello(self, _hello: pb.Hello) -> str:
-        return ""
-
-    def find_non_member_index(self, _sender: int) -> int:
-        return 0
+    def _check_hello(self, _hello: pb.Hello) -> None:
+        return
 
     def receive_snapshot(self, *_: object) -> Any:
         return self
