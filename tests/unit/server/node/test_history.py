@@ -44,7 +44,7 @@ def test_stream_ends_when_its_sender_joins_another_history(node):
     with pytest.raises(StreamRejected, match="data of different clusters"):
         send(node, NO_HISTORY, report(OTHER), HEARTBEAT)
     assert node.core.term == 2
-    assert node.node.replica.transport.get_node_info(PEER) is None
+    assert node.node.replica.transport.get_node_info(PEER).role == "follower"  # its earlier report
 
 
 def test_peer_without_history_reaches_raft_once_it_reports_this_one(node):
