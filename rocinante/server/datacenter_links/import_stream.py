@@ -160,6 +160,10 @@ class ImportStream(ABC):
         except StreamRestartNeeded:
             return PullStreamResult()
         except CallFailed as failure:
+            if failure.status is GrpcStatus.UNIMPLEMENTED:
+                return PullStreamResult(
+                    "the remote server is not a Rocinante node: correct its address under datacenters", rejected=True
+                )
             return PullStreamResult(
                 failure.text or failure.status.name, rejected=failure.status in REJECTION_STATUSES, disconnected=True
             )
