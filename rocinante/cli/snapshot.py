@@ -6,8 +6,8 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from rocinante.cli.backup_directory import open_backup_directory
+from rocinante.cli.backup_source import BackupSource, select_backup_source
 from rocinante.cli.common import (
     CliSettings,
     ClusterCliGroup,
@@ -26,25 +27,23 @@ from rocinante.cli.common import (
 )
 from rocinante.cli.constants import (
     BACKUP_KEEP,
-    BACKUP_LEADER_POLL_S,
     BACKUP_MIN_FREE_MIB,
     LINEAGE_CHARACTERS_MAX,
     RESTORE_SKIP,
 )
-from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import exit_on_sigterm, print_error, progress_bar
 from rocinante.cli.param_types import duration_parser, integer_parser
-from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound
 from rocinante.formats.backup_history import MAX_AGE_S
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_content, read_header
 from rocinante.identity import format_id
-from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, MIB
+from rocinante.limits import MIB
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rocinante.client import Client, Status
+    from rocinante.client import Client
     from rocinante.config import ClusterConfig, NodeConfig
     from rocinante.state.kv.backend import BackendFactory
     from rocinante.state.machine import StateMachine
@@ -86,8 +85,9 @@ def save_snapshot(
 ) -> None:
     """Save a snapshot of a running cluster's state to a file.
 
-    The state is read from the first node in --cluster that responds. The file gets its final name only after it has
-    been verified and loaded, so a file that exists can be restored.
+    The file has every write that was acknowledged before the command started, so the cluster must have a leader. The
+    state is read from a follower if possible. The file gets its final name only after it has been verified and loaded,
+    so a file that exists can be restored.
 
     JSON output: `{path, cluster, datacenter, lineage, index, term, taken_ms, bytes, digest, keys, flows, sticks,
     revision}`."""
@@ -110,17 +110,22 @@ def _save_from_running_node(
     """Downloads the state of a running node to `writer`. Returns the loaded state and its source."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
-        node, status = find_responding_node(client, cli_settings.resolve_endpoints())
-        state = _download_snapshot(client, node, file, writer)
+        source = select_backup_source(client, cli_settings)
+        state = _download_snapshot(client, source, file, writer)
+    status = source.status
     return state, (status.cluster, status.datacenter, status.lineage)
 
 
 def _download_snapshot(
-    client: Client, node: str, file: Path, writer: SnapshotWriter, check_space: Callable[[int], None] | None = None
+    client: Client,
+    source: BackupSource,
+    file: Path,
+    writer: SnapshotWriter,
+    check_space: Callable[[int], None] | None = None,
 ) -> StateMachine:
     """Downloads a node's snapshot to `writer` and loads it. `check_space` is called with the number of remaining bytes
     before each write."""
-    backup = client.admin.save(endpoint=node, timeout_s=_SAVE_TIMEOUT_S)
+    backup = client.admin.save(endpoint=source.endpoint, timeout_s=_SAVE_TIMEOUT_S)
     with progress_bar("saving") as advance:
         for chunk in backup:
             if check_space is not None:
@@ -132,6 +137,7 @@ def _download_snapshot(
         raise FailedPrecondition(
             f"the node announced a snapshot at log index {backup.index} but sent one at index {state.position.index}"
         )
+    source.check_snapshot_index(state.position.index)
     return state
 
 
@@ -204,7 +210,7 @@ def create_backup(
 ) -> None:
     """Save a new snapshot to a directory, verify it, and then delete old backups.
 
-    rocinante-backup.timer runs this command. It requires a leader, but reads from a follower if one is up to date. It
+    rocinante-backup.timer runs this command. It reads the state as `snapshot save` does. It
     deletes only files that it wrote, and deletes no old backups after a failure.
 
     JSON output: the fields of `snapshot save`, and `deleted` with the paths of pruned backups."""
@@ -213,10 +219,11 @@ def create_backup(
     with open_backup_directory(directory, history, max_age, min_free_bytes) as backups:
         backups.check_free_space(0)
         with cli_settings.connect() as client:
-            node, status = _select_up_to_date_node(client, cli_settings)
+            source = select_backup_source(client, cli_settings)
+            status = source.status
             file = backups.new_backup_path(status.cluster, status.datacenter)
             with exit_on_sigterm(), SnapshotWriter(file) as writer:
-                state = _download_snapshot(client, node, file, writer, backups.check_free_space)
+                state = _download_snapshot(client, source, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
         backups.add_backup(file, saved)
         deleted = backups.prune(saved, keep)
@@ -231,47 +238,6 @@ def _default_min_free_bytes(cli_settings: CliSettings) -> int:
 
     reserve = 0 if cli_settings.config is None else load_config(cli_settings.config)[0].storage.disk_reserve_bytes
     return max(2 * reserve, BACKUP_MIN_FREE_MIB * MIB)
-
-
-def _select_up_to_date_node(client: Client, cli_settings: CliSettings) -> tuple[str, Status]:
-    """Selects a node that has applied all committed entries, preferring a follower.
-
-    A node that is partitioned or catching up would return stale data. Raises Unavailable if no leader responds in
-    time."""
-    endpoints, deadline = cli_settings.resolve_endpoints(), time.monotonic() + cli_settings.effective_timeout_s
-    while True:
-        _, first_status = find_responding_node(client, endpoints)
-        members = [*endpoints, *(peer.endpoint for peer in first_status.peers if peer.endpoint not in endpoints)]
-        responses = dict(_fetch_statuses(client, members))
-        if leaders := [(node, status) for node, status in responses.items() if status.role == "leader"]:
-            break
-        if time.monotonic() >= deadline:
-            raise Unavailable(f"{_describe_missing_leader(client, first_status)}, so no backup was taken")
-        time.sleep(BACKUP_LEADER_POLL_S)
-    node, leader = max(leaders, key=lambda candidate: candidate[1].term)
-    for follower, status in _fetch_statuses(client, list(responses)):
-        if status.role == "follower" and status.cluster_id == leader.cluster_id and status.applied >= leader.commit:
-            return follower, status
-    return node, leader
-
-
-def _describe_missing_leader(client: Client, status: Status) -> str:
-    """Returns why no leader responds: there is none, or this host cannot reach the one that `status` names."""
-    cluster = f"{status.cluster}/{status.datacenter}"
-    for peer in status.peers:
-        if peer.id == status.leader:
-            try:
-                client.cluster.status(peer.endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S)
-            except Unavailable as error:
-                return f"{peer.name}, the leader of {cluster}, cannot be reached ({error.message})"
-    return f"{cluster} has no leader"
-
-
-def _fetch_statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:
-    """Yields the endpoint and status of each node that responds."""
-    for endpoint in endpoints:
-        with suppress(Unavailable):
-            yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S)
 
 
 @subcommand(app, "verify", "rocinante snapshot verify backup.snap", cls=OfflineCliCommand)

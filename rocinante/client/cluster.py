@@ -248,7 +248,8 @@ class AdminClient:
         return StateDigest(response.index, response.digest, response.revision)
 
     def save(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> BackupStream:
-        """Takes an online backup: makes a node take a snapshot and returns an iterable over its chunks."""
+        """Takes an online backup: makes a node take a snapshot and returns an iterable over its chunks. Iteration
+        raises Unavailable if the node cannot confirm with the leader that it has all acknowledged writes."""
         return BackupStream(self._connection, self._connection.resolve_endpoint(endpoint), timeout_s)
 
 

@@ -603,7 +603,8 @@ class NodeInterface(Protocol):
         """Takes a snapshot immediately and compacts the log up to it."""
 
     def save(self) -> tuple[SnapshotInfo, Iterator[bytes]]:
-        """Takes a snapshot immediately and returns it in chunks, as an online backup."""
+        """Takes a snapshot of this node's state and returns it in chunks. After a linearizable `read`, it has all
+        acknowledged writes and serves as an online backup."""
 
     def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
         """Returns the last entries of this node's log, oldest first."""

@@ -8,14 +8,13 @@ import signal
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from rocinante.cli.backup_directory import open_backup_directory
-from rocinante.client import Client
-from rocinante.errors import Unavailable
+from rocinante.client import Client, Status
+from rocinante.client.cluster import ClusterClient
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_header
 from rocinante.server.node.backup_metrics import collect_backup_metrics
 from tests.integration.cli.runner import CliResult, RunCli
@@ -177,21 +176,18 @@ def test_backup_metrics_report_schedule_and_last_successful_backup(run_backup: R
     assert get_metrics()[:2] == (1, 0)
 
 
-@pytest.mark.slow
-def test_backup_names_an_unreachable_leader(
-    run_backup: RunCli, monkeypatch: pytest.MonkeyPatch, running_cluster: Cluster, free_port: int
+@pytest.mark.parametrize("command", ["save", "backup --min-free-mib 1"])
+def test_snapshot_older_than_the_confirmed_state_is_rejected(
+    cli: RunCli, running_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    with Client(running_cluster.endpoints()) as client:
-        api = type(client.cluster)
-    fetch_status = api.status
-    leader = SimpleNamespace(id=7, name="node7", endpoint=f"127.0.0.1:{free_port}")
+    """A node of release 0.10 sends such a snapshot if it loses its data after it was selected."""
+    fetch_status = ClusterClient.status
 
-    def fetch_follower_status(self: Any, endpoint: str, **options: Any) -> Any:
-        if endpoint == leader.endpoint:
-            raise Unavailable("its certificate has expired")
-        return replace(fetch_status(self, endpoint, **options), role="follower", leader=leader.id, peers=(leader,))
+    def fetch_later_status(*arguments: Any, **options: Any) -> Status:
+        return replace(fetch_status(*arguments, **options), applied=1_000_000)
 
-    monkeypatch.setattr(api, "status", fetch_follower_status)
-    result = run_backup("--timeout", "500ms")
+    monkeypatch.setattr(ClusterClient, "status", fetch_later_status)
+    result = cli("snapshot", *command.split(), str(tmp_path / "out.snap"), "-c", running_cluster.endpoint(1))
     assert result.status == 3
-    assert "node7, the leader of test/dc1, cannot be reached (its certificate has expired)" in result.err
+    assert "node1 had applied log index 1000000" in result.err
+    assert not any(path.is_file() for path in tmp_path.rglob("*.snap"))

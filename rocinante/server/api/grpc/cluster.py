@@ -242,6 +242,8 @@ class AdminService(GrpcService):
     async def save(self, ctx: GrpcContext, _request: admin_pb2.SaveRequest) -> None:
         """Streams a backup to the client. A worker thread reads the chunks from disk one at a time, as fast as the
         client consumes them."""
+        ctx.uses_client_deadline = False  # it allows for the whole download
+        await ctx.read(linearizable=True)
         offload = self._shared.offload
         info, chunks = await self._shared.offload_slow(self._node.save)
         try:

@@ -574,10 +574,14 @@ def snapshot(ctx: RestContext) -> RestResponse:
 def save_snapshot(ctx: RestContext) -> RestResponse:
     """Takes a snapshot and sends it as a file that `rocinante snapshot` can verify and restore.
 
+    The file has every write that was acknowledged before the request. A node that cannot confirm this with the leader
+    responds with 503.
+
     The response has a `Content-Length`, so a client can detect truncation (curl exits with status 18). The download
     counts against the limit for event streams, not the limit for regular requests."""
     if ctx.method == "HEAD":
         return head_response(BYTES_TYPE)
+    ctx.run_synchronously(ctx.read(linearizable=True))
     release_download = ctx.server.open_download()
     try:
         info, chunks = ctx.node.save()

@@ -136,6 +136,8 @@ class MaintenanceService(EtcdService):
     async def snapshot(self, ctx: GrpcContext, _request: pb.SnapshotRequest) -> None:
         """Streams the keys as an etcd database file. Overwritten values are retained, on disk or in memory, until a
         slow client has read it."""
+        ctx.uses_client_deadline = False  # it allows for the whole download
+        await ctx.read(linearizable=True)
         if self._active_snapshots >= constants.ETCD_SNAPSHOTS_MAX:
             raise ResourceExhausted(
                 f"{self._active_snapshots} etcd snapshot downloads are already in progress: retry later"
