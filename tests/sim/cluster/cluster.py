@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from rocinante.config import NodeConfig
 from rocinante.raft.types import MembershipConfig, RaftEntry
+from tests.sim.cluster.backups import BackupOperator
 from tests.sim.cluster.base_client import BaseClient
 from tests.sim.cluster.clients import CallHistory, KeyClient, KeyWatcher
 from tests.sim.cluster.empty_disks import EmptyDiskFaults
@@ -43,6 +44,7 @@ class Cluster:
         self.history = CallHistory()
         self.member_operator = MembershipOperator(self)
         self.fault_schedule = FaultSchedule(self, params.fault_phase_s)
+        self.backup_operator = BackupOperator(self)
         self.keys = [b"key%d" % number for number in range(params.key_count)]
         self.key_clients: list[KeyClient] = []
         self.flow_clients: list[FlowClient] = []
@@ -143,6 +145,8 @@ class Cluster:
         for host in self.hosts:
             self.scheduler.schedule(self.scheduler.random.uniform(0, delay_s_max), None, "start", host.restart)
         self._start_clients()
+        if self.params.takes_backups:
+            self.backup_operator.start()
 
     def start_faults(self) -> None:
         """Starts injecting faults."""
@@ -174,6 +178,7 @@ class Cluster:
     def stop_faults_and_clients(self) -> None:
         """Stops injecting faults, and stops the random calls of the clients."""
         self.fault_schedule.stop()
+        self.backup_operator.stop()
         for client in self.clients:
             client.stop()
 

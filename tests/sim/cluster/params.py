@@ -68,6 +68,7 @@ class ClusterParams:
     """Whether a majority can start with empty disks, and nodes can start late."""
     hung_disks: bool = False
     """Whether disks can also stall for several election timeouts."""
+    takes_backups: bool = False
 
 
 def generate_params(random: Random) -> ClusterParams:

@@ -40,6 +40,8 @@ HUNG_DISKS_REMAINDERS: Final = (8,)
 """Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have disks that hang."""
 EMPTY_DISKS_REMAINDERS: Final = (1, 3)
 """Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have late starts, and majorities with empty disks."""
+BACKUPS_REMAINDERS: Final = (4,)
+"""In seeds above `EXTENDED_SEEDS_AFTER` with these last digits, an operator also takes backups."""
 INCREMENTAL_DELETE_BOUNDS: Final = {
     "KV_SYNC_DELETE_KEYS_MAX": 0,
     "KV_DELETE_STEP_KEYS": 1,
@@ -98,6 +100,7 @@ class ClusterSimulation(runner.Simulation):
                 self.params.uses_host_names, self.params.config = True, with_host_names(self.params.config)
             self.params.hung_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in HUNG_DISKS_REMAINDERS
             self.params.empty_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in EMPTY_DISKS_REMAINDERS
+            self.params.takes_backups = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in BACKUPS_REMAINDERS
             self.single_cluster = Cluster(self.scheduler, self.params)
 
     @property

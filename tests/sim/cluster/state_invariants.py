@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from rocinante.errors import ResourceExhausted
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.events import AppliedEvents
+from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_reads import AppliedPosition
 from tests.sim.cluster.flow_model import FlowModel
@@ -108,13 +109,17 @@ class StateInvariants:
             )
 
     def _check_digest(self, host: Host, index: int) -> None:
+        self.check_state(host.node.state, host.name, index)
+
+    def check_state(self, state: StateMachine, owner: str, index: int) -> None:
+        """Compares a state with the others that were checked at the same index."""
         try:
-            with host.node.state.freeze() as frozen:
+            with state.freeze() as frozen:
                 digest = frozen.digest()
         except ResourceExhausted:
             return
         if self._digests.setdefault(index, digest) != digest:
-            self._oracle.fail(f"the state of {host.name} differs from that of other nodes after entry {index}")
+            self._oracle.fail(f"the state of {owner} differs from that of other nodes after entry {index}")
 
     def on_restore(self, host: Host, position: AppliedPosition) -> None:
         host.observed.position = position.index
