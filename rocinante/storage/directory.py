@@ -287,6 +287,12 @@ class LockedDataDirectory:
         if lock is not None:
             os.close(lock)
 
+    def check_files(self) -> None:
+        """Raises StorageError if the path no longer leads to the directory that this process has locked."""
+        assert self._lock is not None
+        check_in_place(self.path / LOCK_FILE, os.fstat(self._lock))
+        check_in_place(self.path / IDENTITY_FILE)
+
     def free_bytes(self) -> int:
         """Returns the free disk space available to this process. Raises OSError."""
         stats = os.statvfs(self.path)
@@ -297,6 +303,21 @@ class LockedDataDirectory:
         OSError."""
         stats = os.statvfs(self.path)
         return (stats.f_favail, stats.f_files) if stats.f_files else None
+
+
+def check_in_place(path: Path, opened: os.stat_result | None = None) -> None:
+    """Raises StorageError if `path` is missing, or is not the file with the status `opened`. Writes to an open file
+    succeed even then, but the next start would not find them."""
+    try:
+        is_in_place = os.path.samestat(current := path.stat(), opened or current)
+    except (FileNotFoundError, NotADirectoryError):
+        is_in_place = False
+    except OSError as error:
+        if is_transient_error(error):
+            return
+        raise StorageError(format_os_error(error)) from error
+    if not is_in_place:
+        raise StorageError(f"{path} was deleted, moved, replaced or unmounted while the node was running")
 
 
 def is_node_data_entry(name: str) -> bool:

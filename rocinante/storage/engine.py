@@ -178,6 +178,9 @@ class NodeStorage:
     def enable_key_store(self) -> None:
         """Switches to separate on-disk key stores, if the engine has a disk. Raises StorageError."""
 
+    def check_files(self) -> None:
+        """Raises StorageError if a restart would no longer find the node's files, if the engine has a disk."""
+
     def disk_free_bytes(self) -> int | None:
         """Returns the disk space available to this process, including files retained for recycling, or None if there is
         no disk. Raises StorageError if the file system cannot be queried."""
@@ -232,6 +235,12 @@ class DiskEngine(NodeStorage):
                     f"cannot update the data format of {self._directory.path}: {format_os_error(error)}"
                 ) from error
             self.keys = self._key_stores
+
+    def check_files(self) -> None:
+        self._directory.check_files()
+        self._log.check_files()
+        self._snapshot_files.check_files()
+        self._key_stores.check_files()
 
     def disk_free_bytes(self) -> int | None:
         try:

@@ -31,7 +31,7 @@ from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.files import sync_directory
 from rocinante.native.ordered_store import BulkScanner, Item, OrderedKeyValueStore, T
 from rocinante.storage import constants
-from rocinante.storage.directory import CORRUPTION_ADVICE, format_os_error
+from rocinante.storage.directory import CORRUPTION_ADVICE, check_in_place, format_os_error
 from rocinante.storage.mmap_prefetch import SstablePrefetcher
 from rocinante.storage.types import KeyStoreError
 
@@ -120,6 +120,11 @@ class KeyStoreManager:
         for store_name in self._list_store_names():
             if store_name != name:
                 self.remove(store_name)
+
+    def check_files(self) -> None:
+        """Raises StorageError if the `keys/` directory was deleted while a store is open."""
+        if self._open_stores:
+            check_in_place(self.path)
 
     def can_create_files(self) -> bool:
         """Returns whether a file can be created in the `keys/` directory."""

@@ -35,6 +35,7 @@ from rocinante.files import sync_directory
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import constants
+from rocinante.storage.directory import is_transient_error
 from rocinante.storage.record_format import CorruptionError, decode_snapshot_meta, encode_snapshot_meta
 from rocinante.storage.types import SnapshotFile
 
@@ -381,6 +382,18 @@ class FileSnapshotStore:
         except OSError as error:
             raise self._make_read_error(error) from error
         return sorted((int(match[1]), int(match[2]), path) for match, path in matches if match)
+
+    def check_files(self) -> None:
+        """Raises StorageError if the snapshot at which the log starts was deleted."""
+        index = self.recorded_index
+        try:
+            indexes = {0, *(file_index for file_index, _, _ in self._list_files())}
+        except StorageError as error:
+            if is_transient_error(error):
+                return
+            raise
+        if index not in indexes and index == self.recorded_index:  # a newer snapshot may have replaced it meanwhile
+            raise StorageError(f"snapshot {index} in {self._directory} was deleted while the node was running")
 
     def _make_read_error(self, error: OSError) -> StorageError:
         return StorageError(f"cannot read the snapshot directory {self._directory}: {error.strerror}")

@@ -11,7 +11,7 @@ sync. Segment space is preallocated, so the sync has nothing else to flush.
   high-water mark shows that it was synced.
 
 Only the WAL writer thread writes. While that thread is idle, the Raft driver may call `prepare_write` on its behalf.
-Any thread may call `read`, `size_bytes` and `recyclable_bytes`."""
+Any thread may call `read`, `check_files`, `size_bytes` and `recyclable_bytes`."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from rocinante.storage.directory import (
     SEGMENTS_FORMAT,
     check_data_format,
     check_identity,
+    check_in_place,
     classify_startup_error,
     format_os_error,
 )
@@ -402,6 +403,24 @@ class SegmentLog:
             self._directory.remove(self._surplus_segments.pop())
 
     # --- disk usage and shutdown
+
+    def check_files(self) -> None:
+        """Raises StorageError if a file that the next start needs was deleted, or one that is open was replaced.
+        The writer thread may free and delete a segment during the check, which is no error."""
+        self._mark.check_file()
+        file = self._file
+        try:
+            if file is not None:
+                check_in_place(file.path, file.opened)
+        except StorageError:
+            if file is self._file:
+                raise
+        for segment in tuple(self._segments):
+            try:
+                check_in_place(self._path / segment.name)
+            except StorageError:
+                if segment in tuple(self._segments):
+                    raise
 
     def size_bytes(self) -> int:
         """Returns the total size of the log files, including preallocated space."""

@@ -14,7 +14,7 @@ from typing import Final
 from zlib import crc32
 
 from rocinante.files import sync_directory
-from rocinante.storage.directory import LOCK_FILE, MARK_FILE, OLD_CONTENTS_PREFIX, lock_shared
+from rocinante.storage.directory import LOCK_FILE, MARK_FILE, OLD_CONTENTS_PREFIX, check_in_place, lock_shared
 from rocinante.storage.record_format import CorruptionError
 from rocinante.storage.snapshots import get_directory_size
 
@@ -28,7 +28,9 @@ class SegmentFile:
     def __init__(self, path: Path, *, create: bool) -> None:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
         self.descriptor = os.open(path, flags, 0o600)
-        self.size_bytes = os.fstat(self.descriptor).st_size
+        self.path = path
+        self.opened = os.fstat(self.descriptor)
+        self.size_bytes = self.opened.st_size
         """File size, including preallocated space."""
 
     def preallocate(self, size_bytes: int) -> None:
@@ -162,6 +164,10 @@ class WalHighWaterMark:
         if not sequences:
             raise CorruptionError("the high-water mark file is corrupt")
         return int(max(sequences))
+
+    def check_file(self) -> None:
+        """Raises StorageError if the file was deleted or replaced."""
+        check_in_place(self._path, os.fstat(self.descriptor))
 
     def close(self) -> None:
         os.close(self.descriptor)

@@ -45,7 +45,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/server/node/health.py: "
     "HealthMonitor._run_health_checks": "thread entry point: logged, and the next check may succeed",
     "rocinante/server/node/maintenance/housekeeping.py: "
-    "Housekeeping._run": "thread entry point: logged, and the next round may succeed",
+    "Housekeeping._run_tasks": "task entry point: logged, and the next round may succeed",
     "rocinante/server/node/maintenance/worker.py: "
     "BackgroundWorker._run": "thread entry point: logged, and the next task may succeed",
     "rocinante/server/peers/channel.py: "

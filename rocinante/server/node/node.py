@@ -37,6 +37,7 @@ from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, NodeDependenci
 from rocinante.server.node.consensus.impairment import classify_alarms
 from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
+from rocinante.server.node.fatal import abort_on_error
 from rocinante.server.node.health import HealthMonitor
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
@@ -133,7 +134,13 @@ class Node:
             propose=self.replica.proposer.propose_internal,
             is_leader=self.replica.is_serving_leader,
             broadcast_info=self.replica.broadcast_node_info,
-            check_quotas=self._run_periodic_checks,
+            checks=(
+                abort_on_error(self.engine.check_files, "the check of the data directory", deps.on_fatal_error),
+                self._quotas.refresh_usage,
+                self._update_impairment,
+                self._check_drain_deadlines,
+                lambda: self.monitor.run_checks_if_due(self._monitored_state_fingerprint()),
+            ),
             keep_revisions=lambda: self.config.storage.keep_revisions,
             env=env,
         )
@@ -151,14 +158,12 @@ class Node:
         self.monitor.refresh_report()
         self.replica.broadcast_node_info()
 
-    def _run_periodic_checks(self) -> None:
-        """Checks the quotas and the deadlines of drains, and updates the monitor. Runs on the `housekeeping` thread
-        about once per second."""
-        self._quotas.refresh_usage()
+    def _update_impairment(self) -> None:
         self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
+
+    def _check_drain_deadlines(self) -> None:
         if self.replica.is_serving_leader() and self.monitor.backends.feed.record_count:
             self._check_worker.submit(self._deadlines.disable_overdue)
-        self.monitor.run_checks_if_due(self._monitored_state_fingerprint())
 
     def _monitored_state_fingerprint(self) -> object:
         """Returns the status values, such as peer connectivity and alarms, whose change should trigger an early

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import resource
+import shutil
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -181,3 +182,15 @@ def test_disk_failure_exits_74_and_cluster_continues(cluster: Cluster) -> None:
     writers.check()
     cluster.start(leader)
     cluster.wait_equal_digests()
+
+
+@pytest.mark.slow
+def test_deleted_data_directory_exits_74(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        node = cluster.nodes[1]
+        shutil.rmtree(node.data)
+        assert cluster.wait_exit(1) == EXIT_STORAGE
+        assert "FATAL: the data directory can no longer be written or trusted" in node.tail()
+        assert not node.data.exists()

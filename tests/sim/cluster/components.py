@@ -213,11 +213,11 @@ class SimHousekeeping(Housekeeping):
         host.scheduler.schedule(self.next_delay_s() / host.clock_rate, host, "housekeeping", self._run_iteration)
 
     def _run_iteration(self) -> None:
-        try:
-            self.run_once()
-        except RocinanteError:
-            pass  # the real thread ignores it too
+        self.run_once()
         self.start()
+
+    def _report_failure(self, error: Exception) -> None:
+        raise error
 
 
 class SimWorker(BackgroundWorker):

@@ -1,15 +1,17 @@
 """The `housekeeping` thread, which runs periodic tasks about once per second.
 
-It sends this node's role and progress to the peers, checks the quotas, and releases the memory of emptied tables. On
-the leader it also proposes the cluster time and finds expired flows and stick table entries. Their removal goes through
-the log like any other command, so that all replicas remove the same items."""
+It checks the data directory and the quotas, sends this node's role and progress to the peers, and releases the memory
+of emptied tables. On the leader it also proposes the cluster time and finds expired flows and stick table entries.
+Their removal goes through the log like any other command, so that all replicas remove the same items.
+
+The tasks are independent: one that fails is retried in the next round, and the others still run."""
 
 from __future__ import annotations
 
 import logging
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Final, Protocol
 
@@ -44,7 +46,7 @@ class Housekeeping:
         propose: _CommandProposer,
         is_leader: Callable[[], bool],
         broadcast_info: Callable[[], None],
-        check_quotas: Callable[[], None],
+        checks: Sequence[Callable[[], None]],
         keep_revisions: Callable[[], int],
         env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
@@ -55,7 +57,7 @@ class Housekeeping:
         """Number of cluster time corrections, recorded before the current iteration read the time."""
         self._is_leader = is_leader
         self._broadcast_info = broadcast_info
-        self._check_quotas = check_quotas
+        self._checks = checks
         self._keep_revisions = keep_revisions
         self._monotonic = env.monotonic
         self._stopped = threading.Event()
@@ -96,13 +98,20 @@ class Housekeeping:
         while not self._stopped.is_set():
             self._wake.wait(self.next_delay_s())
             self._wake.clear()
+            self._run_tasks(self.run_once)
+
+    def _run_tasks(self, *tasks: Callable[[], None]) -> None:
+        for task in tasks:
             try:
-                self.run_once()
+                task()
             except RocinanteError as error:
                 # No leader, or the ingress queue is full; the next round retries.
                 logger.debug("housekeeping: %s", error)
-            except Exception:  # keep the thread alive; the next round may succeed
-                logger.exception("housekeeping failed")
+            except Exception as error:  # noqa: BLE001  # keep the thread alive; the next round may succeed
+                self._report_failure(error)
+
+    def _report_failure(self, error: Exception) -> None:
+        logger.error("a housekeeping task failed", exc_info=error)
 
     def next_delay_s(self) -> float:
         """Returns the number of seconds until the next housekeeping iteration."""
@@ -115,8 +124,7 @@ class Housekeeping:
         return max(0.0, min(self._next_round_at - now, poll_s))
 
     def run_once(self) -> None:
-        """Runs a full housekeeping round if one is due, and otherwise only the urgent tasks. Raises `RocinanteError` if
-        the work cannot be done at the moment."""
+        """Runs a full housekeeping round if one is due, and otherwise only the urgent tasks."""
         self.steps += 1
         now = self._monotonic()
         self._corrections = self._clock.corrections
@@ -124,21 +132,20 @@ class Housekeeping:
             self._next_round_at = now + constants.EXPIRE_INTERVAL_MS / 1000
             self.run_round()
         elif self._is_time_due and self._is_leader():
-            self._run_leader_tasks()
+            self._run_tasks(self._run_leader_tasks)
         elif self._is_leader():
-            self._uptime.advance_and_propose()
-            self.stick_expiry.expire_next_entries(self._clock.now_ms())
+            self._run_tasks(
+                self._uptime.advance_and_propose, lambda: self.stick_expiry.expire_next_entries(self._clock.now_ms())
+            )
             if self.flow_expiry.is_scan_incomplete:
-                self._expire_flows()
+                self._run_tasks(self._expire_flows)
 
     def run_round(self) -> None:
-        """Runs the tasks that are due every `EXPIRE_INTERVAL_MS`. Raises `RocinanteError` if they cannot be done at the
-        moment."""
-        try:
-            self._check_quotas()
-        finally:
-            self._broadcast_info()  # must follow the check, which updates the health report
-        self._release_memory()
+        """Runs the tasks that are due every `EXPIRE_INTERVAL_MS`."""
+        # The broadcast must follow the checks, which update the health report.
+        self._run_tasks(*self._checks, self._broadcast_info, self._release_memory, self._run_role_tasks)
+
+    def _run_role_tasks(self) -> None:
         if self._is_leader():
             self._run_leader_tasks()
         else:
@@ -164,17 +171,22 @@ class Housekeeping:
         if correction := self._clock.automatic_correction():
             self._propose_command(CommandKind.CLOCK_SET, correction.encode())
             return
+        self._run_tasks(
+            lambda: self._propose_time(now_ms),
+            lambda: self.stick_expiry.find_expired(now_ms),
+            lambda: self.stick_expiry.expire_next_entries(now_ms),
+            self._uptime.advance_and_propose,
+            self._expire_flows,
+            self._compact_keys,
+        )
+
+    def _propose_time(self, now_ms: int) -> None:
         now = self._monotonic()
         if (now >= self._time_proposed_at + constants.CLOCK_INTERVAL_MS / 1000 or not self._has_proposed_time) and (
             self._state.leases_count() or self._state.sessions_count()
         ):
             self._propose_command(CommandKind.CLOCK, _U64.pack(now_ms))
             self._has_proposed_time, self._time_proposed_at = True, now
-        self.stick_expiry.find_expired(now_ms)
-        self.stick_expiry.expire_next_entries(now_ms)
-        self._uptime.advance_and_propose()
-        self._expire_flows()
-        self._compact_keys()
 
     def _compact_keys(self) -> None:
         """Compacts old key revisions, so that a steady stream of writes does not exhaust memory."""

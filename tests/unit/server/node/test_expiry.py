@@ -155,7 +155,7 @@ def test_flow_expiry_pauses_between_sequential_commands() -> None:
         replicated_ms=now_ms,
     )
     housekeeping = Housekeeping(
-        state, clock, propose=propose, is_leader=lambda: True, broadcast_info=lambda: None, check_quotas=lambda: None,
+        state, clock, propose=propose, is_leader=lambda: True, broadcast_info=lambda: None, checks=(),
         keep_revisions=lambda: 0,
     )  # fmt: skip
     housekeeping.start()
@@ -183,7 +183,7 @@ def test_restarted_node_counts_whole_absence_of_source_after_hold_time(is_leader
         propose=lambda _kind, _body: Future(),
         is_leader=lambda: is_leader,
         broadcast_info=lambda: None,
-        check_quotas=lambda: None,
+        checks=(),
         keep_revisions=lambda: 0,
     )
     housekeeping.run_round()
