@@ -420,13 +420,11 @@ def test_uninstall_datacenter_deletes_data_idempotently(deployed: OverlayHost) -
         ]
 
 
-def test_purge_empties_mounted_disk_and_keeps_backups(deployed: OverlayHost) -> None:
-    deployed.sh("dpkg --purge rocinante")
+def test_purge_keeps_data_and_backups(deployed: OverlayHost) -> None:
+    assert "kept the node's data in /var/lib/rocinante" in deployed.sh("dpkg --purge rocinante")
     assert deployed.package_status() == ""
-    assert deployed.existing_paths(CACHE_DIR, UNIT_SYMLINK, "/etc/rocinante", BACKUP, f"{DATA_DIR}/*") == [
-        BACKUP,
-        f"{DATA_DIR}/lost+found",
-    ]
+    kept = [BACKUP, f"{DATA_DIR}/log/1"]
+    assert deployed.existing_paths(CACHE_DIR, UNIT_SYMLINK, "/etc/rocinante", *kept) == kept
 
 
 # ---- Preflight

@@ -139,8 +139,9 @@ grep -q mine /etc/rocinante/rocinante.yaml
 grep -q join /etc/default/rocinante
 echo removed
 
-dpkg --purge rocinante >/dev/null
-[ "$(find /var/lib/rocinante -mindepth 1)" = /var/lib/rocinante/node1 ]
+dpkg --purge rocinante >/tmp/purge.log
+grep -q 'data in /var/lib/rocinante;' /tmp/purge.log
+grep -q data /var/lib/rocinante/node1/log
 for path in /var/cache/rocinante /etc/rocinante /etc/default/rocinante \
     /etc/systemd/system/multi-user.target.wants/rocinante@node1.service; do
     [ ! -e "$path" ]
