@@ -96,3 +96,18 @@
   ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_update_token: false
+
+- name: Apply the backup schedule
+  hosts: "{{ membership_host | default('none', true) }}"
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Validate the backup schedule settings
+      ansible.builtin.import_role:
+        name: backup
+        tasks_from: check_schedule
+
+    - name: Schedule backups on the new node
+      ansible.builtin.import_role:
+        name: backup
+        tasks_from: schedule

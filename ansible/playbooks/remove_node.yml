@@ -59,6 +59,14 @@
         enabled: false
       when: inventory_hostname not in facts_probe_known.facts_down
 
+    - name: End the host's scheduled backups
+      ansible.builtin.include_role:
+        name: backup
+        tasks_from: schedule
+      vars:
+        backup_schedule: ""
+      when: inventory_hostname not in facts_probe_known.facts_down
+
 - name: Update the agents
   ansible.builtin.import_playbook: update_agents.yml
   vars:

@@ -47,7 +47,6 @@
       ansible.builtin.include_role:
         name: backup
         tasks_from: check_schedule
-      when: rocinante_backup_schedule is defined or backup_schedule is defined
 
 - name: Install and configure
   hosts: [rocinante, "{{ site_scope | default('&all') }}"]
@@ -199,7 +198,6 @@
         name: backup
         tasks_from: schedule
         rolespec_validate: false
-      when: rocinante_backup_schedule is defined or backup_schedule is defined or (facts_stored.stdout | from_json).has_backup_schedule
 
 - name: Prepare the hosts of the agents
   hosts: ["{{ facts_hosts_pattern }}", "{{ site_scope | default('&all') }}"]

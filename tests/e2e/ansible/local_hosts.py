@@ -118,6 +118,7 @@ class LocalHosts:
         group_vars = {
             "rocinante_cluster": "shop",
             "rocinante_backups": str(self.root / "backups"),
+            "rocinante_backup_schedule": "",  # the timer's drop-ins would be written to this machine
             "ansible_become": False,
             "ansible_pipelining": True,
             "ansible_python_interpreter": sys.executable,

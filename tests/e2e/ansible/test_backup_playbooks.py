@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -197,3 +198,18 @@ def test_backup_falls_back_to_next_host(hosts: LocalHosts) -> None:
     (file,) = (hosts.root / "backups").iterdir()
     assert read_header(file).datacenter == "dc1"
     assert not [path for name in DC1 for path in hosts.data_dir(name).parent.iterdir() if path.name != name]
+
+
+def test_backup_rejects_stale_snapshot(hosts: LocalHosts) -> None:
+    """The command of release 0.10 saves a node that has lost its leadership or its data in the meantime."""
+    del hosts.hosts["z"]
+    stale = f"""
+for file; do :; done
+[ "$2" != save ] || {{ cp {hosts.root}/dc1.snap "$file"; echo '{{"index": 1}}'; exit; }}
+exec {sys.executable} -m rocinante.cli.main "$@"
+"""
+    hosts.write_script("rocinante", stale)
+    status, _ = hosts.run_playbook("playbooks/backup.yml")
+    assert status != 0
+    assert "the snapshot lacks entries" in (hosts.root / "play.log").read_text()
+    assert not list(hosts.root.glob("backups/*"))

@@ -308,3 +308,32 @@ def test_agent_token_appears_only_in_private_file(tmp_path: Path) -> None:
     file.write_text("ROCINANTE_TOKEN=mine-0123456789abcdef\n")
     assert "changed=0 " in run_agent_role("")
     assert "mine" in file.read_text()
+
+
+@pytest.mark.slow
+def test_backups_are_daily_unless_turned_off(tmp_path: Path) -> None:
+    settings = {"default": {}, "empty": {"rocinante_backup_schedule": ""}, "off": {"rocinante_backup_schedule": False}}
+    (tmp_path / "hosts.yml").write_text(yaml.safe_dump({"all": {"hosts": settings}}))
+    report = "{{ inventory_hostname }}: [{{ backup_schedule }}] keep {{ backup_keep }}"
+    play = {
+        "hosts": "all",
+        "gather_facts": False,
+        "vars_files": [str(COLLECTION / "roles/backup/defaults/main.yml")],
+        "tasks": [{"debug": {"msg": report}}],
+    }
+    (tmp_path / "play.yml").write_text(yaml.safe_dump([play]))
+    output = run_ansible(tmp_path, "ansible-playbook", "-i", f"{tmp_path}/hosts.yml", f"{tmp_path}/play.yml").stdout
+    for expected in ("default: [daily] keep 7", "empty: []", "off: []"):
+        assert expected in output
+
+
+@pytest.mark.parametrize("playbook", ["site.yml", "add_node.yml", "lost_majority.yml"])
+def test_playbooks_that_install_a_node_always_apply_the_backup_schedule(playbook: str) -> None:
+    (task,) = (
+        task
+        for play in load_yaml("playbooks", playbook)
+        for task in play.get("tasks", [])
+        if (task.get("ansible.builtin.include_role") or task.get("ansible.builtin.import_role", {})).get("tasks_from")
+        == "schedule"
+    )
+    assert "when" not in task

@@ -109,7 +109,7 @@ def test_backup_timer_creates_and_prunes_backups_until_disabled(host: SystemdHos
     assert second != first
     assert " 1 keys" in host.sh(f"rocinante snapshot verify {second}")
 
-    assert "failed=0" in run_playbook(lab, tmp_path, playbook)
+    assert "failed=0" in run_playbook(lab, tmp_path, playbook, rocinante_backup_schedule="")
     assert host.sh("find /etc/systemd/system -name 'rocinante-backup*'") == ""
     assert (host.unit_property("ActiveState", "rocinante-backup.timer"), read_backup_metric(host, "scheduled")) == (
         "inactive",

@@ -65,7 +65,7 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: lost_majority.yml
-        run_vars: {backup_confirm: dc1, rocinante_backup_schedule: daily}
+        run_vars: {backup_confirm: dc1}
 
     - name: Verify that a second run is rejected while the cluster serves
       ansible.builtin.include_tasks: ../tasks/run.yml

@@ -32,6 +32,15 @@
         url: "http://{{ ansible_host }}:7401/v1/status"
         status_code: 400
 
+    - name: Verify that backups are scheduled, and work with TLS
+      ansible.builtin.shell:
+        cmd: |
+          set -e
+          systemctl is-active rocinante-backup.timer
+          systemctl start rocinante-backup.service
+          for file in /var/backups/rocinante/*.snap; do rocinante snapshot verify "$file"; done
+      changed_when: true
+
     - name: Exceed a limit
       ansible.builtin.include_tasks: ../tasks/limit.yml
       vars:

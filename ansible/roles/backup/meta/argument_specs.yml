@@ -60,7 +60,7 @@ argument_specs:
     options: &schedule
       backup_schedule:
         type: str
-        default: "{{ rocinante_backup_schedule | default('', true) }}"
+        default: "{{ rocinante_backup_schedule | default('daily') or '' }}"
         description: When backups run, as OnCalendar of systemd.time(7). Empty turns them off.
       backup_keep:
         type: int

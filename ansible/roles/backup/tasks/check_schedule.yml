@@ -23,16 +23,13 @@
       loop_control:
         label: "{{ item.name }}"
 
-    - name: Check the schedule and the installed release
+    - name: Check the schedule
       ansible.builtin.command:
         argv:
           - sh
           - -c
           - |
             systemd-analyze calendar -- "$1" >/dev/null || { echo 'Correct rocinante_backup_schedule: see systemd.time(7)' >&2; exit 1; }
-            if command -v rocinante >/dev/null && ! rocinante snapshot backup --help >/dev/null 2>&1; then
-                echo 'The installed release has no scheduled backups: run playbooks/upgrade.yml first' >&2; exit 1
-            fi
           - check
           - "{{ backup_schedule }}"
       changed_when: false

@@ -6,8 +6,8 @@
 
 - name: Save the state
   block:
-    # Use the leader, because a partitioned or lagging node also responds, but with stale data.
-    - name: Save a snapshot from the leader
+    # Before an upgrade the host has release 0.10, whose command saves the given node even if its data is stale.
+    - name: Save a snapshot
       ansible.builtin.command:
         argv:
           - rocinante
@@ -20,6 +20,12 @@
           - "{{ backup_scratch }}/{{ backup_name }}"
         creates: "{{ backup_scratch }}/{{ backup_name }}"
       register: backup_saved
+
+    - name: Verify that the snapshot has every committed entry
+      ansible.builtin.assert:
+        that: (backup_saved.stdout | from_json)['index'] >= backup_status_nodes | map(attribute='commit') | max
+        fail_msg: the snapshot lacks entries that were committed before the backup began
+        quiet: true
 
     - name: Fetch the backup
       ansible.builtin.include_tasks: fetch.yml

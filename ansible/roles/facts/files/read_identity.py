@@ -13,7 +13,6 @@ from typing import Any
 LEFT_OUT_PREFIX = "# left out: "
 ENABLED_UNITS = Path("/etc/systemd/system/multi-user.target.wants")
 RUNNING_UNITS = Path("/run/systemd/units")
-BACKUP_SCHEDULE = Path("/etc/systemd/system/rocinante-backup.timer.d/ansible.conf")
 
 
 def read_text(path: Path) -> str:
@@ -74,7 +73,6 @@ def main() -> None:
         "directories": [found for path in list_directory(data) if (found := read_directory(path))],
         "units": list_units(ENABLED_UNITS, RUNNING_UNITS),
         "enabled_units": list_units(ENABLED_UNITS),
-        "has_backup_schedule": BACKUP_SCHEDULE.exists(),
         "tokens": read_token_file(configuration / "tokens"),
     }
     print(json.dumps(report))
