@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 
@@ -134,13 +134,7 @@ class Node:
             propose=self.replica.proposer.propose_internal,
             is_leader=self.replica.is_serving_leader,
             broadcast_info=self.replica.broadcast_node_info,
-            checks=(
-                abort_on_error(self.engine.check_files, "the check of the data directory", deps.on_fatal_error),
-                self._quotas.refresh_usage,
-                self._update_impairment,
-                self._check_drain_deadlines,
-                lambda: self.monitor.run_checks_if_due(self._monitored_state_fingerprint()),
-            ),
+            checks=self._list_periodic_checks(deps),
             keep_revisions=lambda: self.config.storage.keep_revisions,
             env=env,
         )
@@ -157,6 +151,16 @@ class Node:
         """Notifies the peers immediately that a stall has begun or ended."""
         self.monitor.refresh_report()
         self.replica.broadcast_node_info()
+
+    def _list_periodic_checks(self, deps: NodeDependencies) -> Sequence[Callable[[], None]]:
+        """Returns the checks that the `housekeeping` thread runs about once per second, in their order."""
+        return (
+            abort_on_error(self.engine.check_files, "the check of the data directory", deps.on_fatal_error),
+            self._quotas.refresh_usage,
+            self._update_impairment,
+            self._check_drain_deadlines,
+            lambda: self.monitor.run_checks_if_due(self._monitored_state_fingerprint()),
+        )
 
     def _update_impairment(self) -> None:
         self.replica.impairment = max(classify_alarms(self._collect_alarms()), self._quotas.disk_impairment)
