@@ -153,7 +153,9 @@ def test_backup_requires_leader_but_tolerates_first_node_being_down(cli: RunCli,
         result = cli(*command, "--timeout", "500ms")
         assert (result.status, "no leader" in result.err) == (3, True)
         assert not list(tmp_path.glob("*.snap"))
-        cluster.start(3)
+        cluster.start(1, 3)
+        cluster.wait_voting()
+        cluster.stop(1)
         with Client(cluster.endpoints(), timeout_s=60) as client:
             client.kv.put("key", "value")
         assert json.loads(cli(*command, "-o", "json").out)["keys"] == 1
