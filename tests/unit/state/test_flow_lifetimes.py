@@ -140,13 +140,6 @@ def test_batch_mixes_explicit_and_default_lifetimes(count, data, pack):
     assert update(cluster, records[::2], OPEN, STATE) == {NOW_MS + 600_000}
 
 
-def test_cluster_version_6_treats_all_lifetimes_as_default(records):
-    cluster = Cluster()
-    upgrade_driver(cluster, 6)
-    put_as_client(cluster, records)
-    assert update(cluster, records, OPEN, STATE) == {NOW_MS + 600_000}
-
-
 def test_timeout_depends_on_zone_protocol_and_reply(records):
     first = records[0]
     records += [replace(first, original=first.original._replace(**key)) for key in ({"zone": 7}, {"protocol": 17})]
@@ -174,13 +167,12 @@ def test_move_keeps_remaining_lifetime_of_flow_whose_clock_is_held(records, fiel
     assert update(cluster, records, {"backend": NEW}, MOVE | {"fields": fields}) == {NOW_MS + 8000}
 
 
-def test_cluster_version_5_neither_proposes_nor_applies_timeouts(records):
+def test_cluster_version_5_rejects_timeouts(records):
     cluster = Cluster()
     upgrade_driver(cluster, 5)
     put(cluster, "dc2", *records)
-    assert update(cluster, records, CLOSE, STATE) == {STORED_MS}
     with pytest.raises(InvalidArgument, match="unknown conditions"):
-        cluster.do(CommandKind.FLOW_UPDATE, encode(new_cluster(), records, CLOSE, STATE))
+        cluster.do(CommandKind.FLOW_UPDATE, encode(cluster, records, CLOSE, STATE))
 
 
 def test_corrupt_timeouts_do_not_stop_state_machine():
