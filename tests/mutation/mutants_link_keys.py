@@ -145,7 +145,7 @@ LINK_KEYS: Final = (
         "K4",
         "a copy without the lease is final",
         (MERGE, "entry.stamp.lease is not None and local.stamp.lease is None", "False"),
-        test=f"{KEY_RULES}::test_lease_arrives_after_copy_from_older_release",
+        test=f"{KEY_RULES}::test_lease_arrives_after_copy_without_it",
     ),
     rule_mutant(
         "K5",

@@ -246,7 +246,9 @@ class Site:
         return int(self._run_request(lambda ctx: ctx.propose(kind, body)).index)
 
     def clear_stick_table(self) -> int:
-        return int(self._run_request(lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, None, None)).index)
+        return int(
+            self._run_request(lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, None, None, match_all=True)).index
+        )
 
     def put_stick(self, key: bytes, version: int) -> int:
         """Writes a stick entry. `version` must be below 240, so that its varint is one byte."""
@@ -256,7 +258,7 @@ class Site:
     def clear_stick(self, key: bytes) -> int:
         return int(
             self._run_request(
-                lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, str(int.from_bytes(key)), None)
+                lambda ctx: stick_tables.clear(ctx, STICK_TABLE.name, str(int.from_bytes(key)), None, match_all=False)
             ).index
         )
 
