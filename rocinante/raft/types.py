@@ -41,7 +41,7 @@ class Impairment(IntEnum):
     NO_WRITES = 2
     """The node is low on disk space. As the leader, it would reject the writes of all nodes, except for deletions."""
     NO_DELETES = 3
-    """The node has no disk space for deletions either. Release 0.6 reads this as `NO_WRITES`."""
+    """The node has no disk space for deletions either."""
 
 
 class EntryKind(IntEnum):

@@ -1,4 +1,4 @@
-"""Runs a seeded sequence of flow operations through the API of 0.5.0: `python flow_scenario.py ENDPOINT SEED FLOWS`.
+"""Runs a seeded sequence of flow operations: `python flow_scenario.py ENDPOINT SEED FLOWS`.
 
 Prints the client's version, and then one line of JSON for each flow, with the result of each operation on it and the
 record that a reader sees afterward. Times are described relative to the operation, so that two runs can be compared."""
