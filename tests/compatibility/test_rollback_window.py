@@ -56,14 +56,16 @@ def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def start_held_cluster(cluster: Cluster, new: Path, previous: Path) -> None:
     """Starts a cluster in which node1 leads, node2 holds upgrades, and node3 runs the previous release."""
-    for number, release in enumerate((new, new, previous), 1):
-        select_version(cluster, number, release)
-    cluster.nodes[2].environment |= HOLD_UPGRADES
-    cluster.start(2, 3)  # so that node3 is connected when the leader chooses the first version
-    cluster.wait_until(lambda: cluster.leader() is not None, "a leader is elected")
-    cluster.start(1)
+    for number in cluster.nodes:
+        select_version(cluster, number, previous)
+    cluster.start()
     cluster.wait_cluster_version(HELD)
     cluster.wait_voting()
+    for number, environment in ((1, {}), (2, HOLD_UPGRADES)):
+        assert cluster.stop(number) == 0
+        select_version(cluster, number, new)
+        cluster.nodes[number].environment |= environment
+        cluster.start(number)
     make_leader(cluster, 1)
 
 
@@ -205,10 +207,12 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
 
 def test_upgrade_without_hold_waits_for_every_member(tmp_path: Path, new: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
-        select_version(cluster, 2, new)
-        cluster.start(1, 2)
-        cluster.wait_leader()
-        restart_with_version(cluster, 1, new)
+        cluster.start()
+        cluster.wait_cluster_version(HELD)
+        cluster.wait_voting()
+        assert cluster.stop(3) == 0
+        for number in (1, 2):
+            restart_with_version(cluster, number, new)
         make_leader(cluster, 1)
         assert "start those that are down" in send_rest(cluster, 1, "POST", "/v1/admin/time", {}).error[1]
         select_version(cluster, 3, new)
