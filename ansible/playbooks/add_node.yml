@@ -92,11 +92,6 @@
       vars:
         configure_stage: true
 
-- name: Update the agents
-  ansible.builtin.import_playbook: update_agents.yml
-  vars:
-    agent_update_token: false
-
 - name: Apply the backup schedule
   hosts: "{{ membership_host | default('none', true) }}"
   become: true
@@ -111,3 +106,8 @@
       ansible.builtin.import_role:
         name: backup
         tasks_from: schedule
+
+- name: Update the agents
+  ansible.builtin.import_playbook: update_agents.yml
+  vars:
+    agent_update_token: false
