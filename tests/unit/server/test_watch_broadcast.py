@@ -243,3 +243,13 @@ async def test_error_in_the_shared_cursor_ends_its_watches_without_a_gap(monkeyp
     await asyncio.sleep(0)
     assert isinstance(member.error, Unavailable)
     assert (member.call.batches, resumed.call.batches) == ([], [b"4", b"5"])
+
+
+@on_event_loop
+async def test_burst_of_other_changes_reports_index_before_progress_interval():
+    node = Node()
+    member = node.join()
+    for index in range(4, 9):
+        node.hub.publish(AppliedEvents(index, (), (), constants.WATCH_IDLE_PROGRESS_BYTES // 2))
+        await asyncio.sleep(0)
+    assert [pb.WatchSticksResponse.FromString(raw).index for raw in member.call.responses] == [5, 7]

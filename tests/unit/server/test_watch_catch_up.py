@@ -7,15 +7,18 @@ from types import SimpleNamespace
 
 import pytest
 
+from rocinante.pb.v1 import flow_pb2
 from rocinante.pb.v1 import stick_pb2 as pb
 from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.server.api.grpc import constants
+from rocinante.server.api.grpc.watch.flows import FlowView
 from rocinante.server.api.grpc.watch.stick_tables import StickTableView
 from rocinante.server.api.grpc.watch.stream import WatchOptions, WatchPool, _WatchStream
 from rocinante.server.node.persistence.watch_dispatcher import WatchDispatcher
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableChange
+from tests.support.event_loop import on_event_loop
 
 LAST_INDEX = 60
 ENTRY_BYTES = 100
@@ -80,3 +83,33 @@ def test_heartbeat_does_not_wait_for_the_end_of_shared_responses():
     for responses in asyncio.run(catch_up_together(*[(3, COUNTS_TABLE.name)] * 3, heartbeat=heartbeat)):
         (position,) = (number for number, response in enumerate(responses) if response.endswith(heartbeat))
         assert position <= 3
+
+
+def test_watch_without_matches_receives_its_index_while_it_catches_up():
+    (responses,) = asyncio.run(catch_up_together((48, "other")))
+    assert [pb.WatchSticksResponse.FromString(raw).index for raw in responses] == [52, 56, LAST_INDEX]
+
+
+@on_event_loop
+async def test_filtered_watch_receives_index_of_entry_that_overflows_its_backlog():
+    """Otherwise it would resume from an index that no node retains after a burst of such entries."""
+    history = WatchDispatcher()
+    history.reset(1)
+    source = history.watch(1, 1)
+    indexes = []
+
+    async def write_bytes(response):
+        indexes.append(flow_pb2.WatchFlowsResponse.FromString(response).index)
+
+    shared = SimpleNamespace(
+        now_s=lambda: 0.0,
+        node=SimpleNamespace(state=StateMachine()),
+        offload=asyncio.to_thread,
+        leader_loss=SimpleNamespace(wait_idle=lambda wake, _timeout_s, _metadata: wake.wait(10)),
+    )
+    ctx = SimpleNamespace(incoming=None, metadata=(), write_bytes=write_bytes)
+    view = FlowView.from_request(flow_pb2.WatchFlowsRequest(filter=flow_pb2.FlowFilter(port=[443])))
+    options = WatchOptions(from_index=1, history=b"", snapshot=False, reader="")
+    history.publish(AppliedEvents(2, (), (), constants.WATCH_BACKLOG_BYTES_MAX + 1))
+    await _WatchStream(WatchPool(shared), ctx, view, options)._follow_broadcast(source)
+    assert indexes == [2]

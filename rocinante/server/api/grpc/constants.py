@@ -97,6 +97,9 @@ STICK_LIST_ENTRIES_MAX: Final = 10_000
 WATCH_IDLE_PROGRESS_S: Final = 0.5
 """A flow or stick table watch that has received no response for this long is sent just the log index, if the index has
 advanced. It is also the shortest interval between heartbeats."""
+WATCH_IDLE_PROGRESS_BYTES: Final = 8 * MIB
+"""The log index is sent sooner after this many bytes of other changes, because a burst can replace a node's whole
+history within `WATCH_IDLE_PROGRESS_S`."""
 LOG_LINES_DEFAULT: Final = 20
 ETCD_SNAPSHOTS_MAX: Final = 2
 """Maximum number of concurrent etcd snapshot downloads. Each one pins the key versions that existed when it started."""

@@ -107,6 +107,8 @@ class _ViewGroup:
     reported_index: int
     """The lowest log index that a member has seen in its last response."""
     reported_s: float
+    skipped_bytes: int = 0
+    """Size of the log entries since that response."""
     members: dict[BroadcastMember, None] = field(default_factory=dict)
 
 
@@ -262,6 +264,7 @@ class WatchBroadcast(Generic[U]):
         view = group.key.view
         after_index = max(self._index, group.key.ahead_index)
         last_index = max(after_index, run.last_index)
+        group.skipped_bytes += run.size_bytes
         bodies: list[ResponseBody] = []
         own_bodies: dict[BroadcastMember, list[ResponseBody]] = {}
         is_offloaded = view.is_slow_to_encode(run) and (not group.key.has_holders or _has_many_moves(routed))
@@ -280,6 +283,7 @@ class WatchBroadcast(Generic[U]):
         if bodies:
             group.reported_index = bodies[-1].last_index
             group.reported_s = self._shared.now_s()
+            group.skipped_bytes = 0
         self._schedule_progress(group, last_index)
         for member, responses in own_bodies.items():
             for body in responses:
@@ -317,7 +321,9 @@ class WatchBroadcast(Generic[U]):
     # --- progress: a client without changes still needs a recent index to resume from. Heartbeats include one.
 
     def _is_progress_due(self, group: _ViewGroup, index: int) -> bool:
-        return self._lacks_index(group, index) and self._time_to_progress_s(group) <= 0
+        return self._lacks_index(group, index) and (
+            group.skipped_bytes >= constants.WATCH_IDLE_PROGRESS_BYTES or self._time_to_progress_s(group) <= 0
+        )
 
     def _schedule_progress(self, group: _ViewGroup, index: int) -> None:
         if self._progress_timer is None and self._lacks_index(group, index):

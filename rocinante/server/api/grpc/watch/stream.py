@@ -6,7 +6,8 @@ be newer than the index, but the subsequent changes converge on the same state. 
 its usual history until the watch is live, so that a slow download is not wasted.
 
 The client always knows the index from which it can resume on another node. A watch that starts at the current index
-receives that index immediately. A watch without events periodically receives the node's current index.
+receives that index immediately. A watch without events receives the node's current index periodically, and
+before the changes that it has skipped can displace its last index from the history.
 
 Backpressure: until a watch is live, its responses are built only as fast as the client reads them. Once the node's
 history no longer reaches back far enough, the stream ends with FELL_BEHIND. With `may_reload`, it ends as soon as a
@@ -163,10 +164,14 @@ class _WatchStream(Generic[U]):
                 self._check_lag(source)
                 run = EntryRun(source)
                 await self._send_run(run)
+                await self._send_progress(run.last_index)
                 if not run.is_full:
                     break
-        if self._options.heartbeats and run.last_index > self._reported_index:
-            await self._send(ResponseBody(run.last_index))  # a mirror needs it to finish loading
+
+    async def _send_progress(self, index: int) -> None:
+        """Tells the client that it has all changes up to `index`, which may have matched nothing."""
+        if index > self._reported_index:
+            await self._send(ResponseBody(index))
 
     def _check_lag(self, source: NodeWatch, backlog_bytes: int = 0) -> None:
         """Raises _ReloadIsFaster, but not before the client can use its last snapshot: it might never finish one."""
@@ -213,6 +218,7 @@ class _WatchStream(Generic[U]):
             source.resume(member.last_index)
             self._check_lag(source, member.backlog_bytes)
         await member.write_backlog()
-        self._reported_index = member.last_index
         if member.error is not None:
+            self._reported_index = member.last_index
             raise member.error
+        await self._send_progress(member.last_index)
