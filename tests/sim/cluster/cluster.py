@@ -21,6 +21,7 @@ from tests.sim.cluster.network import NameService, Network, with_host_name
 from tests.sim.cluster.oracle import Oracle
 from tests.sim.cluster.params import ClusterParams
 from tests.sim.cluster.stick_clients import StickClient
+from tests.sim.cluster.wrong_clock import OTHER_CLOCK_FAULTS, WrongClock
 from tests.sim.scheduler import Scheduler
 
 
@@ -150,7 +151,14 @@ class Cluster:
 
     def start_faults(self) -> None:
         """Starts injecting faults."""
-        self.fault_schedule.start_injecting(self._all_fault_actions())
+        actions = self._all_fault_actions()
+        if self.params.wrong_clock:
+            actions = {kind: action for kind, action in actions.items() if kind not in OTHER_CLOCK_FAULTS}
+        self.fault_schedule.start_injecting(actions)
+        if self.params.wrong_clock:
+            wrong_clock = WrongClock(self.fault_schedule)
+            self.oracle.check_cluster_time = wrong_clock.check
+            self.fault_schedule.add_fault_kind("wrong clock at a restart", wrong_clock.inject)
         if self.params.empty_disks:
             self.fault_schedule.add_fault_kind(
                 "empty disks", EmptyDiskFaults(self.fault_schedule).start_majority_without_data

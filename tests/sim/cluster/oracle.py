@@ -7,6 +7,7 @@ matching, durability) and `state_invariants.py` (state machines, sessions, keys 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from rocinante.raft.types import EntryKind, MembershipConfig, Message, RaftEntry, RaftRole
@@ -41,6 +42,7 @@ class Oracle:
         self.hosts: dict[int, Host] = {}
         self.committed: dict[int, CommittedEntry] = {}
         self.commit_max = BOOTSTRAP_INDEX
+        self.check_cluster_time: Callable[[Host], None] = lambda _host: None
         self.wiped = False
         """Whether a node has lost acknowledged entries. After that, committed entries need not be on a majority of
         disks."""
@@ -75,6 +77,7 @@ class Oracle:
             self.check_new_commits(host)
         observed.config = core.config
         self._check_stalled_disk(host)
+        self.check_cluster_time(host)
 
     def _check_stalled_disk(self, host: Host) -> None:
         """Checks that a node with a stalled disk neither remains the leader nor campaigns."""

@@ -69,6 +69,8 @@ class ClusterParams:
     hung_disks: bool = False
     """Whether disks can also stall for several election timeouts."""
     takes_backups: bool = False
+    wrong_clock: bool = False
+    """Whether one host restarts with a wrong clock."""
 
 
 def generate_params(random: Random) -> ClusterParams:

@@ -42,6 +42,8 @@ EMPTY_DISKS_REMAINDERS: Final = (1, 3)
 """Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have late starts, and majorities with empty disks."""
 BACKUPS_REMAINDERS: Final = (4,)
 """In seeds above `EXTENDED_SEEDS_AFTER` with these last digits, an operator also takes backups."""
+WRONG_CLOCK_REMAINDERS: Final = (2, 80)
+"""For seeds above `EXTENDED_SEEDS_AFTER` with these last one or two digits, a host restarts with a wrong clock."""
 INCREMENTAL_DELETE_BOUNDS: Final = {
     "KV_SYNC_DELETE_KEYS_MAX": 0,
     "KV_DELETE_STEP_KEYS": 1,
@@ -74,6 +76,11 @@ def has_host_names(seed: int) -> bool:
     return seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in HOST_NAMES_REMAINDERS
 
 
+def has_wrong_clock(seed: int) -> bool:
+    """Returns whether a host of each cluster of this seed restarts with a wrong clock."""
+    return seed > EXTENDED_SEEDS_AFTER and (seed % LINKED_EVERY or seed % 100) in WRONG_CLOCK_REMAINDERS
+
+
 class ClusterSimulation(runner.Simulation):
     """The simulation of one seed, with either a single cluster or several linked datacenters."""
 
@@ -89,6 +96,7 @@ class ClusterSimulation(runner.Simulation):
                 self.params.bound_overrides |= INCREMENTAL_DELETE_BOUNDS
             for cluster_params in params.values():
                 cluster_params.stick_clients = int(has_sticks(seed))
+                cluster_params.wrong_clock = has_wrong_clock(seed)
             self.linked = MultiDatacenterScenario(self.scheduler, shared_params, params)
         else:
             self.params = generate_params(self.scheduler.random)
@@ -101,6 +109,7 @@ class ClusterSimulation(runner.Simulation):
             self.params.hung_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in HUNG_DISKS_REMAINDERS
             self.params.empty_disks = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in EMPTY_DISKS_REMAINDERS
             self.params.takes_backups = seed > EXTENDED_SEEDS_AFTER and seed % LINKED_EVERY in BACKUPS_REMAINDERS
+            self.params.wrong_clock = has_wrong_clock(seed)
             self.single_cluster = Cluster(self.scheduler, self.params)
 
     @property

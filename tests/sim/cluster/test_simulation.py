@@ -26,6 +26,7 @@ CONDITIONAL_WRITE_SEEDS = [1_001, 1_009, 1_011, 1_012, 1_020]
 HOST_NAME_SEEDS = [1_206, 1_216, 1_226, 1_276]
 HUNG_DISK_SEEDS = [1_108, 1_208, 1_248, 1_328, 1_578, 1_858, 1_898]
 BACKUP_SEEDS = [1_004, 1_014, 1_024]
+WRONG_CLOCK_SEEDS = [1_002, 1_032, 1_042]
 REGRESSION_SEEDS = {
     50: "a lost datacenter did not recover its flows from a replica whose first full sync was interrupted",
     5040: "stick entries received in a full sync from one datacenter were not relayed to a third one",
@@ -91,6 +92,10 @@ def test_leader_with_hung_disk_steps_down() -> None:
 
 def test_backups_have_all_acknowledged_writes() -> None:
     assert_seeds_pass(BACKUP_SEEDS, at_least_once=("backups verified", "backups requested from a stale node"))
+
+
+def test_wrong_clock_at_restart_does_not_move_cluster_time() -> None:
+    assert_seeds_pass(WRONG_CLOCK_SEEDS, at_least_once=("events of leaders with a wrong clock",))
 
 
 @pytest.mark.extended
