@@ -40,8 +40,8 @@ def show_time(ctx: typer.Context) -> None:
 def set_time(ctx: typer.Context, yes: YesOption = False) -> None:
     """Set the cluster time to the clock of the node that handles the request.
 
-    Correct the clocks of all nodes first. The request is rejected if that node's clock differs from the local clock by
-    more than a minute. Flows and stick table entries keep their remaining lifetime.
+    The request is rejected unless that node's clock agrees to within a minute with the local clock and with a majority
+    of the voters. Flows and stick table entries keep their remaining lifetime.
 
     JSON output: `{previous_ms, now_ms}`."""
     options = get_settings(ctx)

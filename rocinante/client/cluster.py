@@ -99,7 +99,7 @@ class ClusterClient:
 
     def set_time(self, *, expected_ms: int = 0, timeout_s: float | None = None) -> TimeChange:
         """Sets the cluster time to the clock of the node that responds. Raises FailedPrecondition if that clock differs
-        from `expected_ms` (Unix time in ms) by more than a minute. An `expected_ms` of 0 skips this check."""
+        by more than a minute from most voters' clocks, or from `expected_ms` (Unix time in ms) unless that is 0."""
         if not 0 <= expected_ms < 1 << 64:
             raise InvalidArgument("expected_ms", f"{expected_ms} is not a valid Unix time in milliseconds")
         response = self._connection.call_non_idempotent(

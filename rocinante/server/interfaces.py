@@ -549,8 +549,16 @@ class NodeInterface(Protocol):
     def now_ms(self) -> int:
         """Returns the cluster time (Unix ms), against which flows expire. A flow past its deadline is hidden."""
 
+    @property
+    def is_time_known(self) -> bool:
+        """Whether `now_ms` is current. After a start, it may be the time at which this node stopped."""
+
+    def check_time_known(self) -> None:
+        """Raises Unavailable unless `is_time_known`."""
+
     def time_correction(self) -> TimeCorrection:
-        """Returns the correction that would set the cluster time to this host's clock."""
+        """Returns the correction that would set the cluster time to this host's clock. Raises FailedPrecondition unless
+        a majority of the voters agrees with that clock."""
 
     def collect_flow_timeouts(self, batch: bytes | memoryview) -> UpdateLifetimes:
         """Returns the configured timeouts that an update with this validated batch may need."""

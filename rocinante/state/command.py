@@ -158,6 +158,20 @@ class CommandKind(IntEnum):
     Requires cluster version 5."""
 
 
+TIMESTAMPED_KINDS: Final = frozenset(
+    {
+        CommandKind.FLOW_PUT,
+        CommandKind.FLOW_END,
+        CommandKind.FLOW_UPDATE,
+        CommandKind.FLOW_END_WHERE,
+        CommandKind.FLOW_RELEASE,
+        CommandKind.FLOW_PUT_IF,
+        CommandKind.LINK_TAKE,
+        CommandKind.STICK_PUT,
+        CommandKind.STICK_CLEAR,
+    }
+)
+"""The requests whose deadlines or timestamps come from the cluster time of the node that receives them."""
 _USER_COMMAND_KINDS: Final = frozenset(
     {
         CommandKind.KV_PUT,

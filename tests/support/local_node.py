@@ -253,6 +253,11 @@ class LocalNode:
         proposed[-1].add_done_callback(on_done)
         return batch_future
 
+    is_time_known = True
+
+    def check_time_known(self) -> None:
+        """Does nothing, because this node's time is the wall clock."""
+
     def time_correction(self) -> TimeCorrection:
         return TimeCorrection(self.state.time_corrections, self.now_ms(), time.time_ns() // 1_000_000)
 

@@ -21,7 +21,8 @@ PEER_TEXT_CHARACTERS_MAX: Final = 1024
 """Maximum length of a reason or version string from a peer. These strings appear in logs, responses and status
 pages."""
 PEER_REPORT_TTL_MS: Final = 10_000
-"""How long an unresponsive peer's last report about its links stays valid. Electing a new leader takes less time."""
+"""How long an unresponsive peer's last report about its links and its clock stays valid. Electing a new leader takes
+less time."""
 FAILOVER_DELAY_MS_MIN: Final = 20
 """Minimum delay before a follower campaigns after it detects that the leader's process has exited. Any sooner, the
 other nodes may not have noticed yet and would not grant their votes."""
@@ -158,7 +159,7 @@ UPTIME_STEP_MAX_MS: Final = 1_250
 """Maximum time between two checks that counts toward the uptime. A longer gap means that the process was paused, so no
 client could renew a lease. The shortest lease TTL is 2 s, and its client renews it every 0.7 s."""
 CLOCK_SLEW_OFFSET_MAX_MS: Final = 1_000
-"""The cluster time is slewed toward a wall clock whose offset is at most this value."""
+"""The cluster time is slewed toward a majority of the wall clocks if their offset is at most this value."""
 CLOCK_SLEW_PERCENT: Final = 5
 """Slew rate of the cluster time, as a percentage of the elapsed time."""
 CLOCK_JUMP_THRESHOLD_MS: Final = 60_000
@@ -174,7 +175,7 @@ time."""
 CLOCK_EARLIEST_MS: Final = 1_577_836_800_000
 """2020-01-01 in Unix milliseconds. An earlier time indicates a host whose clock was never set."""
 CLOCK_HOLD_MS: Final = 300_000
-"""How long a wall clock must remain stable after a jump before the cluster time follows it."""
+"""How long a majority of the wall clocks must remain stable after a jump before the cluster time follows it."""
 EXPIRE_INTERVAL_MS: Final = 1_000
 EXPIRE_SCAN_ROWS: Final = 16_000_000
 """Maximum number of rows that the leader scans for expired flows per round (about 1 ns per row)."""

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 
-from rocinante import limits, log_queue
+from rocinante import error_fragments, limits, log_queue
 from rocinante.config import ClusterConfig, NodeConfig
-from rocinante.errors import Unavailable
+from rocinante.errors import Reason, Unavailable
 from rocinante.flows.batch import Buffer
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls import TlsManager
@@ -60,7 +60,7 @@ from rocinante.server.node.status import (
     state_machine_metrics,
     storage_metrics,
 )
-from rocinante.state.command import CommandKind, SessionCommand
+from rocinante.state.command import TIMESTAMPED_KINDS, CommandKind, SessionCommand
 from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
@@ -244,9 +244,12 @@ class Node:
     def propose(
         self, kind: CommandKind, body: bytes, *, session: SessionRequestId | None = None, timeout_s: float | None = None
     ) -> Future[ProposalOutcome]:
+        if kind in TIMESTAMPED_KINDS:
+            self.check_time_known()
         return self._track_latency(self.replica.proposer.propose(kind, (body,), session, timeout_s))
 
     def propose_flow_writes(self, commands: Sequence[SessionCommand], *, timeout_s: float) -> Future[ProposalOutcome]:
+        self.check_time_known()
         return self._track_latency(self.replica.proposer.propose_flow_writes(commands, timeout_s))
 
     def propose_batch(
@@ -261,6 +264,20 @@ class Node:
 
     def now_ms(self) -> int:
         return self.clock.now_ms()
+
+    @property
+    def is_time_known(self) -> bool:
+        return self.clock.is_known
+
+    def check_time_known(self) -> None:
+        if not self.clock.is_known:
+            self.admission.admit()  # its reasons are more specific
+            raise Unavailable(
+                f"{error_fragments.NOT_READY}: it has not learned the cluster time since it started, because there is "
+                "currently no leader",
+                leader=self.admission.leader,
+                reason=Reason.NOT_READY,
+            )
 
     def time_correction(self) -> TimeCorrection:
         return self.clock.wall_clock_correction()

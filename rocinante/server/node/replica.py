@@ -80,7 +80,8 @@ class Replica:
         admission.cluster_version = self._state.cluster_version.number
         self._quotas = quotas
         quotas.is_follower = lambda: admission.leader not in (NONE, self.id)
-        clock.peer_offsets = self._peer_clock_offsets
+        clock.voter_clocks.node_id = self.id
+        clock.voter_clocks.list_voters = lambda: core.config.voters
         self.on_time_initialized: Callable[[], None] = lambda: None
         """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
         self.on_status: Callable[[PublishedStatus], None] = lambda _published: None
@@ -277,9 +278,7 @@ class Replica:
         status = published.status
         if self._log_conflict.check_for_conflict():
             self.switch.fail_pending_requests(f"{error_fragments.NOT_READY}: {self.admission.log_conflict}")
-        if status.role is RaftRole.LEADER and not self._clock.first_sync_ms:
-            # After a full cluster outage, writes must not be stamped with the time at which the cluster stopped.
-            self._clock.advance_as_leader()
+        if status.role is RaftRole.LEADER and not self._clock.first_sync_ms and self._clock.start_as_leader():
             self._state.links.started_ms = self._clock.first_sync_ms
             self.on_time_initialized()
         self.admission.leader = status.leader
@@ -345,6 +344,7 @@ class Replica:
     def _send_node_info(self) -> None:
         core = self.driver.core
         core.impairment = self.impairment
+        cluster_ms, clock_offset_ms = self._clock.build_report()
         info = pb.NodeInfo(
             role=core.role.public_name,
             term=core.term,
@@ -360,8 +360,8 @@ class Replica:
             watched=self.watch_hub.needs_commit_notices(self.env.monotonic()),
             counts=True,
             term_start=core.term_start_index,
-            cluster_ms=self._clock.synchronized_time_ms(),
-            clock_offset_ms=self._clock.offset_ms,
+            cluster_ms=cluster_ms,
+            clock_offset_ms=clock_offset_ms,
             report=self.monitor.report,
             balancers=self.balancers.take_relay(),
             impairment=core.impairment,
@@ -386,19 +386,11 @@ class Replica:
             for peer in peers
         }
 
-    def _peer_clock_offsets(self) -> list[int]:
-        """Returns how far each connected peer's wall clock is ahead of the cluster time, in milliseconds."""
-        infos = [
-            self.transport.get_node_info(peer)
-            for peer in self.transport.list_peer_ids()
-            if self.transport.is_connected(peer)
-        ]
-        return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
-
     def is_serving_leader(self) -> bool:
         """Returns whether this node runs the leader's tasks: it was the leader when the driver last published its
-        status, and serves the cluster version. Thread-safe."""
-        return self.driver.published.status.role is RaftRole.LEADER and not self.admission.version_gate_reason
+        status, has the cluster time, and serves the cluster version. Thread-safe."""
+        is_leader = self.driver.published.status.role is RaftRole.LEADER
+        return is_leader and self._clock.first_sync_ms > 0 and not self.admission.version_gate_reason
 
     # --- thread-safe request methods
 

@@ -7,12 +7,16 @@ import time
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import MagicMock, Mock, patch
 
+import pytest
+
+from rocinante.errors import Unavailable
 from rocinante.flows.batch import encode_single_batch
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.datacenter_link import DatacenterLinkService
+from rocinante.server.api.grpc.link_source import LinkSource
 from rocinante.server.datacenter_links.dialer import LinkDialer
 from rocinante.server.datacenter_links.manager import LinkManager
 from rocinante.server.datacenter_links.recovery import FlowRecovery
@@ -58,6 +62,22 @@ def test_write_behind_hub_is_confirmed_only_with_flows_of_hub() -> None:
     assert not service._has_relay_datacenter_flows("dc1", relayed)
     import_changes(local)
     assert service._has_relay_datacenter_flows("dc1", relayed)
+
+
+def test_source_sends_nothing_until_it_knows_cluster_time() -> None:
+    shared = MagicMock()
+    shared.leader.status().datacenter = "dc1"
+    shared.node.state.incarnation = 7
+    shared.node.check_time_known.side_effect = Unavailable("no cluster time")
+    ctx = Mock()
+
+    async def serve() -> None:
+        source = LinkSource(shared, ctx, pb.PullRequest(origin="dc1", datacenter="dc2"), Mock(), Mock())
+        await source.run(pb.LinkPlace(), pb.LinkStep())
+
+    with pytest.raises(Unavailable, match="no cluster time"):
+        asyncio.run(serve())
+    ctx.write.assert_not_called()
 
 
 def test_subscriber_with_free_capacity_requests_skipped_flows() -> None:

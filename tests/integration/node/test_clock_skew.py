@@ -12,6 +12,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.errors import FailedPrecondition
 from rocinante.flows import FlowRecord, FlowTuple
+from rocinante.formats.flow_json import record_to_json
 from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
@@ -28,14 +29,14 @@ time.time_ns = lambda: real() + int(offset.read_text()) * 1_000_000
 
 
 class FakeWallClock:
-    """A fake wall clock shared by all nodes of a cluster. It can be set while they run."""
+    """A fake wall clock shared by the given nodes (default: all). It can be set while they run."""
 
-    def __init__(self, cluster: Cluster, offset_ms: int) -> None:
+    def __init__(self, cluster: Cluster, offset_ms: int, *numbers: int) -> None:
         self._site = cluster.directory / "site"
         self._site.mkdir()
         (self._site / "sitecustomize.py").write_text(SITECUSTOMIZE)
         self.set(offset_ms)
-        for node in cluster.nodes.values():
+        for node in (cluster.nodes[number] for number in numbers or cluster.nodes):
             node.environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(self._site), os.getenv("PYTHONPATH"))))
 
     def set(self, offset_ms: int) -> None:
@@ -99,6 +100,30 @@ def test_restart_with_host_clock_ahead_does_not_expire_flows(tmp_path: Path) -> 
         wait_time_correct(cluster)
         put_with_ttl(client, 2)
         assert remaining_ms(client, 2)
+
+
+def test_one_wrong_clock_after_power_failure_expires_no_flow(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=2, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
+        cluster.start()
+        cluster.wait_voting()
+        put_with_ttl(client, 1)
+        cluster.wait_until(
+            lambda: any("clock" in str(line) for line in client.admin.log()), "the log has a clock entry"
+        )
+        cluster.stop(2)
+        cluster.stop(1)
+        FakeWallClock(cluster, 2 * HOUR_MS, 1)
+        cluster.start(1)
+        with Client(cluster.endpoint(1)) as alone:
+            assert alone.flows.get(make_flow(1), stale=True)
+            assert alone.flows.get_many([make_flow(1)], stale=True).now_ms == 0
+        response = send_rest(cluster, 1, "POST", "/v1/flows", [record_to_json(FlowRecord(make_flow(2)), "dc1")])
+        assert "has not learned the cluster time" in response.body.decode()
+        cluster.start(2)
+        cluster.wait_leader()
+        assert remaining_ms(client, 1)
+        assert "no majority of the voters" in send_rest(cluster, 1, "POST", "/v1/admin/time", {}).body.decode()
+        assert abs(client.cluster.status(cluster.endpoint(1)).now_ms - now_ms()) < 60_000
 
 
 def test_cluster_time_follows_corrected_clock_after_bootstrap_in_1970(tmp_path: Path) -> None:

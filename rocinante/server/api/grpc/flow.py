@@ -192,13 +192,15 @@ class FlowService(GrpcService):
         point = await ctx.read(linearizable=is_linearizable)
 
         def look_up_flows_as_batch() -> bytes:
+            is_time_known = self._node.is_time_known
             now_ms = self._node.now_ms()
             if is_only_probe:
                 packed = pb.PackedFlows(found=b"\0")
             else:
                 found, origins, batch, variable = self._state.lookup_packed_flows(keys, now_ms)
                 packed = pb.PackedFlows(found=found, origins=origins, batch=batch, variable=variable)
-            response = pb.GetFlowsResponse(packed=packed, leader=leader, now_ms=now_ms, **_read_position_fields(point))
+            response = pb.GetFlowsResponse(packed=packed, leader=leader, **_read_position_fields(point))
+            response.now_ms = now_ms if is_time_known else 0  # agents set their clocks by it
             response.history = self._state.history_token(self._state.position.index)
             return response.SerializeToString()
 

@@ -494,7 +494,8 @@ class LinkSource:
 
     def _origin_now_ms(self) -> int:
         """Returns this node's estimate of the current time in the datacenter that wrote the flows, against which they
-        expire. Raises Unavailable without recent contact to the leader."""
+        expire. Raises Unavailable without recent contact to the leader, or without the cluster time."""
+        self._node.check_time_known()
         point = self._node.read(linearizable=False).result(0)
         if not 0 <= point.age_ms <= _LEADER_CONTACT_AGE_MS_MAX:
             raise Unavailable("the source node has had no recent contact with its leader")

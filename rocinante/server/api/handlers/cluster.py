@@ -39,7 +39,7 @@ async def finalize_upgrade(ctx: RequestContext) -> int:
 
 async def set_time(ctx: RequestContext, expected_ms: int) -> tuple[int, int]:
     """Sets the cluster time to this host's clock, and returns the time before and after. Raises FailedPrecondition
-    if the clock differs too much from `expected_ms` (0 skips this check)."""
+    if the clock differs too much from the other voters', or from `expected_ms` (0 skips this check)."""
     await ctx.read(linearizable=True)
     correction = ctx.node.time_correction()
     if expected_ms and abs(offset_ms := correction.correct_ms - expected_ms) > _CLOCK_OFFSET_MS_MAX:

@@ -126,7 +126,7 @@ class RaftDriver:
         self._pending_acks = PendingAcks()
         self.published = PublishedStatus(core.status(), self._clock())
         self.log_tail = LogTail()
-        self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
+        self.on_peer_time: Callable[[int, int, int], None] = lambda _peer, _cluster_ms, _offset_ms: None
         self.iteration_counter, self.iteration = count(), 0
         self.leader_changes = self.elections = self.failed_snapshot_sends = 0
 
@@ -258,7 +258,7 @@ class RaftDriver:
             self._recovery.on_node_info(sender, frame.info)
             self.core.check_leader_term_start(frame.info.term, frame.info.term_start)
             self.core.peer_impairments[sender] = read_peer_impairment(frame.info)
-            self.on_peer_time(frame.info.cluster_ms)
+            self.on_peer_time(sender, frame.info.cluster_ms, frame.info.clock_offset_ms)
             self.core.set_commit_subscription(sender, frame.info.watched, frame.info.counts)
             if frame.info.recovering:
                 self.core.report_peer_log_loss(sender, frame.info.last_index)

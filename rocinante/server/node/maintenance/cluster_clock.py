@@ -2,31 +2,34 @@
 
 It is the time that the leader last proposed in a CLOCK command (Unix milliseconds, part of the replicated state) plus
 the monotonic time elapsed since. It therefore continues across leader changes and does not jump with a wall clock. The
-leader's proposals track its wall clock as follows:
+leader's proposals track the time of a majority of the voters (`voter_clocks.py`), in which its own clock is one vote:
 
-| wall clock offset                        | cluster time                                           |
+| offset of the majority's time            | cluster time                                           |
 | ---------------------------------------- | ------------------------------------------------------ |
 | up to CLOCK_SLEW_OFFSET_MAX_MS           | slews by CLOCK_SLEW_PERCENT of the elapsed time        |
-| up to CLOCK_JUMP_THRESHOLD_MS            | runs at double or half speed until the clocks agree    |
-| larger, for less than CLOCK_HOLD_MS      | ignores the wall clock; warning and alarm              |
-| larger and stable                        | runs at double or half speed until the clocks agree    |
+| up to CLOCK_JUMP_THRESHOLD_MS            | runs at double or half speed until they agree          |
+| larger, for less than CLOCK_HOLD_MS      | ignores the wall clocks; warning and alarm             |
+| larger and stable                        | runs at double or half speed until they agree          |
 | ahead, after a full cluster outage       | steps forward, because the flows have aged as well     |
-| more than CLOCK_PLAUSIBLE_OFFSET_MS      | ignores the wall clock, even after an outage; alarm    |
+| more than CLOCK_PLAUSIBLE_OFFSET_MS      | ignores the wall clocks, even after an outage; alarm   |
 
-A host cannot distinguish a very long outage from a wrong clock, and a step would expire all flows. An operator must
+A very long outage cannot be distinguished from wrong clocks, and a step would expire all flows. An operator must
 therefore decide by issuing a correction (`state/time_correction.py`). The leader corrects the time automatically in two
 cases: the cluster time is before `CLOCK_EARLIEST_MS`, or the cluster has just been restored from a backup.
 
-As a result, no wall clock error can make a flow expire before half of its timeout or after twice its timeout. A clock
-that keeps jumping never becomes stable and is never followed. A host suspend looks like a jump, because the monotonic
-clock stops during it.
+As a result, a minority of wrong clocks moves the cluster time only toward the correct time. If it is needed for a
+majority after an outage, it can shorten the step, so that flows expire late. While the cluster runs, not even a
+majority can make a flow expire before half of its timeout or after twice its timeout. Clocks that keep jumping never
+become stable and are never followed. A host suspend looks like a jump, because the monotonic clock stops during it.
 
 `CLOCK_JUMP_THRESHOLD_MS` exceeds the usual lag of a new leader, which right after catching up knows only the last CLOCK
 command in the log.
 
 A node assumes a full cluster outage if, since its process started, it has received no CLOCK command from a leader that
-it follows. A CLOCK command found in another node's log has an older term, because the cluster has held an election
-since.
+it follows, and no peer has reported the time. A CLOCK command found in another node's log has an older term, because
+the cluster has held an election since. Until a majority of the clocks agrees or a leader has chosen the time, the node
+does not know it (`is_known`). It then continues from its stored time, so that it hides no live flow, and neither stamps
+writes nor serves links.
 
 A CLOCK command can arrive late but never early. A node that is ahead of one therefore keeps its own time, minus the
 amount that its monotonic clock may have drifted since the previous command (`CLOCK_DRIFT_PER_MILLE`).
@@ -37,18 +40,39 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.error_fragments import Alarm
+from rocinante.errors import FailedPrecondition
 from rocinante.formats.duration import format_duration
 from rocinante.server.node import constants
+from rocinante.server.node.maintenance.voter_clocks import Clock, ClockReadings, VoterClocks
 from rocinante.state.time_correction import TimeCorrection
 
 logger = logging.getLogger(__name__)
 
-Clock = Callable[[], int]
 _DAY_MS: Final = 86_400_000
+
+
+class _JumpDetector:
+    """Detects when an offset from the cluster time jumps. An offset that shrinks is still the same jump."""
+
+    def __init__(self) -> None:
+        self.jump_ms = 0
+        """The last offset, or 0 if it was below the jump threshold."""
+        self.jumped_at_ms = 0
+
+    def update(self, offset_ms: int, monotonic_ms: int) -> bool:
+        """Records the current offset, and returns whether it is a new jump."""
+        previous_ms = self.jump_ms
+        self.jump_ms = offset_ms if abs(offset_ms) > constants.CLOCK_JUMP_THRESHOLD_MS else 0
+        is_same_jump = (
+            previous_ms * offset_ms > 0 and abs(offset_ms) <= abs(previous_ms) + constants.CLOCK_SLEW_OFFSET_MAX_MS
+        )
+        if not self.jump_ms or is_same_jump:
+            return False
+        self.jumped_at_ms = monotonic_ms
+        return True
 
 
 class ClusterClock:
@@ -65,8 +89,7 @@ class ClusterClock:
         self._restored = restored
         self._peer_base: tuple[int, int] | None = None
         """Like `_base`, but taken from a peer's report. Used until the first CLOCK command arrives."""
-        self.peer_offsets: Callable[[], Sequence[int]] = tuple
-        """Returns the `offset_ms` values reported by peers."""
+        self.voter_clocks = VoterClocks(monotonic_ms, wall_ms)
         self._monotonic_ms, self._wall_ms = monotonic_ms, wall_ms
         self._lock = threading.Lock()
         self._last_applied_ms = replicated_ms
@@ -75,8 +98,6 @@ class ClusterClock:
         """A pair of cluster time and the monotonic time at which it was valid. The cluster time is 0 before the first
         CLOCK command."""
         self._floor_ms = replicated_ms
-        self._has_leader_time = False
-        """Whether a running leader has proposed a time since this process started."""
         self._leader_time_received_at_ms = 0
         self._leader_time_ms = 0
         """The last time received from a leader."""
@@ -85,9 +106,8 @@ class ClusterClock:
         catching up, another one follows soon, and this host's clock cannot be compared yet."""
         self.first_sync_ms = 0
         """The cluster time when this process first received or proposed it, or 0 until then."""
-        self._jump_ms = 0
-        """Offset of the wall clock after its last jump, or 0 while the offset is below the jump threshold."""
-        self._jumped_at_ms = 0
+        self._host_jump = _JumpDetector()
+        self._majority_jump = _JumpDetector()
         self._last_leader_update_ms: int | None = None
         self._is_correcting = False
         self.jumps = 0
@@ -104,33 +124,65 @@ class ClusterClock:
                 return now_ms
             if self._peer_base is not None:
                 return self._peer_base[0] + now_monotonic_ms - self._peer_base[1]
-            wall_ms = self._wall_ms()
-            return wall_ms if self._is_offset_from_outage(now_ms, wall_ms) else now_ms
+            return self._choose_start_ms(self.voter_clocks.read(), now_monotonic_ms)
 
-    def observe_peer(self, cluster_ms: int) -> None:
-        """Records the cluster time that a peer reported (its `synchronized_time_ms`)."""
+    @property
+    def is_known(self) -> bool:
+        """Whether `now_ms` is current, and not merely the time at which this node stopped."""
+        if self.first_sync_ms or self._peer_base is not None:
+            return True
+        readings = self.voter_clocks.read()
+        return (majority := readings.majority) is not None and readings.confirms(majority.earliest_ms)
+
+    def build_report(self) -> tuple[int, int]:
+        """Returns this node's `synchronized_time_ms`, and how far its wall clock is ahead of that."""
+        cluster_ms = self.synchronized_time_ms()
+        return cluster_ms, self._wall_ms() - cluster_ms
+
+    def observe_peer(self, peer: int, cluster_ms: int, offset_ms: int) -> None:
+        """Records the values of a peer's `build_report`."""
+        self.voter_clocks.record(peer, cluster_ms + offset_ms)
         if cluster_ms and not self.first_sync_ms:
             self._peer_base = (cluster_ms, self._monotonic_ms())
 
-    def _is_offset_from_outage(self, now_ms: int, wall_ms: int) -> bool:
-        """Returns whether a full cluster outage can explain why the wall clock is ahead of the cluster time."""
-        is_plausible = wall_ms - now_ms <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
-        return wall_ms > now_ms and (is_plausible or self._restored or now_ms < constants.CLOCK_EARLIEST_MS)
+    def _choose_start_ms(self, readings: ClockReadings, monotonic_ms: int) -> int:
+        """Returns the time at which this node would start as a leader that has received none."""
+        stored_ms = self._cluster_time_at(monotonic_ms) if self._base[0] else 0
+        majority = readings.majority
+        if self._peer_base is not None:
+            peer_ms = self._peer_base[0] + monotonic_ms - self._peer_base[1]
+            # The peer may have missed a correction.
+            return max(stored_ms, min(peer_ms, majority.latest_ms) if majority else peer_ms)
+        if majority is None:
+            return stored_ms or min(readings.times_ms, default=self._wall_ms())
+        is_plausible = majority.earliest_ms - stored_ms <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
+        if is_plausible or self._restored or stored_ms < constants.CLOCK_EARLIEST_MS:
+            return max(stored_ms, majority.earliest_ms)
+        return stored_ms
 
     def wall_clock_correction(self) -> TimeCorrection:
-        """Returns the correction that sets the cluster time to this host's wall clock."""
-        return TimeCorrection(self.corrections, self.now_ms(), self._wall_ms())
+        """Returns the correction that sets the cluster time to this host's wall clock. Raises FailedPrecondition unless
+        a majority of the voters agrees with that clock."""
+        readings = self.voter_clocks.read()
+        wall_ms = self._wall_ms()
+        if not readings.confirms(wall_ms):
+            raise FailedPrecondition(
+                "cannot set the cluster time: no majority of the voters confirms this node's clock; check NTP on all "
+                "nodes, then retry"
+            )
+        return TimeCorrection(self.corrections, self.now_ms(), wall_ms)
 
     def automatic_correction(self) -> TimeCorrection | None:
         """Returns the adjustment of the cluster time that a leader applies without operator action, or None if none is
         due."""
-        correction = self.wall_clock_correction()
-        if (
-            abs(correction.offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
-            or correction.correct_ms < constants.CLOCK_EARLIEST_MS
-        ):
+        corrections = self.corrections
+        now_ms = self.now_ms()
+        if not (self._restored or now_ms < constants.CLOCK_EARLIEST_MS):
             return None
-        return correction if self._restored or correction.wrong_ms < constants.CLOCK_EARLIEST_MS else None
+        offset_ms = _compute_majority_offset_ms(self.voter_clocks.read(), now_ms)
+        if abs(offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS:
+            return None
+        return TimeCorrection(corrections, now_ms, now_ms + offset_ms)
 
     def synchronized_time_ms(self) -> int:
         """Returns the cluster time, or 0 until this process has received it from a leader or has become the leader."""
@@ -138,8 +190,8 @@ class ClusterClock:
 
     @property
     def offset_ms(self) -> int:
-        """How far this host's wall clock is ahead of the cluster time."""
-        return self._wall_ms() - self.now_ms()
+        """How far this host's wall clock is ahead of the cluster time, or 0 while that is unknown."""
+        return self._wall_ms() - self.now_ms() if self.is_known else 0
 
     def _cluster_time_at(self, monotonic_ms: int) -> int:
         base_ms, now_monotonic_ms = self._base
@@ -163,7 +215,6 @@ class ClusterClock:
                 self._is_leader_time_current = 4 * (replicated_ms - self._leader_time_ms) <= 5 * (
                     now_monotonic_ms - self._leader_time_received_at_ms
                 )
-                self._has_leader_time = True
                 self._leader_time_received_at_ms = now_monotonic_ms
                 self._leader_time_ms = replicated_ms
                 self.first_sync_ms = self.first_sync_ms or replicated_ms
@@ -186,7 +237,7 @@ class ClusterClock:
             self._floor_ms = replicated_ms
             self._last_applied_ms = 0
             self._leader_time_ms, self._leader_time_received_at_ms = replicated_ms, now_monotonic_ms
-            self._jump_ms = 0
+            self._host_jump.jump_ms = self._majority_jump.jump_ms = 0
             self.alarm = ""
             self._restored = False
             if self.first_sync_ms:
@@ -203,35 +254,45 @@ class ClusterClock:
             self._last_leader_update_ms = None
             now_monotonic_ms = self._monotonic_ms()
             wait_ms = constants.CLOCK_INTERVAL_MS // (2 if self._is_leader_time_current else 1)
-            if self._has_leader_time and now_monotonic_ms - self._leader_time_received_at_ms >= wait_ms:
-                self._check_wall_clock_offset(
-                    self._wall_ms() - self._cluster_time_at(now_monotonic_ms), now_monotonic_ms
+            if self.first_sync_ms and now_monotonic_ms - self._leader_time_received_at_ms >= wait_ms:
+                self._compare_wall_clocks(self._cluster_time_at(now_monotonic_ms), now_monotonic_ms)
+
+    def start_as_leader(self) -> bool:
+        """Chooses the cluster time on a leader that has received none. Returns False, and does nothing, until a
+        majority of the voters has reported its clocks."""
+        readings = self.voter_clocks.read()
+        if readings.reporting < readings.quorum:
+            return False
+        with self._lock:
+            now_monotonic_ms = self._monotonic_ms()
+            now_ms = self._choose_start_ms(readings, now_monotonic_ms)
+            step_ms = now_ms - self._cluster_time_at(now_monotonic_ms)
+            if self._base[0] and self._peer_base is None and step_ms > constants.CLOCK_JUMP_THRESHOLD_MS:
+                logger.log(
+                    logging.WARNING if step_ms > _DAY_MS else logging.INFO,
+                    "cluster time is %s behind a majority of the clocks after a period without a leader; "
+                    "stepping it forward",
+                    _format_offset(step_ms),
                 )
+            self._base = (now_ms, now_monotonic_ms)
+            self._floor_ms = self.first_sync_ms = now_ms
+            self._last_leader_update_ms = now_monotonic_ms
+        return True
 
     def advance_as_leader(self) -> int:
-        """Adjusts the cluster time toward this host's wall clock and returns the time to propose. The leader calls it
-        about once per second."""
+        """Adjusts the cluster time toward the majority's time and returns the time to propose. The leader calls it
+        about once per second, once `first_sync_ms` is set."""
         with self._lock:
-            now_monotonic_ms, wall_ms = self._monotonic_ms(), self._wall_ms()
+            now_monotonic_ms = self._monotonic_ms()
             now_ms = self._cluster_time_at(now_monotonic_ms)
             elapsed_ms = 0 if self._last_leader_update_ms is None else now_monotonic_ms - self._last_leader_update_ms
-            is_first_update, self._last_leader_update_ms = self._last_leader_update_ms is None, now_monotonic_ms
-            offset_ms = wall_ms - now_ms
-            if is_first_update and not self._has_leader_time and self._is_offset_from_outage(now_ms, wall_ms):
-                if self._base[0] and offset_ms > constants.CLOCK_JUMP_THRESHOLD_MS:
-                    logger.log(
-                        logging.WARNING if offset_ms > _DAY_MS else logging.INFO,
-                        "cluster time is %s behind this host's clock after a period without a leader; "
-                        "stepping it forward",
-                        _format_offset(offset_ms),
-                    )
-                now_ms, offset_ms = wall_ms, 0
-            self._has_leader_time = True
+            self._last_leader_update_ms = now_monotonic_ms
+            offset_ms = self._compare_wall_clocks(now_ms, now_monotonic_ms)
             self._restored = self._restored and offset_ms < -constants.CLOCK_JUMP_THRESHOLD_MS
-            self.first_sync_ms = self.first_sync_ms or now_ms
-            follow_wall_clock = self._check_wall_clock_offset(offset_ms, now_monotonic_ms)
             self._log_correction(offset_ms)
-            now_ms += _compute_adjustment_ms(offset_ms, elapsed_ms, follow_wall_clock=follow_wall_clock)
+            is_stable = now_monotonic_ms - self._majority_jump.jumped_at_ms >= constants.CLOCK_HOLD_MS
+            if not self._majority_jump.jump_ms or (is_stable and abs(offset_ms) <= constants.CLOCK_PLAUSIBLE_OFFSET_MS):
+                now_ms += _compute_adjustment_ms(offset_ms, elapsed_ms)
             self._base, self._floor_ms = (now_ms, now_monotonic_ms), max(self._floor_ms, now_ms)
             return self._floor_ms
 
@@ -241,78 +302,57 @@ class ClusterClock:
         if is_correcting and not self._is_correcting:
             direction, speed = ("behind", "twice") if offset_ms > 0 else ("ahead of", "half")
             logger.info(
-                "cluster time is %s %s this host's clock; it will run %s as fast until they agree",
+                "cluster time is %s %s a majority of the clocks; it will run %s as fast until they agree",
                 _format_offset(offset_ms),
                 direction,
                 speed,
             )
         self._is_correcting = is_correcting
 
-    def _check_wall_clock_offset(self, offset_ms: int, now_monotonic_ms: int) -> bool:
-        """Updates the clock alarm and returns whether to follow the wall clock, which is the case if its offset is
-        small, or large but stable."""
-        if abs(offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS:
-            if self._jump_ms:
-                logger.info(f"{Alarm.CLOCK_OFF} close to the cluster time again")
-            self._jump_ms, self.alarm = 0, ""
-            return True
-        directed_offset_ms = offset_ms if self._jump_ms >= 0 else -offset_ms
-        is_new_jump = (
-            not self._jump_ms
-            or directed_offset_ms < 0
-            or directed_offset_ms > abs(self._jump_ms) + constants.CLOCK_SLEW_OFFSET_MAX_MS
-        )
-        if is_new_jump:
-            self.jumps += 1
-            self._jumped_at_ms = now_monotonic_ms
-        self._jump_ms = offset_ms
-        remaining_ms = self._jumped_at_ms + constants.CLOCK_HOLD_MS - now_monotonic_ms
-        is_plausible = abs(offset_ms) <= constants.CLOCK_PLAUSIBLE_OFFSET_MS
-        alarm = self._format_cluster_alarm(offset_ms) or _format_host_alarm(
-            offset_ms, remaining_ms if is_plausible else None
-        )
-        if is_new_jump or Alarm.from_message(alarm) is not Alarm.from_message(self.alarm):
+    def _compare_wall_clocks(self, now_ms: int, now_monotonic_ms: int) -> int:
+        """Updates the clock alarm, and returns how far the majority's time is ahead of the cluster time `now_ms`."""
+        readings = self.voter_clocks.read()
+        wall_ms = self._wall_ms()
+        is_new_jump = self._host_jump.update(wall_ms - now_ms, now_monotonic_ms)
+        self.jumps += is_new_jump
+        alarm = _format_alarm(readings, wall_ms, now_ms) if self._host_jump.jump_ms else ""
+        if self.alarm and not alarm:
+            logger.info(f"{Alarm.CLOCK_OFF} close to the cluster time again")
+        elif alarm and (is_new_jump or Alarm.from_message(alarm) is not Alarm.from_message(self.alarm)):
             logger.warning("ALARM: %s", alarm)
         self.alarm = alarm
-        return is_plausible and remaining_ms <= 0
+        offset_ms = _compute_majority_offset_ms(readings, now_ms)
+        self._majority_jump.update(offset_ms, now_monotonic_ms)
+        return offset_ms
 
-    def _format_cluster_alarm(self, offset_ms: int) -> str:
-        """Returns the alarm for an incorrect cluster time, or "" if this host's clock is known to be the incorrect
-        one."""
-        peers = self.peer_offsets()
-        agreeing = sum(abs(peer_offset_ms - offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS for peer_offset_ms in peers)
-        if self._wall_ms() < constants.CLOCK_EARLIEST_MS or 2 * (agreeing + 1) <= len(peers) + 1:
-            return ""
-        prefix = Alarm.TIME_BEHIND if offset_ms > 0 else f"{Alarm.TIME_AHEAD} of"
-        reference_clocks = f"the clocks of {agreeing + 1} nodes" if agreeing else "the clock of this host"
-        effect = "too late" if offset_ms > 0 else "too early"
+
+def _compute_majority_offset_ms(readings: ClockReadings, now_ms: int) -> int:
+    """Returns how far the majority's time is ahead of `now_ms`, or 0 if no majority contradicts `now_ms`."""
+    majority = readings.majority
+    return majority.clamp(now_ms) - now_ms if majority else 0
+
+
+def _format_alarm(readings: ClockReadings, wall_ms: int, now_ms: int) -> str:
+    """Returns the alarm for a wall clock that differs from the cluster time. It blames the cluster time if a majority
+    of the voters agrees with that clock."""
+    offset_text = _format_offset(wall_ms - now_ms)
+    is_ahead = wall_ms > now_ms
+    if not readings.confirms(wall_ms):
         return (
-            f"{prefix} {reference_clocks} by {_format_offset(offset_ms)}, so flows with a client-supplied deadline "
-            f"expire {effect}: check NTP, and if the clock is correct, run `rocinante time set`"
+            f"{Alarm.CLOCK_OFF} {offset_text} {'ahead of' if is_ahead else 'behind'} the cluster time: flows expire by "
+            "the cluster time, which follows only a majority of the clocks; check NTP on all nodes"
         )
+    prefix = Alarm.TIME_BEHIND if is_ahead else f"{Alarm.TIME_AHEAD} of"
+    agreeing = readings.count_near(wall_ms)
+    reference_clocks = f"the clocks of {agreeing} nodes" if agreeing > 1 else "the clock of this host"
+    return (
+        f"{prefix} {reference_clocks} by {offset_text}, so flows with a client-supplied deadline expire "
+        f"{'too late' if is_ahead else 'too early'}: check NTP, and if the clock is correct, run `rocinante time set`"
+    )
 
 
-def _format_host_alarm(offset_ms: int, remaining_ms: int | None) -> str:
-    """Returns the alarm for an incorrect clock on this host. A leader follows the clock after `remaining_ms`, or never
-    if that is None."""
-    if remaining_ms is None:
-        effect = "flows expire by the cluster time, which will not follow this clock"
-    elif remaining_ms > 0:
-        effect = (
-            "flows expire by the cluster time, which will follow the leader's clock in "
-            f"{_format_offset(remaining_ms)} if the offset stays stable"
-        )
-    else:
-        speed = "twice" if offset_ms > 0 else "half"
-        effect = f"while this node is the leader, the cluster time runs {speed} as fast until they agree"
-    offset_text = f"{_format_offset(offset_ms)} {'ahead of' if offset_ms > 0 else 'behind'}"
-    return f"{Alarm.CLOCK_OFF} {offset_text} the cluster time: {effect}; check NTP on this host"
-
-
-def _compute_adjustment_ms(offset_ms: int, elapsed_ms: int, *, follow_wall_clock: bool) -> int:
-    """Returns how far to move the cluster time toward the wall clock after `elapsed_ms`, in milliseconds."""
-    if not follow_wall_clock:
-        return 0
+def _compute_adjustment_ms(offset_ms: int, elapsed_ms: int) -> int:
+    """Returns how far to move the cluster time toward the majority's time after `elapsed_ms`, in milliseconds."""
     if abs(offset_ms) <= constants.CLOCK_SLEW_OFFSET_MAX_MS:
         max_step_ms = elapsed_ms * constants.CLOCK_SLEW_PERCENT // 100
         return max(-max_step_ms, min(max_step_ms, offset_ms))

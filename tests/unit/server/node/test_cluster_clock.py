@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 import pytest
 
+from rocinante.errors import FailedPrecondition
 from rocinante.server.node import constants
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 
@@ -19,17 +21,30 @@ class SimulatedHost:
     """A node's simulated clocks and its view of the cluster time. Times are in milliseconds after `EPOCH_MS`."""
 
     def __init__(
-        self, replicated_ms: int | None = 0, *, monotonic_ms: int = 5_000, jumped_ms: int = 0, restored: bool = False
+        self,
+        replicated_ms: int | None = 0,
+        *,
+        jumped_ms: int = 0,
+        peers: Sequence[int | None] = (),
+        restored: bool = False,
     ) -> None:
-        self.monotonic_ms, self.jumped_ms = monotonic_ms, jumped_ms
-        self.start_ms = monotonic_ms
+        """`peers` has the clock error of each other voter, or None for one that is down."""
+        self.monotonic_ms = self.start_ms = 5_000
+        self.jumped_ms = jumped_ms
+        self.peers = list(peers)
         self.clock = ClusterClock(
             monotonic_ms=lambda: self.monotonic_ms,
             wall_ms=self.wall_ms,
             replicated_ms=0 if replicated_ms is None else EPOCH_MS + replicated_ms,
             restored=restored,
         )
-        self.clock.peer_offsets = lambda: [0, 0]
+        self.clock.voter_clocks.list_voters = lambda: range(1 + len(self.peers))
+        self.receive_reports()
+
+    def receive_reports(self) -> None:
+        for peer, error_ms in enumerate(self.peers, 1):
+            if error_ms is not None:
+                self.clock.observe_peer(peer, 0, self.wall_ms() - self.jumped_ms + error_ms)
 
     def wall_ms(self) -> int:
         return EPOCH_MS + self.monotonic_ms - self.start_ms + self.jumped_ms
@@ -46,7 +61,9 @@ class SimulatedHost:
         return self.now
 
     def update(self, *, is_leader: bool = True) -> None:
+        self.receive_reports()
         if is_leader:
+            assert self.clock.first_sync_ms or self.clock.start_as_leader()
             self.proposed_ms = self.clock.advance_as_leader()
         else:
             self.clock.update_as_follower()
@@ -55,15 +72,15 @@ class SimulatedHost:
         self.clock.observe_replicated_time(EPOCH_MS + ms, from_leader=from_leader)
 
 
-def make_leader() -> SimulatedHost:
-    host = SimulatedHost(None)
+def make_leader(peers: Sequence[int | None] = ()) -> SimulatedHost:
+    host = SimulatedHost(None, peers=peers)
     host.update()
     host.observe(host.proposed_ms - EPOCH_MS)
     assert host.now == 0
     return host
 
 
-def test_new_cluster_adopts_leader_wall_clock() -> None:
+def test_new_single_node_cluster_adopts_its_wall_clock() -> None:
     host = SimulatedHost(None, jumped_ms=77)
     assert host.now == 77, "the local clock is used until a leader proposes a time"
     host.update()
@@ -95,7 +112,7 @@ def test_new_cluster_adopts_leader_wall_clock() -> None:
         (-3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + HOUR_MS // 2),
     ],
 )
-def test_cluster_time_follows_leader_clock_jump_gradually(jump_ms: int, after_ms: int, expected_ms: int) -> None:
+def test_cluster_time_follows_jump_of_only_clock_gradually(jump_ms: int, after_ms: int, expected_ms: int) -> None:
     host = make_leader()
     host.jumped_ms += jump_ms
     assert host.now == 0, "a jump must not be followed immediately"
@@ -140,13 +157,9 @@ def test_clock_jump_raises_alarm_and_logs(caplog: pytest.LogCaptureFixture) -> N
     host = make_leader()
     host.jumped_ms -= 288_000
     host.advance(10_000)
-    assert host.clock.alarm == (
-        "the clock of this host is 4.8 min behind the cluster time: flows expire by the cluster time, "
-        "which will follow the leader's clock in 4.85 min if the offset stays stable; check NTP on this host"
-    )
+    assert host.clock.alarm.startswith("the cluster's time is ahead of the clock of this host by 4.8 min")
     assert (host.clock.jumps, host.clock.offset_ms) == (1, -288_000)
     host.advance(HOLD_MS)
-    assert "runs half as fast until they agree" in host.clock.alarm
     host.advance(600_000)
     assert not host.clock.alarm
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO", "INFO"]
@@ -155,7 +168,7 @@ def test_clock_jump_raises_alarm_and_logs(caplog: pytest.LogCaptureFixture) -> N
 
 
 def test_follower_uses_leader_time() -> None:
-    host = SimulatedHost(0, jumped_ms=-288_000)
+    host = SimulatedHost(0, jumped_ms=-288_000, peers=(0, 0))
     host.observe(50_000)
     assert host.now == 50_000
     assert host.advance(10_000, is_leader=False) == 60_000
@@ -194,7 +207,7 @@ def test_recently_started_leader_catches_up_without_alarm() -> None:
 
 
 def test_new_leader_continues_from_replicated_time() -> None:
-    host = SimulatedHost(0, jumped_ms=7 * HOUR_MS)
+    host = SimulatedHost(0, jumped_ms=7 * HOUR_MS, peers=(50_000, 50_000))
     host.observe(50_000)
     host.advance(5_000, is_leader=False)
     host.update()
@@ -229,7 +242,7 @@ def test_cluster_time_steps_forward_after_downtime(down_ms: int, expected_ms: in
 
 
 def test_newly_started_follower_raises_no_alarm() -> None:
-    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
+    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS, peers=(None, None))
     host.advance(3_000, is_leader=False)
     assert not host.clock.alarm, "without a time from a leader, the offset may be cluster downtime"
     host.observe(9 * HOUR_MS + 3_000)
@@ -307,7 +320,7 @@ def test_leader_with_stale_time_converges_at_double_speed() -> None:
 
 
 def test_caught_up_follower_ignores_age_of_entries() -> None:
-    host = SimulatedHost(0, jumped_ms=19_000)
+    host = SimulatedHost(0, jumped_ms=19_000, peers=(None, None))
     for entry_ms in (0, 10_000):  # catch-up delivers these entries together
         host.observe(entry_ms)
     host.advance(1_000, is_leader=False)
@@ -340,7 +353,7 @@ def test_first_sync_time_is_recorded() -> None:
 
 def test_starting_node_prefers_peer_time_to_own_clock() -> None:
     host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
-    host.clock.observe_peer(EPOCH_MS + 40_000)
+    host.clock.observe_peer(1, EPOCH_MS + 40_000, 0)
     assert host.advance(2_000, is_leader=False) == 42_000
 
 
@@ -364,8 +377,7 @@ def test_implausible_clock_jump_is_never_adopted() -> None:
     ],
 )
 def test_alarm_blames_clock_that_majority_contradicts(jumped_ms: int, peers: list[int], alarm: str) -> None:
-    host = SimulatedHost(0, jumped_ms=jumped_ms)
-    host.clock.peer_offsets = lambda: peers
+    host = SimulatedHost(0, jumped_ms=jumped_ms, peers=peers)
     host.update()
     assert host.clock.alarm.startswith(alarm)
     assert ("rocinante time set" in host.clock.alarm) == alarm.startswith("the cluster's")
@@ -390,3 +402,129 @@ def test_correction_sets_time_back_and_clears_alarm() -> None:
     host.clock.observe_replicated_time(EPOCH_MS + 3_000, from_leader=True, corrections=1)
     assert (host.now, host.clock.alarm, host.clock.first_sync_ms) == (3_000, "", EPOCH_MS + 3_000)
     assert host.advance(2_000) == 5_000
+
+
+# --- a minority of wrong clocks
+
+DOWN_MS = 20 * 60_000
+CLOCK_ERRORS_MS = [30_000, -30_000, 2 * HOUR_MS, -2 * HOUR_MS, YEAR_MS, -EPOCH_MS]
+
+
+def restart_after_outage(errors_ms: Sequence[int | None], *, stored: bool, restored: bool = False) -> SimulatedHost:
+    """Returns the first leader after an outage of `DOWN_MS`. Its clock has the first error."""
+    own_ms, *peers = errors_ms
+    assert own_ms is not None
+    return SimulatedHost(-DOWN_MS if stored else None, jumped_ms=own_ms, peers=peers, restored=restored)
+
+
+@pytest.mark.parametrize("error_ms", CLOCK_ERRORS_MS)
+@pytest.mark.parametrize(("stored", "restored"), [(True, False), (True, True), (False, False)])
+@pytest.mark.parametrize("wrong", [(1, 0, 0), (0, 1, 0), (1, 0, 0, 0), (1, 1, 0, 0, 0)])
+def test_wrong_minority_does_not_move_time_at_start(
+    error_ms: int, wrong: tuple[int, ...], *, stored: bool, restored: bool
+) -> None:
+    host = restart_after_outage([error_ms * is_wrong for is_wrong in wrong], stored=stored, restored=restored)
+    assert host.clock.is_known
+    assert host.now == 0, "a follower stamps writes with this time"
+    host.update()
+    assert host.now == 0
+    assert host.clock.automatic_correction() is None
+    assert host.advance(2 * HOLD_MS, step_ms=5_000) == 2 * HOLD_MS
+
+
+@pytest.mark.parametrize("error_ms", CLOCK_ERRORS_MS)
+@pytest.mark.parametrize("restored", [False, True])
+@pytest.mark.parametrize("down", [(), (None,)], ids=["two nodes", "bare majority"])
+@pytest.mark.parametrize("is_leader_wrong", [True, False])
+def test_two_clocks_that_disagree_step_only_to_earlier_one(
+    error_ms: int, down: tuple[None, ...], *, restored: bool, is_leader_wrong: bool
+) -> None:
+    errors_ms = (error_ms, 0) if is_leader_wrong else (0, error_ms)
+    host = restart_after_outage([*errors_ms, *down], stored=True, restored=restored)
+    assert host.clock.is_known == (abs(error_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS)
+    host.update()
+    start_ms = max(-DOWN_MS, min(0, error_ms))
+    assert host.now == start_ms
+    assert host.clock.automatic_correction() is None
+    assert host.advance(2 * HOLD_MS, step_ms=5_000) == start_ms + 2 * HOLD_MS
+
+
+@pytest.mark.parametrize("error_ms", CLOCK_ERRORS_MS)
+@pytest.mark.parametrize("peers", [(0,), (0, 0), (0, None), (None, None)])
+def test_running_leader_does_not_follow_its_wrong_clock(error_ms: int, peers: tuple[int | None, ...]) -> None:
+    host = make_leader([0] * len(peers))
+    host.peers = list(peers)
+    host.jumped_ms = error_ms
+    assert host.advance(3 * HOLD_MS, step_ms=5_000) == 3 * HOLD_MS
+    assert host.clock.alarm.startswith("the clock of this host is") == (abs(error_ms) > 60_000)
+    if host.clock.alarm:
+        with pytest.raises(FailedPrecondition, match="no majority of the voters confirms"):
+            host.clock.wall_clock_correction()
+
+
+def test_shortened_step_is_made_up_once_majority_agrees() -> None:
+    host = restart_after_outage([-2 * HOUR_MS, 0, None], stored=True)
+    host.update()
+    host.peers = [0, 0]
+    assert host.advance(HOLD_MS) == HOLD_MS - DOWN_MS
+    assert host.advance(DOWN_MS + 60_000) == HOLD_MS + DOWN_MS + 60_000
+
+
+def test_new_cluster_ignores_clock_that_was_never_set() -> None:
+    host = restart_after_outage([-EPOCH_MS, 0], stored=False)
+    host.update()
+    assert host.now == 0
+
+
+def test_node_without_majority_neither_knows_nor_chooses_time() -> None:
+    host = restart_after_outage([2 * HOUR_MS, None, None], stored=True)
+    host.clock.observe_peer(7, 0, host.wall_ms())  # a learner
+    assert not host.clock.start_as_leader()
+    assert not host.clock.is_known
+    assert host.now == -DOWN_MS, "a stale read must not hide flows"
+    assert host.clock.offset_ms == 0
+    assert host.clock.build_report() == (0, host.wall_ms())
+
+
+def test_clock_of_learner_is_no_vote_on_itself() -> None:
+    host = restart_after_outage([2 * HOUR_MS, 2 * HOUR_MS, 0, 0], stored=True)
+    host.clock.voter_clocks.list_voters = lambda: (1, 2)
+    assert host.now == 0
+
+
+def test_clock_of_silent_peer_stops_counting() -> None:
+    host = make_leader([2 * HOUR_MS, 0])
+    host.peers = [None, 0]
+    host.advance(constants.PEER_REPORT_TTL_MS)
+    host.jumped_ms = 2 * HOUR_MS
+    assert host.advance(2 * HOLD_MS) == 2 * HOLD_MS + constants.PEER_REPORT_TTL_MS
+
+
+def test_delayed_reports_do_not_slew_time() -> None:
+    assert make_leader([-800, -800]).advance(60_000) == 60_000
+
+
+def test_peers_that_report_clocks_only_with_cluster_time_are_counted_then() -> None:
+    """Until it has the cluster time, a node of 0.10 reports an offset from its own clock."""
+    host = restart_after_outage([2 * HOUR_MS, None, None], stored=True)
+    for peer in (1, 2):
+        host.clock.observe_peer(peer, 0, 0)
+    assert not host.clock.is_known
+    host.update()
+    assert host.now == -DOWN_MS
+    for _ in range((HOLD_MS + 2 * DOWN_MS) // 5_000):
+        for peer in (1, 2):
+            host.clock.observe_peer(peer, host.clock.now_ms(), host.monotonic_ms - host.start_ms - host.now)
+        host.advance(5_000, step_ms=5_000)
+    assert host.now == host.monotonic_ms - host.start_ms
+
+
+@pytest.mark.parametrize(("peer_ms", "expected_ms"), [(-90_000, -90_000), (YEAR_MS, 0)])
+def test_restarted_leader_continues_from_peer_time_unless_it_is_ahead_of_all_clocks(
+    peer_ms: int, expected_ms: int
+) -> None:
+    host = restart_after_outage([-2 * HOUR_MS, None, None], stored=True)
+    host.clock.observe_peer(1, EPOCH_MS + peer_ms, -peer_ms)
+    assert host.clock.is_known
+    host.update()
+    assert host.now == expected_ms
