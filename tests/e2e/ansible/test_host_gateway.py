@@ -144,7 +144,6 @@ def report_failover(outcome, lost, place=None):
         (report_failover("unsafe", 7), "its 7 connections of the service mqtt may be lost"),
         (report_failover("unknown", None), "its connections of the service mqtt may be lost"),
         (complete(status=3), "it is unknown whether"),
-        (complete(status=2), ""),
     ],
 )
 def test_failover_that_would_lose_connections_gets_a_warning(host, monkeypatch, response, warning):

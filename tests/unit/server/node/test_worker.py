@@ -8,6 +8,7 @@ from unittest import mock
 from rocinante.backends.records import BalancerReport, encode_report
 from rocinante.flows import encode_batch
 from rocinante.flows.session import StatusKind
+from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES
 from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
 from rocinante.server.node.maintenance.worker import BackgroundWorker
 from rocinante.state import command
@@ -38,6 +39,7 @@ def test_housekeeping_leaves_the_index_to_the_worker():
         node.state.apply(node.state.position.index + 1, 2, command.pack_commands([put]))
         node._deadlines = DeadlineEnforcer(node, directory, node.replica.proposer.propose_internal)
         with mock.patch.object(directory.feed, "open_index") as open_index:
-            node._run_periodic_checks()
+            for check in node._list_periodic_checks(DEFAULT_DEPENDENCIES):
+                check()
         assert not open_index.called
         assert node._check_worker._tasks == [node._deadlines.disable_overdue, directory.refresh]
