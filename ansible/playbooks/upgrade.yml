@@ -39,13 +39,6 @@
         tasks_from: stage
       when: install_due
 
-    # Only finalizing removes the hold, so that a later run without the option cannot end it by accident.
-    - name: Hold the upgrade if requested
-      ansible.builtin.include_role:
-        name: install
-        tasks_from: hold
-      when: install_hold | bool
-
 - name: Copy the package to the hosts that run only agents
   hosts:
     - "{{ facts_hosts_pattern }}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 from collections.abc import Iterator
@@ -306,6 +307,7 @@ def test_upgrade_survives_dpkg_lock_acquired_after_stop(node: OverlayHost, held:
 )
 def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str, note: str) -> None:
     node.sh(f"touch {CACHE_DIR}/rocinante_0.14.9.deb")
+    node.write_file("/run/test/on-start", "echo 9 >rules")  # the new release finalizes the previous upgrade
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION, fault=fault))
     assert status != 0
     assert f"a {note} {OLD_VERSION}." in last_error(output), output
@@ -314,13 +316,14 @@ def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str,
     assert node.sh(f"ls {CACHE_DIR}").split() == [f"rocinante_{OLD_VERSION}.deb", f"rocinante_{NEW_VERSION}.deb"]
 
 
-def test_failed_upgrade_keeps_package_after_cluster_version_change(node: OverlayHost) -> None:
-    node.write_file("/run/test/on-start", "echo 9 >rules")
-    status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION, fault="start"))
-    assert (status != 0, node.package_status()) == (True, f"installed {NEW_VERSION}"), output
-    assert f"{OLD_VERSION} can no longer read the data" in last_error(output)
-    assert "a is down" in last_error(output)
-    assert f"rocinante_{OLD_VERSION}.deb" not in last_error(output)
+def test_upgrade_reports_the_hold_whatever_the_option_of_the_previous_release(node: OverlayHost) -> None:
+    node.write_file("/run/test/on-start", """echo '8, "upgrade_held": true' >rules""")
+    inventory = copy.deepcopy(INVENTORY)
+    inventory["rocinante"]["vars"]["rocinante_hold_upgrades"] = False
+    node.write_file("/run/test/hosts.yml", json.dumps(inventory))
+    status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION))
+    assert status == 0, output
+    assert "The upgrade of dc1 is held at cluster version 8" in output
 
 
 def test_failed_upgrade_without_cached_package_prints_recovery_command(node: OverlayHost) -> None:

@@ -18,7 +18,7 @@
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_playbook: upgrade.yml
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_hold_upgrades: true}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
         run_prints: [The upgrade of dc1 is held]
         run_omits: [LOG USERS OUT]
         run_hooked: [dc1a, dc1b]

@@ -30,11 +30,3 @@
         url: "http://{{ ansible_host }}:7401/v1/status"
       register: finalize_status
       failed_when: finalize_status.json.upgrade_held
-
-    - name: Verify that the next upgrade would not be held # noqa: command-instead-of-module  (read-only)
-      ansible.builtin.command:
-        cmd: systemctl show --property=Environment rocinante@{{ inventory_hostname }}
-      become: true
-      register: finalize_unit
-      changed_when: false
-      failed_when: finalize_unit.rc != 0 or 'HOLD' in finalize_unit.stdout

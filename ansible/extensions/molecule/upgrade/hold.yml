@@ -6,14 +6,14 @@
     - name: Start the key writers
       ansible.builtin.include_tasks: ../tasks/start_writers.yml
 
-    - name: Upgrade one node with the hold
+    - name: Upgrade one node
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: upgrade.yml
         run_options: [--limit=dc1b]
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_hold_upgrades: true}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
 
-    - name: Verify that the hold also applies to a run without the option
+    - name: Upgrade the other nodes, and verify that the upgrade is held
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: upgrade.yml

@@ -69,7 +69,7 @@
       vars:
         run_playbook: upgrade.yml
         run_options: ["--limit=!dc2"]
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_hold_upgrades: true}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"}
 
     - name: Check the key writers
       ansible.builtin.include_tasks: ../tasks/stop_writers.yml

@@ -14,7 +14,6 @@
     - name: Upgrade with a hold
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_vars: {rocinante_hold_upgrades: true}
         run_prints: [The upgrade of dc1 is held, and run site.yml]
 
     - name: Update the generated files, which must also work after a rollback

@@ -14,7 +14,6 @@ facts_known:
   - rocinante_cluster
   - rocinante_datacenter
   - rocinante_finalize_upgrade
-  - rocinante_hold_upgrades
   - rocinante_listen
   - rocinante_name
   - rocinante_package

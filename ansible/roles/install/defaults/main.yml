@@ -7,5 +7,4 @@ install_apt_architecture: amd64
 install_download_directory: "{{ lookup('ansible.builtin.env', 'XDG_CACHE_HOME') | default('~/.cache', true) }}/rocinante"
 install_directory: /var/cache/rocinante
 install_lock_timeout_s: 300
-install_hold: "{{ rocinante_hold_upgrades | default(false) }}"
 install_finalize: "{{ rocinante_finalize_upgrade | default(false) }}"

@@ -39,10 +39,6 @@ argument_specs:
         type: int
         default: 300
         description: How long to wait for another process to release dpkg's lock, in seconds.
-      install_hold:
-        type: bool
-        default: "{{ rocinante_hold_upgrades | default(false) }}"
-        description: Whether the node holds the cluster version after an upgrade, so that it can be rolled back.
       install_finalize:
         type: bool
         default: "{{ rocinante_finalize_upgrade | default(false) }}"
@@ -69,11 +65,7 @@ argument_specs:
     options: *options
   revert:
     short_description: Reinstalls the previous package after a failed upgrade, and starts the node
-    description: The new package is kept if the cluster version was upgraded, because the previous release cannot read that data.
-    options: *options
-  hold:
-    short_description: Makes the node hold upgrades from its next start
-    description: The hold stays on the host until C(finalize) removes it.
+    description: The previous package must be in C(install_directory).
     options: *options
   finalize:
     short_description: Finalizes a held upgrade, once for each datacenter

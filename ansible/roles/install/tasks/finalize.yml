@@ -9,15 +9,3 @@
   register: install_finalized
   changed_when: install_finalized.rc == 0 and (install_finalized.stdout | from_json).cluster_version > gate_rules | int
   when: inventory_hostname == facts_peers | map(attribute='host') | select('in', ansible_play_hosts) | first
-
-- name: Remove the hold, unless later upgrades are to be held too
-  ansible.builtin.file:
-    path: "{{ install_hold_file }}"
-    state: absent
-  register: install_hold_removed
-  when: not install_hold | bool
-
-- name: Remove the hold from systemd # noqa: no-handler
-  ansible.builtin.systemd_service:
-    daemon_reload: true
-  when: install_hold_removed is changed

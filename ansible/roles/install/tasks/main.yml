@@ -15,7 +15,3 @@
 - name: Install the package
   ansible.builtin.include_tasks: first.yml
   when: install_is_other
-
-- name: Hold upgrades
-  ansible.builtin.include_tasks: hold.yml
-  when: install_hold | bool

@@ -66,7 +66,7 @@
       upgrade.yml for all nodes with each release in turn (docs/upgrades.md)
     quiet: true
 
-# An upgraded node would serve no request, and as the leader it would end the hold.
+# A leader of 0.10 does not finalize that upgrade for an upgraded node, which would then serve no request.
 - name: Verify that the previous upgrade is finalized
   ansible.builtin.fail:
     msg: >-

@@ -16,7 +16,6 @@
         get_checksum: false
       register: install_previous
 
-    # Stop before reading the cluster version, which is upgraded as soon as the last node connects with the new release.
     - name: Stop the node, which systemd may be restarting
       ansible.builtin.systemd_service:
         name: "rocinante@{{ facts_node.name }}"
@@ -24,21 +23,8 @@
       failed_when: false
       when: install_is_replaced
 
-    # Run on the peers, because the command on this host may be broken. If none responds, a rollback is still safe: a
-    # release rejects newer data without modifying it.
-    - name: Query the current cluster version
-      ansible.builtin.command:
-        argv: [rocinante, status, --timeout, "5", --output, json, --cluster, "{{ facts_endpoints }}"]
-      register: install_peer_status
-      delegate_to: "{{ item }}"
-      loop: "{{ (facts_peers | map(attribute='host') | reject('equalto', inventory_hostname) | list)[:2] }}"
-      changed_when: false
-      failed_when: false
-      ignore_unreachable: true
-      when: install_is_replaced
-
     - name: Reinstall the previous package
-      when: install_is_replaced and install_can_revert
+      when: install_is_replaced and install_previous.stat.exists
       # The node is started even if this fails, and the final message includes the command that finishes this step.
       ignore_errors: true # noqa: ignore-errors
       block:
@@ -63,12 +49,9 @@
         install_revert_note: >-
           {{ inventory_hostname }}
           {% if not install_is_replaced %}still has {{ install_before }}.
-          {% elif install_cluster_upgraded %}keeps {{ install_new_version }}: the cluster version was upgraded, so {{ install_before }} can no
-          longer read the data (docs/upgrades.md).
           {% elif not install_previous.stat.exists %}cannot roll back to {{ install_before }}: copy that package to {{ install_previous_file }}.
           {% elif install_dpkg is failed %}could not roll back to {{ install_before }}.
           {% else %}was rolled back to {{ install_before }}.{% endif %}
         # The package that has to be installed before the node can start, if any.
         install_recovery_file: >-
-          {{ '' if not install_is_replaced or install_can_revert and install_dpkg is succeeded
-             else install_file if install_cluster_upgraded else install_previous_file }}
+          {{ '' if not install_is_replaced or install_previous.stat.exists and install_dpkg is succeeded else install_previous_file }}

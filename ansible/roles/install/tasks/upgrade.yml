@@ -9,9 +9,8 @@
     gate_spare: "{{ not rocinante_allow_downtime | default(false) | bool }}"
   when: install_lock.stdout | default('') == 'waited'
 
-- name: Record the cluster version before the upgrade
+- name: Record that a failure must be reverted
   ansible.builtin.set_fact:
-    install_cluster_version_before: "{{ gate_rules }}"
     install_revert_due: true
 
 - name: Replace the package

@@ -22,7 +22,6 @@ install_is_older: "{{ install_compared.rc | default(1) == 0 }}"
 # Named by version, so that the previous package remains available for a rollback.
 install_file: "{{ install_directory }}/rocinante_{{ install_new_version }}.deb"
 install_previous_file: "{{ install_directory }}/rocinante_{{ install_before }}.deb"
-install_hold_file: /etc/systemd/system/rocinante@.service.d/hold-upgrades.conf
 
 # The versions that the new one replaces or has to work with: the installed one, and those that run in the datacenter.
 install_current_versions: >-
@@ -74,13 +73,7 @@ install_lock_script: |
 install_lock_error: locked by another process
 install_lock_retries: "{{ install_lock_timeout_s | int // 2 + 1 }}"
 
-# After a failed upgrade: the cluster versions that the peers report, and whether the previous release can still read
-# the data.
-install_cluster_versions: >-
-  {{ install_peer_status.results | default([]) | selectattr('stdout', 'defined') | map(attribute='stdout') | select('match', '[{]') | map('from_json')
-     | map(attribute='nodes') | flatten | selectattr('answered') | map(attribute='rules') | list }}
-install_cluster_upgraded: "{{ install_cluster_versions | select('gt', install_cluster_version_before | int) | list | length > 0 }}"
+# After a failed upgrade.
 install_is_replaced: "{{ install_after.stdout != 'installed/' ~ install_before }}"
-install_can_revert: "{{ install_previous.stat.exists and not install_cluster_upgraded }}"
 # A failed first deployment may have installed the wrong package.
 install_is_unused: "{{ facts_identity.leftovers | default({}) | length > 0 }}"
