@@ -70,7 +70,7 @@ class Reason(StrEnum):
     UNKNOWN_METHOD = "UNKNOWN_METHOD"
     """No node implements the gRPC method, because they run an older release. The client sets this reason."""
     UPGRADE_INCOMPLETE = "UPGRADE_INCOMPLETE"
-    """The request needs a later cluster version. Upgrade the remaining nodes, or finalize a held upgrade."""
+    """The request needs a later cluster version. Upgrade all nodes, and finalize the upgrade."""
     UNKNOWN_BACKEND = "UNKNOWN_BACKEND"
     """No balancer lists the backend, and it has no state."""
     UNRESOLVED_HOST = "UNRESOLVED_HOST"

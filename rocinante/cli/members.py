@@ -17,7 +17,7 @@ from rocinante.cli.common import (
     subcommand,
 )
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_error, print_lines
+from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_lines
 from rocinante.errors import FailedPrecondition, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_endpoint, format_id, normalize_address, split_endpoint
 
@@ -95,15 +95,10 @@ def promote_member(ctx: typer.Context, node: NodeArgument) -> None:
 
 @subcommand(app, "remove", "rocinante members remove node4", "rocinante members remove 127.0.0.1:35004")
 def remove_member(ctx: typer.Context, node: NodeArgument, yes: YesOption = False) -> None:
-    """Remove a node from the cluster. Its data must not be reused in this cluster. On a terminal, the command prompts
-    for confirmation."""
+    """Remove a node from the cluster. On a terminal, the command prompts for confirmation."""
     with get_settings(ctx).connect() as client:
         member = find_member(client, node)
-        _warn_if_upgrade_finalizes(client, member)
-        confirm_action(
-            f"this removes {member.name} ({member.endpoint}); its data must be deleted before it can rejoin",
-            yes=yes,
-        )
+        confirm_action(f"this removes {member.name} ({member.endpoint}) from the cluster", yes=yes)
         print_members(ctx, client.cluster.remove(member.id))
 
 
@@ -125,7 +120,6 @@ def move_member(
     with cli_settings.connect() as client:
         member = find_member(client, node)
         _check_move_is_safe(client, member, format_endpoint(host, port))
-        _warn_if_upgrade_finalizes(client, member)
         confirm_action(f"this removes {member.name} ({member.endpoint}) until it rejoins as {to}", yes=yes)
         if member.leader:
             client.cluster.transfer(timeout_s=cli_settings.timeout_s)
@@ -148,16 +142,6 @@ def format_move_instructions(member: Member, host: str, port: int) -> str:
     """Returns the steps that the operator must perform on a member's host to complete a change of its address."""
     config_line = f"address: {host}" + (f", port: {port}" if port != member.port else "")
     return _MOVE_INSTRUCTIONS.format(name=escape_unprintable(member.name), place=config_line)
-
-
-def _warn_if_upgrade_finalizes(client: Client, member: Member) -> None:
-    """Warns if no other member holds a pending upgrade. The hold of a member that is down may be unknown."""
-    status = client.cluster.status()
-    if status.upgrade_pending and set(status.upgrade_holders) <= {member.name}:
-        print_error(
-            f"warning: without {member.name}, no member holds the upgrade, so it can finalize itself at once and "
-            "prevent a rollback; to hold it, first restart another node with ROCINANTE_HOLD_UPGRADES=yes"
-        )
 
 
 def _check_move_is_safe(client: Client, member: Member, new_endpoint: str) -> None:

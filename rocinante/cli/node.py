@@ -79,9 +79,6 @@ def run_node(
     If the node's address is a host name and `listen` is not set, the node waits until the name resolves to a local
     address. Its data is tied to its address and port, so the node can be renamed in the configuration.
 
-    With ROCINANTE_HOLD_UPGRADES=yes in its environment, the node keeps the cluster version of the previous release
-    until `rocinante upgrade finalize`, so that an upgrade can be rolled back.
-
     Exit status: 1 port in use, 2 invalid configuration, 65 data is corrupt or belongs to another node, 74 disk failure,
     75 data directory temporarily unavailable (in use by another process, or out of space)."""
     from rocinante.config.parsers import parse_listen_addresses

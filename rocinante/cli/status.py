@@ -235,11 +235,9 @@ def _print_status_table(
     _print_failover(failover)
     print_notable_backends(services)
     if held := next((node for node in nodes.values() if node is not None and node.upgrade_held), None):
-        holders = sorted({name for node in nodes.values() if node is not None for name in node.upgrade_holders})
         print_lines(
             f"Upgrade held at cluster version {held.rules}: roll back, or run `rocinante upgrade finalize`",
             f"  Inactive until then: {'; '.join(LATEST_VERSION_FEATURES)}",
-            *([f"  Held by: {', '.join(holders)}"] if holders else []),
         )
     print_lines("")
     peers = {peer.endpoint: peer for peer in first_status.peers}

@@ -13,8 +13,8 @@ app = typer.Typer(cls=ClusterCliGroup, help="Finalize a held upgrade.", no_args_
 def upgrade() -> None:
     """Finalize a held upgrade.
 
-    Nodes that run with ROCINANTE_HOLD_UPGRADES=yes keep the cluster version of the previous release, so that they can
-    be rolled back. `rocinante status` shows whether an upgrade is held."""
+    Upgraded nodes keep the cluster version of the previous release, so that they can be rolled back. That ends when
+    you finalize the upgrade, or begin the next one. `rocinante status` shows whether an upgrade is held."""
 
 
 @subcommand(app, "finalize", "rocinante upgrade finalize", "rocinante upgrade finalize --yes")

@@ -297,9 +297,9 @@ class Status:
     upgrade_held: bool = False
     """Whether the cluster version is held until `finalize_upgrade`, so that the nodes can still be rolled back."""
     upgrade_pending: bool = False
-    """Whether the node supports a newer cluster version than `rules`."""
+    """The same as `upgrade_held`."""
     upgrade_holders: tuple[str, ...] = ()
-    """The names of the members that are known to hold the pending upgrade."""
+    """Always empty."""
     backends_denied: bool = False
     """Whether the node reports that this client lacks the permission for `backends.list`."""
     open_access: bool = False

@@ -173,10 +173,6 @@ class NodeStatus:
     """The cluster version, which determines how commands are applied (state/cluster_versions.py)."""
     upgrade_held: bool = False
     """Whether the cluster keeps an older version until the upgrade is finalized."""
-    upgrade_pending: bool = False
-    """Whether this node supports a newer cluster version."""
-    upgrade_holders: tuple[str, ...] = ()
-    """The names of the members that are known to hold the pending upgrade."""
     open_access: bool = False
     """Whether other hosts can reach the node, and it accepts callers without a token."""
     recovering: bool = False

@@ -138,7 +138,8 @@ _ALL_VERSIONS: Final = (
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 OLDEST_SERVED_VERSION: Final = _VERSION_8
-"""Older versions are only replayed. Code that proposes commands may assume every feature of this one."""
+"""The latest version of the previous release. Older ones are only replayed, so code that proposes commands may assume
+every feature of this one."""
 
 
 def get_cluster_version(number: int) -> ClusterVersion:

@@ -17,7 +17,7 @@ from tests.integration.links.sites import TIMERS
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
-from tests.support.node_versions import HOLD_UPGRADES, restart_with_version, select_version
+from tests.support.node_versions import restart_with_version, select_version
 from tests.support.polling import wait_until
 from tests.support.tools import ROOT
 
@@ -130,7 +130,7 @@ def test_mixed_agents_follow_states_through_upgrade_and_rollback(tmp_path: Path,
     previous = extract_release(PREVIOUS_RELEASE)
     enabled, drained, disabled = fleet.addresses
     with (
-        Cluster(tmp_path, 1, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster,
+        Cluster(tmp_path, 1, timers=FAST_TIMERS) as cluster,
         Client(cluster.endpoints(), timeout_s=60) as client,
     ):
         select_version(cluster, 1, previous)

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from rocinante.client import Client
-from rocinante.errors import EXIT_DATA, EXIT_USAGE, FailedPrecondition
+from rocinante.errors import EXIT_DATA, FailedPrecondition
 from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.version import LATEST_VERSION_FEATURES
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
@@ -26,13 +26,12 @@ from tests.integration.node.helpers import (
     make_leader,
     run_cli,
     send_rest,
-    wait_log,
 )
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 from tests.support.node_versions import (
-    HOLD_UPGRADES,
     NEXT_CLUSTER_VERSION,
+    add_cluster_version,
     create_next_release,
     restart_with_version,
     select_version,
@@ -54,18 +53,22 @@ def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return create_next_release(tmp_path_factory.mktemp("next"))
 
 
-def start_held_cluster(cluster: Cluster, new: Path, previous: Path) -> None:
-    """Starts a cluster in which node1 leads, node2 holds upgrades, and node3 runs the previous release."""
+@pytest.fixture(scope="module")
+def after_new(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    source_dir = create_next_release(tmp_path_factory.mktemp("after-next"))
+    add_cluster_version(source_dir / "rocinante")
+    return source_dir
+
+
+def start_and_upgrade(cluster: Cluster, old: Path | None, new: Path, *upgraded: int) -> None:
+    """Starts a cluster with the old release, upgrades some of its nodes, and makes node1 the leader."""
     for number in cluster.nodes:
-        select_version(cluster, number, previous)
+        select_version(cluster, number, old)
     cluster.start()
     cluster.wait_cluster_version(HELD)
     cluster.wait_voting()
-    for number, environment in ((1, {}), (2, HOLD_UPGRADES)):
-        assert cluster.stop(number) == 0
-        select_version(cluster, number, new)
-        cluster.nodes[number].environment |= environment
-        cluster.start(number)
+    for number in upgraded:
+        restart_with_version(cluster, number, new)
     make_leader(cluster, 1)
 
 
@@ -98,14 +101,19 @@ def roll_nodes(cluster: Cluster, release: Path, check_writes: Callable[[], None]
         check_writes()
 
 
+def restore_single_node(cluster: Cluster, backup: Path, release: Path) -> None:
+    """Restores a backup with a release, and starts the node."""
+    select_version(cluster, 1, release)
+    node = cluster.nodes[1]
+    options = ("--config", str(cluster.config), "--name", node.name, "--data-dir", str(node.data), "--force")
+    result = run_cli("snapshot", "restore", str(backup), *options, "--lineage", "back", **node.environment)
+    assert result.returncode == 0, result.stderr
+    cluster.start()
+
+
 def assert_backup_restores(directory: Path, backup: Path, release: Path, keys: set[str]) -> None:
     with Cluster(directory, nodes=1, timers=FAST_TIMERS, datacenter="dc1") as cluster:
-        select_version(cluster, 1, release)
-        node = cluster.nodes[1]
-        options = ("--config", str(cluster.config), "--name", node.name, "--data-dir", str(node.data))
-        result = run_cli("snapshot", "restore", str(backup), *options, "--lineage", "back", **node.environment)
-        assert result.returncode == 0, result.stderr
-        cluster.start()
+        restore_single_node(cluster, backup, release)
         cluster.wait_leader()
         assert keys <= get_local_versions(cluster, 1, "load").keys()
         with Client(cluster.endpoints()) as client:
@@ -115,7 +123,7 @@ def assert_backup_restores(directory: Path, backup: Path, release: Path, keys: s
 @pytest.mark.timeout(900)
 def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previous: Path, new: Path) -> None:
     """The linked datacenter has the latest cluster version, whose formats must not enter the held one's data."""
-    with Datacenters(tmp_path, nodes={"dc1": 3, "dc2": 1}, environment=HOLD_UPGRADES) as sites:
+    with Datacenters(tmp_path, nodes={"dc1": 3, "dc2": 1}) as sites:
         cluster = sites["dc1"]
         for number in cluster.nodes:
             select_version(cluster, number, previous)
@@ -169,19 +177,24 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
     assert_backup_restores(tmp_path / "restored", backup, previous, saved_keys)
 
 
-def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Path, previous: Path, new: Path) -> None:
+def test_upgrade_is_held_until_all_members_can_finalize(tmp_path: Path, previous: Path, new: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
-        start_held_cluster(cluster, new, previous)
+        start_and_upgrade(cluster, previous, new, 1, 2)
         assert "node3 runs an older release" in send_rest(cluster, 1, "POST", "/v1/admin/finalize", {}).error[1]
 
         restart_with_version(cluster, 3, new)
         assert_stays_held(cluster)
         refusal = send_rest(cluster, 3, "POST", "/v1/admin/time", {}).error[1]
         assert f"only from cluster version {LATEST}, and is held at version {HELD}" in refusal
+        cluster.wait_until(
+            lambda: run_cli("status", "--check", "-c", cluster.endpoint(1)).returncode == 0,
+            "the held cluster is healthy",
+        )
         status = run_cli("status", "-c", cluster.endpoint(1)).stdout
         assert f"Upgrade held at cluster version {HELD}: roll back, or run `rocinante upgrade finalize`" in status
         assert f"Inactive until then: {LATEST_VERSION_FEATURES[0]}" in status
-        assert "  Held by: node2\n" in status
+        assert client.cluster.status().upgrade_pending
+        assert cluster.status(1)["upgrade_pending"]
         assert get_metrics(cluster, 1).items() >= {"upgrade_held": 1, "cluster_version": HELD}.items()
 
         assert cluster.stop(2) == 0
@@ -205,32 +218,39 @@ def test_one_follower_holds_upgrade_until_all_members_can_finalize(tmp_path: Pat
         assert get_metrics(cluster, 2).items() >= {"upgrade_held": 0, "cluster_version": LATEST}.items()
 
 
-def test_upgrade_without_hold_waits_for_every_member(tmp_path: Path, new: Path) -> None:
-    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_next_upgrade_finalizes_the_previous_one_and_is_held(
+    tmp_path: Path, new: Path, after_new: Path, nodes: int
+) -> None:
+    """A single node decides as the newer release. Of three, the leader still runs the older one."""
+    with Cluster(tmp_path, nodes=nodes, timers=FAST_TIMERS) as cluster:
+        start_and_upgrade(cluster, None, new, *cluster.nodes)
+        cluster.put(1, "key", "value")
+        assert list_versions(cluster) == {(HELD, True)}
+
+        restart_with_version(cluster, nodes, after_new)
+        assert cluster.get(nodes, "key") == "value"
+        assert cluster.status(nodes).items() >= {"rules": LATEST, "upgrade_held": True}.items()
+
+        restart_with_version(cluster, nodes, new)
+        assert cluster.get(nodes, "key") == "value"
+        cluster.wait_equal_digests()
+        assert list_versions(cluster) == {(LATEST, False)}
+
+
+def test_node_ignores_the_variable_of_the_previous_release(tmp_path: Path, new: Path) -> None:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS, environment={"ROCINANTE_HOLD_UPGRADES": "no"}) as cluster:
+        start_and_upgrade(cluster, None, new, 1)
+        assert_stays_held(cluster)
+
+
+def test_restored_cluster_has_all_features(tmp_path: Path, new: Path) -> None:
+    backup = tmp_path / "old.snap"
+    with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
         cluster.start()
-        cluster.wait_cluster_version(HELD)
-        cluster.wait_voting()
-        assert cluster.stop(3) == 0
-        for number in (1, 2):
-            restart_with_version(cluster, number, new)
-        make_leader(cluster, 1)
-        assert "start those that are down" in send_rest(cluster, 1, "POST", "/v1/admin/time", {}).error[1]
-        select_version(cluster, 3, new)
-        cluster.start(3)
-        cluster.wait_cluster_version(LATEST)
-
-
-def test_removal_of_the_last_holding_member_warns(tmp_path: Path, previous: Path, new: Path) -> None:
-    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
-        start_held_cluster(cluster, new, previous)
-        for name, warns in (("node3", False), ("node2", True)):
-            result = run_cli("members", "remove", name, "--yes", "-c", cluster.endpoint(1))
-            assert result.returncode == 0, result.stderr
-            assert (f"without {name}, no member holds the upgrade" in result.stderr) == warns
-
-
-def test_node_rejects_invalid_hold(tmp_path: Path) -> None:
-    with Cluster(tmp_path, nodes=1, environment=dict.fromkeys(HOLD_UPGRADES, "yse")) as cluster:
-        cluster.start(wait=False)
-        assert cluster.wait_exit(1) == EXIT_USAGE
-        wait_log(cluster, 1, "ROCINANTE_HOLD_UPGRADES must be yes or no, not 'yse'")
+        cluster.put(1, "key", "value")
+        assert run_cli("snapshot", "save", str(backup), "-c", cluster.endpoint(1)).returncode == 0
+        assert cluster.stop(1) == 0
+        restore_single_node(cluster, backup, new)
+        assert send_rest(cluster, 1, "POST", "/v1/admin/time", {}).status == 200
+        assert cluster.get(1, "key") == "value"

@@ -11,15 +11,17 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT
 
-HOLD_UPGRADES: Final = {"ROCINANTE_HOLD_UPGRADES": "yes"}
-"""The environment of a node that holds the cluster version."""
 NEXT_CLUSTER_VERSION: Final = LATEST_CLUSTER_VERSION.number + 1
 
 
 def add_cluster_version(package: Path) -> None:
-    """Adds a cluster version without new rules to a copy of the package, with its data format and protocol version."""
-    next_version = f"_ALL_VERSIONS += (_ALL_VERSIONS[-1]._replace(number={NEXT_CLUSTER_VERSION}),)"
-    _replace_line(package / "state/cluster_versions.py", "LATEST_CLUSTER_VERSION: Final = ", rf"{next_version}\n\g<0>")
+    """Turns a copy of the package into its next release, which has one more cluster version without new rules."""
+    _replace_line(
+        package / "state/cluster_versions.py",
+        "LATEST_CLUSTER_VERSION: Final = ",
+        r"_ALL_VERSIONS += (_ALL_VERSIONS[-1]._replace(number=len(_ALL_VERSIONS) + 1),)\n\g<0>",
+    )
+    _replace_line(package / "state/cluster_versions.py", "(OLDEST_SERVED_VERSION: Final =) .*", r"\1 _ALL_VERSIONS[-2]")
     for name in ("DATA_FORMAT", "PROTOCOL_VERSION_NEWEST"):
         _replace_line(package / "version.py", f"{name}: Final = .*", r"\g<0> + 1")
 

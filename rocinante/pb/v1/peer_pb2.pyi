@@ -123,7 +123,7 @@ class ReadResponse(_message.Message):
     def __init__(self, context: _Optional[int] = ..., index: _Optional[int] = ..., refused: _Optional[str] = ...) -> None: ...
 
 class NodeInfo(_message.Message):
-    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "holds_upgrades", "history", "voters")
+    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "oldest_rules", "history", "voters")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -142,7 +142,7 @@ class NodeInfo(_message.Message):
     CLOCK_OFFSET_MS_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
-    HOLDS_UPGRADES_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_RULES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     role: str
@@ -163,10 +163,10 @@ class NodeInfo(_message.Message):
     clock_offset_ms: int
     balancers: bytes
     impairment: int
-    holds_upgrades: bool
+    oldest_rules: int
     history: int
     voters: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., holds_upgrades: _Optional[bool] = ..., history: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., oldest_rules: _Optional[int] = ..., history: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TransferRequest(_message.Message):
     __slots__ = ("to",)

@@ -71,8 +71,6 @@ from rocinante.version import __version__
 logger = logging.getLogger(__name__)
 
 
-_HOLD_VARIABLE: Final = "ROCINANTE_HOLD_UPGRADES"
-"""Not a flag or a key of the configuration file, which the previous release would reject after a rollback."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 """`mallopt` parameter numbers from glibc's malloc.h."""
@@ -81,16 +79,6 @@ _M_MMAP_THRESHOLD: Final = -3
 def _load_tls(options: TlsOptions) -> TlsManager | None:
     """Loads the TLS certificates, or returns None if TLS is not configured. Raises `ConfigError`."""
     return None if options.files is None else TlsManager(options.files, allow_plaintext=options.plain)
-
-
-def _read_upgrade_hold() -> bool:
-    """Returns whether the environment tells the node to hold upgrades. Raises `ConfigError`."""
-    value = os.environ.get(_HOLD_VARIABLE, "")
-    if value.lower() in ("yes", "true", "on", "1"):
-        return True
-    if value.lower() in ("no", "false", "off", "0", ""):
-        return False
-    raise ConfigError([f"{_HOLD_VARIABLE} must be yes or no, not {value!r}"])
 
 
 def setup_logging(level: str) -> JournalHandler | None:
@@ -123,7 +111,6 @@ def run(
         policy_store = PolicyStore(*read_access_config(config.auth))
         policy_store.audit.configure(to_log=config.auth.audit is AuditTarget.LOG, file=config.auth.audit_file)
         tls = _load_tls(config.tls)
-        holds_upgrades = _read_upgrade_hold()
     except ConfigError as error:
         print(*(f"rocinante: {problem}" for problem in error.problems), sep="\n", file=sys.stderr)
         return EXIT_USAGE
@@ -151,7 +138,6 @@ def run(
                 join=join,
                 journal=journal,
                 tls=tls,
-                holds_upgrades=holds_upgrades,
             )
             return daemon.run()
     except NodeLockError as error:
@@ -173,7 +159,6 @@ class NodeDaemon:
     join: bool
     journal: JournalHandler | None = None
     tls: TlsManager | None = None
-    holds_upgrades: bool = False
 
     def __post_init__(self) -> None:
         self._node_config = self.node_claim.node
@@ -240,7 +225,6 @@ class NodeDaemon:
                 startup_state,
                 policy_store=self.policy_store,
                 tls=self.tls,
-                holds_upgrades=self.holds_upgrades,
             )
         except (OSError, StorageError) as error:
             startup_state.engine.abort_startup()

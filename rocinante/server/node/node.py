@@ -79,7 +79,6 @@ class Node:
         policy_store: PolicyStore | None = None,
         deps: NodeDependencies = DEFAULT_DEPENDENCIES,
         tls: TlsManager | None = None,
-        holds_upgrades: bool = False,
     ) -> None:
         env = deps.env
         self.admission = AdmissionControl(config, env)
@@ -116,7 +115,6 @@ class Node:
             policy_store=self.policy_store,
             deps=deps,
             dial=dial,
-            holds_upgrades=holds_upgrades,
         )
         self.balancers = self.replica.balancers
         self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_replication_link_states)
@@ -395,8 +393,6 @@ class Node:
             lineage=self.identity.lineage,
             rules=state.cluster_version.number,
             upgrade_held=replica.upgrader.is_held,
-            upgrade_pending=replica.upgrader.is_pending,
-            upgrade_holders=replica.upgrader.list_holders(node_config.name),
             open_access=self.policy_store.has_open_access,
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,

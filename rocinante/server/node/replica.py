@@ -43,7 +43,7 @@ from rocinante.server.node.requests.admission import AdmissionControl, IngressQu
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.requests.read_index import AppliedIndexTracker, PendingRead, ReadCoordinator
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
 from rocinante.state.command import CommandKind, encode_framed_command
 from rocinante.state.datacenter_links.commands import encode_link_time
 from rocinante.version import PROTOCOL_VERSION, __version__
@@ -67,7 +67,6 @@ class Replica:
         policy_store: PolicyStore,
         deps: NodeDependencies,
         dial: DialFunction,
-        holds_upgrades: bool,
     ) -> None:
         self.id = node_config.id
         self._state = startup_state.state
@@ -123,9 +122,7 @@ class Replica:
         self._create_driver(startup_state, core, deps)
         self._create_snapshotter(startup_state, quotas, deps)
         self._create_peer_services(startup_state)
-        self.upgrader = ClusterVersionUpgrader(
-            self._state, self.transport, self.membership.get_member_name, holds_upgrades=holds_upgrades
-        )
+        self.upgrader = ClusterVersionUpgrader(self._state, self.transport, self.membership.get_member_name)
 
     def _create_driver(self, startup_state: StartupState, core: Raft, deps: NodeDependencies) -> None:
         env, snapshots = self.env, startup_state.engine.snapshots
@@ -355,7 +352,7 @@ class Replica:
             last_index=core.log.last_index,
             recovering=self.recovery.active,
             rules=LATEST_CLUSTER_VERSION.number,
-            holds_upgrades=self.upgrader.holds_upgrades,
+            oldest_rules=OLDEST_SERVED_VERSION.number,
             links=self.links.encode_status(),
             watched=self.watch_hub.needs_commit_notices(self.env.monotonic()),
             counts=True,

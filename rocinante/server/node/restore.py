@@ -33,6 +33,7 @@ from rocinante.server.node.consensus.recovery import CATCH_UP_MARKER_NAME
 from rocinante.server.node.persistence.data_directory import write_directory_name
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header, find_snapshot_file, split_snapshot
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION, encode_cluster_version
 from rocinante.state.kv.backend import IN_MEMORY, BackendFactory, DiskReference, KeyBackend
 from rocinante.state.machine import StateMachine
 from rocinante.storage import (
@@ -198,12 +199,21 @@ def create_data_directories(
     identifies the backup that `state` comes from.
 
     Raises `FailedPrecondition`, `OSError`, `StorageError` or `DataDirectoryError`."""
+    _activate_latest_version(state)
     with ExitStack() as stack:
         replacements = [stack.enter_context(replace_directory(path, lineage)) for path in directories.values()]
         for (node_config, directory), replacement in zip(directories.items(), replacements, strict=True):
             initialize_directory(replacement.staging_dir, config, node_config, state, lineage, digest)
             write_directory_name(replacement.staging_dir, directory.name)
         return [backup_path for replacement in replacements if (backup_path := replacement.commit())]
+
+
+def _activate_latest_version(state: StateMachine) -> None:
+    """Raises the cluster version of a restored state, unless the leader will (consensus/cluster_version.py). Each
+    version takes one log index, so that releases with different latest versions never start at the same position."""
+    if LATEST_CLUSTER_VERSION.number > OLDEST_SERVED_VERSION.number:
+        for number in range(state.cluster_version.number + 1, LATEST_CLUSTER_VERSION.number + 1):
+            state.upgrade_cluster_version(state.position.index + 1, state.position.term, encode_cluster_version(number))
 
 
 def initialize_directory(

@@ -11,7 +11,7 @@ from rocinante.flows import FlowRecord
 from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest
 from tests.support.cluster import Cluster
 from tests.support.link_data import WEB_TABLE, make_stick_entry
-from tests.support.node_versions import HOLD_UPGRADES, NEXT_CLUSTER_VERSION, create_next_release, select_version
+from tests.support.node_versions import NEXT_CLUSTER_VERSION, create_next_release, select_version
 
 pytestmark = pytest.mark.slow
 
@@ -27,9 +27,9 @@ def test_new_cluster_accepts_leases_sticks_and_conditional_writes(tmp_path: Path
             assert result.returncode == 0, result.stderr
 
 
-def test_first_request_has_features_of_a_later_cluster_version_in_spite_of_a_hold(tmp_path: Path) -> None:
+def test_first_request_has_features_of_a_later_cluster_version(tmp_path: Path) -> None:
     release = create_next_release(tmp_path / "next")
-    with Cluster(tmp_path / "cluster", nodes=3, timers=FAST_TIMERS, environment=HOLD_UPGRADES) as cluster:
+    with Cluster(tmp_path / "cluster", nodes=3, timers=FAST_TIMERS) as cluster:
         for number in cluster.nodes:
             select_version(cluster, number, release)
         cluster.start()

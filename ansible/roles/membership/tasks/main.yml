@@ -24,7 +24,7 @@
 # A learner does not count toward the quorum, so the other members keep serving if anything fails here.
 - name: Join the cluster
   block:
-    # A node that ran here before must be restarted to join. If it was removed, it also needs an empty data directory.
+    # A node that ran here before must be restarted to join. Its old data may belong to another cluster.
     - name: Reset the node
       ansible.builtin.include_tasks: reset.yml
       when: not membership_is_voter

@@ -178,6 +178,7 @@ def status_to_message(status: NodeStatus) -> pb.StatusResponse:
         leader_endpoint=leader.endpoint if leader else "",
         version=__version__,
         protocol_version=PROTOCOL_VERSION,
+        upgrade_pending=status.upgrade_held,
         peers=[
             pb.PeerStatus(
                 **_attributes_for_message(pb.PeerStatus, peer.member) | _attributes_for_message(pb.PeerStatus, peer)

@@ -78,23 +78,15 @@ class RequestContext(Protocol):
 
 
 async def require_cluster_version(ctx: RequestContext, kind: CommandKind, feature: str) -> None:
-    """Raises FailedPrecondition if the command `kind` of `feature` needs a rolling upgrade that is incomplete or held.
+    """Raises FailedPrecondition if the command `kind` of `feature` needs an upgrade that is not finalized.
     Only commands that are newer than `OLDEST_SERVED_VERSION` need this check."""
     if not ctx.node.state.cluster_version.supports(kind):
         await ctx.read(linearizable=True)  # this node may not have applied the upgrade yet
     if ctx.node.state.cluster_version.supports(kind):
         return
-    version = COMMAND_MIN_VERSIONS[kind]
-    status = ctx.node.status()
-    if status.upgrade_held:
-        raise FailedPrecondition(
-            f"this cluster supports {feature} only from cluster version {version}, and is held at version "
-            f"{status.rules}: once all nodes are upgraded, run `rocinante upgrade finalize`",
-            reason=Reason.UPGRADE_INCOMPLETE,
-        )
     raise FailedPrecondition(
-        f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
-        "upgrade the remaining nodes, or start those that are down",
+        f"this cluster supports {feature} only from cluster version {COMMAND_MIN_VERSIONS[kind]}, and is held at "
+        f"version {ctx.node.state.cluster_version.number}: upgrade all nodes, and run `rocinante upgrade finalize`",
         reason=Reason.UPGRADE_INCOMPLETE,
     )
 

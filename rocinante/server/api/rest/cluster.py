@@ -257,7 +257,7 @@ def promote_member(ctx: RestContext) -> RestResponse:
     "DELETE /v1/members/{member}", ADMIN, MEMBER, TIMEOUT, responses=REMAINING_MEMBERS_RESPONSE, errors=(404,)
 )
 def remove_member(ctx: RestContext) -> RestResponse:
-    """Removes a member. Its data must not be reused in this cluster."""
+    """Removes a member."""
     return _change_member(ctx, ctx.node.remove_member)
 
 

@@ -1,17 +1,17 @@
 """Upgrades the cluster version (state/cluster_versions.py).
 
-Versions below `OLDEST_SERVED_VERSION` are replayed, but never served. Every new cluster starts at one, and so do old
-data directories and backups. At such a version a node votes, replicates and applies, but its requests wait, and it runs
-no leader task or link (`AdmissionControl.version_gate_reason`). The leader proposes the newest version that the
-connected members support, and waits neither for the others nor for a hold. A new cluster therefore has all features
-before its first request completes.
+Upgrades are *held*: the cluster keeps the version of the previous release, so that its nodes can be rolled back, until
+an operator *finalizes* the upgrade. By itself, the leader raises the version in only two cases. In both, it goes no
+further than the connected members support, and does not wait for the others.
 
-A served version is upgraded as soon as every member reports that it supports a newer one, unless a member *holds*
-upgrades. The cluster then keeps its version, and its nodes can be rolled back, until an operator *finalizes* the
-upgrade.
+- A new cluster, which starts at the first version, gets the latest one.
+- Any other cluster gets the oldest version that all connected members serve. A release serves the versions from the
+  previous release's latest one on (`OLDEST_SERVED_VERSION`). Its first node thus finalizes the previous upgrade, and
+  can still be rolled back.
 
-The hold is a setting of each node and not replicated state, because the previous release must be able to read that
-state. One holding member is enough, since an upgrade needs the report of every member.
+At a version that it does not serve, a node votes, replicates and applies, but its requests wait, and it runs no leader
+task or link (`AdmissionControl.version_gate_reason`). A new cluster therefore has all features before its first
+request completes.
 
 After an upgrade, older releases are locked out in three ways: the handshake of every peer stream rejects them, they
 cannot read the upgrade's log entry, and the data directory has a newer format."""
@@ -22,10 +22,16 @@ import logging
 from collections.abc import Callable
 
 from rocinante.errors import FailedPrecondition, Unavailable
+from rocinante.pb.v1.peer_pb2 import NodeInfo
 from rocinante.raft.core import Raft
 from rocinante.raft.types import EntryKind, ProposalDropped, RaftRole
 from rocinante.server.peers import PeerTransport
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION, encode_cluster_version
+from rocinante.state.cluster_versions import (
+    FIRST_CLUSTER_VERSION,
+    LATEST_CLUSTER_VERSION,
+    OLDEST_SERVED_VERSION,
+    encode_cluster_version,
+)
 from rocinante.state.machine import StateMachine
 from rocinante.version import PROTOCOL_VERSION
 
@@ -35,10 +41,7 @@ logger = logging.getLogger(__name__)
 class ClusterVersionUpgrader:
     """Proposes cluster version upgrades. Only the driver's thread may call `maybe_upgrade` and `finalize`."""
 
-    def __init__(
-        self, state: StateMachine, transport: PeerTransport, get_name: Callable[[int], str], *, holds_upgrades: bool
-    ) -> None:
-        self.holds_upgrades = holds_upgrades
+    def __init__(self, state: StateMachine, transport: PeerTransport, get_name: Callable[[int], str]) -> None:
         self._state = state
         self._transport = transport
         self._get_name = get_name
@@ -47,24 +50,8 @@ class ClusterVersionUpgrader:
 
     @property
     def is_held(self) -> bool:
-        """Whether the cluster keeps an older version until the upgrade is finalized."""
-        return self.is_pending and (self.holds_upgrades or bool(self._list_holding_peers()))
-
-    @property
-    def is_pending(self) -> bool:
         """Whether this node serves the cluster version, and supports a newer one."""
         return OLDEST_SERVED_VERSION.number <= self._state.cluster_version.number < LATEST_CLUSTER_VERSION.number
-
-    def list_holders(self, own_name: str) -> tuple[str, ...]:
-        """Returns the names of the members that hold a pending upgrade, according to their last reports."""
-        if not self.is_pending:
-            return ()
-        own = [own_name] if self.holds_upgrades else []
-        return tuple(sorted([*own, *map(self._get_name, self._list_holding_peers())]))
-
-    def _list_holding_peers(self) -> list[int]:
-        reports = {peer: self._transport.get_node_info(peer) for peer in self._transport.list_peer_ids()}
-        return [peer for peer, info in reports.items() if info is not None and info.holds_upgrades]
 
     def maybe_upgrade(self, core: Raft) -> None:
         """Updates the announced protocol version and, on the leader, proposes an upgrade if one is due.
@@ -82,28 +69,30 @@ class ClusterVersionUpgrader:
         if term == core.term and index > applied_index:
             return
         # Until a new leader has applied the entries of earlier terms, an old cluster may look like a new one.
-        if applied_index < core.term_start_index or self.is_held:
+        if applied_index < core.term_start_index:
             return
-        peer_versions = list(self._collect_peer_versions(core).values())
-        if current_version < OLDEST_SERVED_VERSION.number:
-            peer_versions = [version for version in peer_versions if version]
-        common_version = min([LATEST_CLUSTER_VERSION.number, *peer_versions])
-        if common_version <= current_version:
+        peers = [info for info in self._collect_peer_reports(core).values() if info is not None]
+        if current_version == FIRST_CLUSTER_VERSION.number:
+            wanted_version = LATEST_CLUSTER_VERSION.number
+        else:
+            wanted_version = max([OLDEST_SERVED_VERSION.number, *(info.oldest_rules for info in peers)])
+        version = min([wanted_version, LATEST_CLUSTER_VERSION.number, *(info.rules for info in peers)])
+        if version <= current_version:
             return
         try:
-            self._pending_proposal = core.propose(encode_cluster_version(common_version), EntryKind.RULES)
+            self._pending_proposal = core.propose(encode_cluster_version(version), EntryKind.RULES)
         except ProposalDropped as error:
-            logger.debug("upgrade to cluster version %d postponed: %s", common_version, error)
+            logger.debug("upgrade to cluster version %d postponed: %s", version, error)
 
     def finalize(self, core: Raft) -> tuple[int, int]:
-        """Proposes the latest cluster version in spite of a hold, and returns the entry's index and term. Raises
+        """Proposes the latest cluster version, and returns the entry's index and term. Raises
         FailedPrecondition if a member is not ready for it, or Unavailable if this node is not the leader."""
-        for member, version in self._collect_peer_versions(core).items():
+        for member, info in self._collect_peer_reports(core).items():
             name = self._get_name(member)
             # Followers check this too, because a leader of the previous release knows of no newer version.
-            if 0 < version < LATEST_CLUSTER_VERSION.number:
+            if info is not None and info.rules < LATEST_CLUSTER_VERSION.number:
                 raise FailedPrecondition(f"cannot finalize the upgrade: {name} runs an older release; upgrade it first")
-            if not version and core.role is RaftRole.LEADER:
+            if info is None and core.role is RaftRole.LEADER:
                 raise FailedPrecondition(
                     f"cannot finalize the upgrade: {name} is not connected; start it, or remove it from the cluster"
                 )
@@ -115,13 +104,9 @@ class ClusterVersionUpgrader:
         except ProposalDropped as error:
             raise Unavailable(f"cannot finalize the upgrade right now: {error.reason}", leader=core.leader) from error
 
-    def _collect_peer_versions(self, core: Raft) -> dict[int, int]:
-        """Returns the newest cluster version that each other member supports, or 0 for one that is disconnected."""
-        config = core.config
-        members = config.voters | config.voters_outgoing | config.learners | config.learners_next
-        versions = dict.fromkeys(sorted(members - {core.id}), 0)
-        for member in versions:
-            info = self._transport.get_node_info(member)
-            if info is not None and self._transport.is_connected(member):
-                versions[member] = info.rules
-        return versions
+    def _collect_peer_reports(self, core: Raft) -> dict[int, NodeInfo | None]:
+        """Returns the last report of each other member, or None for one that is disconnected."""
+        return {
+            member: self._transport.get_node_info(member) if self._transport.is_connected(member) else None
+            for member in sorted(core.config.members - {core.id})
+        }

@@ -211,13 +211,13 @@ STATUS_JSON: Final = JsonSerializer(
             with_description(UINT, "The version of the protocol between nodes"),
             lambda _status: PROTOCOL_VERSION,
         ),
-        "rules": with_description(UINT, "The cluster version; it is upgraded once all members support the next one"),
+        "rules": with_description(UINT, "The cluster version"),
         "upgrade_held": with_description(BOOLEAN, "Whether the cluster version is held until the upgrade is finalized"),
-        "upgrade_pending": with_description(BOOLEAN, "Whether this node supports a newer cluster version than `rules`"),
-        "upgrade_holders": (
-            with_description(list_of(TEXT), "The names of the members that are known to hold the pending upgrade"),
-            lambda status: list(status.upgrade_holders),
+        "upgrade_pending": (
+            with_description(BOOLEAN, "The same as `upgrade_held`"),
+            lambda status: status.upgrade_held,
         ),
+        "upgrade_holders": (with_description(list_of(TEXT), "Always empty"), lambda _status: []),
         "open_access": with_description(
             BOOLEAN, "Whether other hosts can reach the node, and it accepts callers without a token"
         ),
