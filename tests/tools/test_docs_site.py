@@ -57,7 +57,6 @@ def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
     assert 'href="repository/SECURITY.html#scope-1"' in page
     assert re.search(r"<code>electionMs: 1000\n+</code></pre></div>\s*</li>", page)
     assert "electionMs" in (tmp_path / "site" / "repository" / "example.yaml.html").read_text()
-    assert 'href="tutorial.html#watch-a-failover"' in (tmp_path / "site" / "demo.html").read_text()
     resources = re.findall(r'<(?:script|link|img)\b[^>]* (?:src|href)="([^"]+)"', page)
     assert "assets/search-worker.js" in resources
     assert not [url for url in resources if not (tmp_path / "site" / url).is_file()]

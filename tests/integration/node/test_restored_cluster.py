@@ -211,7 +211,7 @@ def test_restoring_old_backup_expires_overdue_flows_and_keeps_sessions(tmp_path:
             remaining_ports = sorted(flow.record.original.source_port for flow in client.flows.list())
             assert remaining_ports == [2, 3]
         assert cluster.status(1)["alarms"] == []
-        assert "cluster time is 3 d behind this host's clock" in cluster.nodes[1].log.read_text()
+        assert "cluster time is 3 d behind a majority of the clocks" in cluster.nodes[1].log.read_text()
         headers = {"Rocinante-Session": "51", "Rocinante-Seq": "1"}
         written, retried = (send_rest(cluster, 1, "PUT", "/v1/kv/k", b"v", headers) for _ in range(2))
         assert (written.status, retried.json["revision"]) == (200, written.json["revision"]), (
