@@ -1,8 +1,9 @@
 """Loads a node's startup state from its data directory: the log, the state machine and the member list.
 
 All nodes of a new cluster start from the same bootstrap snapshot. It represents entry 1 of term 1 and contains the
-member list and an empty state. The membership is therefore stored with the data from the start, regardless of later
-changes to the YAML, and a node that joins later always receives a snapshot first."""
+member list and an empty state. The membership is therefore stored with the data, and a node that joins later always
+receives a snapshot first. A node writes this snapshot at every start until it has a history. From then on, the YAML no
+longer decides who is a member."""
 
 from __future__ import annotations
 
@@ -182,11 +183,14 @@ def _load_startup_state(
     is_new = loaded.is_new
     if is_new:
         marker.write()
-        if not join:
-            state = deps.create_state(IN_MEMORY)
-            state.apply(BOOTSTRAP_INDEX, BOOTSTRAP_INDEX, b"")
-            write_bootstrap_snapshot(engine, members, state)
-            loaded = engine.log.load()
+    recovering, base = is_new or marker.exists(), marker.read_initial_snapshot_meta()
+    has_data = not recovering or loaded.hard_state.term > base[1]
+    history = HistoryGuard(history_file, history_file.read() or (UNNAMED_HISTORY if has_data else NO_HISTORY))
+    if history.id == NO_HISTORY and loaded.snapshot.index <= BOOTSTRAP_INDEX and not join:
+        state = deps.create_state(IN_MEMORY)
+        state.apply(BOOTSTRAP_INDEX, BOOTSTRAP_INDEX, b"")
+        write_bootstrap_snapshot(engine, members, state)
+        loaded = engine.log.load()
     must_migrate_keys = engine.keys is None
     if must_migrate_keys:
         engine.enable_key_store()
@@ -207,9 +211,6 @@ def _load_startup_state(
         loaded.hard_state.term,
         deps.env.monotonic() - started_at,
     )
-    recovering, base = is_new or marker.exists(), marker.read_initial_snapshot_meta()
-    has_data = not recovering or loaded.hard_state.term > base[1]
-    history = HistoryGuard(history_file, history_file.read() or (UNNAMED_HISTORY if has_data else NO_HISTORY))
     return StartupState(engine, identity, loaded, state, members, marker, history, recovering, source, base)
 
 
