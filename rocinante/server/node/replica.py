@@ -141,7 +141,7 @@ class Replica:
             active=startup_state.recovering,
             rng=env.rng,
             describe_peer=self._describe_peer,
-            on_done=self.broadcast_node_info,  # the leader does not promote a node that is still catching up
+            on_done=self._on_recovered,
             base=startup_state.bootstrap_position,
         )
         self.leadership = LeadershipManager(
@@ -254,7 +254,7 @@ class Replica:
 
     # --- component callbacks
 
-    def _on_tick(self, _now: float) -> None:
+    def _on_tick(self, now: float) -> None:
         """Marks the replica as ready once log replay has finished, checks recovery progress, and leaves a cluster
         version that is not served. Runs on the driver thread."""
         if not self.admission.replayed.is_set() and self.apply_worker.applied >= self._replay_target_index:
@@ -263,11 +263,19 @@ class Replica:
             self.membership.connect_members()
             if self.switch.may_participate:
                 self.driver.core.set_ready()
-                if self.driver.core.config.voters == {self.id} and not self.recovery.active:
-                    self.driver.core.campaign()  # a single-node cluster need not wait for an election timeout
-        self.recovery.check_progress()
+                self._campaign_if_sole_voter()
+        self.recovery.check_progress(now)
         if self.admission.version_gate_reason:
             self.upgrader.maybe_upgrade(self.driver.core)
+
+    def _campaign_if_sole_voter(self) -> None:
+        """Saves a single-node cluster the wait for an election timeout."""
+        if self.driver.core.config.voters == {self.id} and not self.recovery.active:
+            self.driver.core.campaign()
+
+    def _on_recovered(self) -> None:
+        self.broadcast_node_info()  # the leader does not promote a node that is still catching up
+        self._campaign_if_sole_voter()
 
     def _on_status_published(self, published: PublishedStatus) -> None:
         """Propagates the Raft status to the other components. Runs on the driver thread at every tick and whenever the

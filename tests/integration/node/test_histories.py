@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest, wait_log
-from tests.integration.node.membership import change_membership
+from tests.integration.node.membership import change_membership, get_members, get_node_id, wait_members
 from tests.support.cluster import ADDRESS, Cluster
 
 pytestmark = pytest.mark.slow
@@ -21,6 +23,10 @@ def wait_status(cluster, number, text):
         return result.returncode != 0 and text in " ".join((result.stdout + result.stderr).split())
 
     cluster.wait_until(is_reported, f"the status of node{number} says {text!r}")
+
+
+def add_member(client, node):
+    client.cluster.add(ADDRESS, node.grpc, name=node.name, rest=node.rest)
 
 
 def unmount(cluster, *numbers):
@@ -57,6 +63,44 @@ def test_first_start_waits_for_all_nodes_and_names_the_missing_one(tmp_path):
         wait_log(cluster, 2, "waiting for node3")
         cluster.start(3)
         cluster.put(3, "first", "v")
+
+
+def test_first_start_follows_a_shortened_list(tmp_path):
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
+        cluster.start(1, 2)
+        for number in (1, 2):
+            cluster.kill(number)
+        del cluster.nodes[3]
+        cluster.write_config(cluster.config)
+        cluster.start()
+        cluster.put(1, "first", "v")
+        assert get_members(cluster, 2) == {"node1": "voter", "node2": "voter"}
+
+
+def test_wiped_node_whose_file_lists_only_itself_rejoins_the_grown_cluster(tmp_path):
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
+        cluster.start()
+        cluster.put(1, "old", "v")
+        members = {"node1": "voter"}
+        for node in (cluster.add(), cluster.add()):
+            node.config, node.arguments = tmp_path / "grown.yaml", ["--join"]
+            cluster.write_config(node.config)
+            add = partial(add_member, node=node)
+            change_membership(cluster, add, members | {node.name: "learner"}, [1])
+            cluster.start(node.number)
+            members[node.name] = "voter"
+            change_membership(
+                cluster,
+                lambda client, node=node: client.cluster.promote(get_node_id(cluster, node.number)),
+                members,
+                [1],
+            )
+        wait_members(cluster, members, [2, 3])
+        cluster.kill(1)
+        cluster.wipe(1)
+        cluster.start(1)
+        assert cluster.get(1, "old") == "v"
+        cluster.wait_voting()
 
 
 def test_empty_majority_serves_nothing_until_a_disk_returns(stopped):
@@ -98,12 +142,7 @@ def test_nodes_added_only_to_the_file_wait_until_they_are_members(tmp_path):
         cluster.start(2, 3)
         cluster.start(1)
         wait_status(cluster, 2, "is not a member of this cluster")
-        change_membership(
-            cluster,
-            lambda client: client.cluster.add(ADDRESS, second.grpc, name=second.name, rest=second.rest),
-            {"node1": "voter", "node2": "learner"},
-            [1],
-        )
+        change_membership(cluster, partial(add_member, node=second), {"node1": "voter", "node2": "learner"}, [1])
         assert cluster.get(2, "old") == "v"
 
 

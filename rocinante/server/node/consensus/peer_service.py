@@ -54,7 +54,7 @@ logger = logging.getLogger(__name__)
 
 _DIVERGED: Final = (
     "history: the two nodes have the data of different clusters, which were started empty or restored separately. "
-    "Stop the node whose data is unwanted, move its data directory away, and start it again"
+    "Stop the node whose data is unwanted, move its data directory away, and start it with all members listed"
 )
 _PUBLIC_ROLE_NAMES: Final = frozenset(role.public_name for role in RaftRole)
 
@@ -108,8 +108,8 @@ class PeerService:
                 f"{format_id(identity.cluster_id)}"
                 f"{f', restored as {identity.lineage!r}' if identity.lineage else ''}; compare name, "
                 "datacenter and lineage "
-                "(rocinante status -o json). If the node predates a restore, stop it, move its data directory "
-                "away, and start it again"
+                "(rocinante status -o json). If only one of the two nodes was restored, stop the other, move its data "
+                "directory away, and start it again"
             )
         if hello.to != identity.node_id:
             return f"to: {format_id(hello.to)} does not match the local node ID {format_id(identity.node_id)}"

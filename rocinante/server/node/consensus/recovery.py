@@ -7,7 +7,8 @@ so every node that starts without data neither votes nor campaigns until one of 
 - New cluster: every voter, including this node, is new, and all list the same voters. A new voter has only the
   cluster's initial data, which is either empty or the snapshot from which the cluster was restored. A majority would
   not be enough, because a silent voter may have the data. The voter with the lowest ID draws the history ID
-  (history.py), and the others wait for it.
+  (history.py), and the others wait for it. The list may also be outdated, so each node first listens for
+  `FOUNDING_DELAY_S`, in which the members of an existing cluster reconnect to it. None of them may have data.
 - Caught up: the node has reports from n // 2 + 1 other nodes, which intersect every quorum in which it may have voted.
   Its term is at least the highest of their terms. It has applied all committed entries, and all entries that the leader
   reported in its log, because an earlier acknowledgment may still reach the leader and commit one of them. The node
@@ -19,6 +20,7 @@ Until then, the node accepts and acknowledges entries as usual. A marker file pr
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -32,11 +34,13 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
 from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryGuard, read_history
+from rocinante.server.peers.constants import PEER_REDIAL_MS_MAX
 
 logger = logging.getLogger(__name__)
 
 _ELECTION_MESSAGE_TYPES = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
 
+FOUNDING_DELAY_S: Final = 2.5 * PEER_REDIAL_MS_MAX / 1000
 BOOTSTRAP_INDEX = 1
 """The index and term of the initial snapshot of every new cluster. That snapshot contains only the members."""
 CATCH_UP_MARKER_NAME: Final = "CATCHING-UP"
@@ -46,7 +50,14 @@ _LEADERLESS: Final = (
     "the cluster has data, but no leader to copy it from; start the other nodes or, if a majority has lost its data, "
     "restore the cluster from a node that has it"
 )
-_REMEDY_MEMBERS: Final = "correct the configuration file, empty the data directory and restart the node"
+_REMEDY_FILE: Final = "correct the configuration file and restart the node"
+_UNLISTED: Final = (
+    f"it is a member of an existing cluster, whose nodes are missing from its controllers; {_REMEDY_FILE}"
+)
+_OTHER_CONTROLLERS: Final = (
+    "it started with other controllers than the cluster has; correct the configuration file, empty the data directory "
+    "and restart the node"
+)
 _BASE_PATTERN: Final = re.compile(r"^begun from (\d+) of term (\d+)$", re.MULTILINE)
 
 
@@ -114,6 +125,8 @@ class DataLossRecovery:
         self.alarm_message = ""
         """A human-readable reason why votes are withheld, or "" if the node votes. Any thread may read it."""
         self.active = active
+        self._first_check_s = math.inf
+        self._has_listened = False
         self._target_index = 0
         self._adopted_term = 0
         """The term in which a vote for the leader was recorded but may not be durable yet, or 0."""
@@ -147,10 +160,12 @@ class DataLossRecovery:
             self._peer_reports[sender] = info
         self._check_recovery_complete()
 
-    def check_progress(self) -> None:
+    def check_progress(self, now_s: float) -> None:
         """Checks whether the node has caught up after losing its data, so that its catch-up marker file can be removed.
         Runs periodically and whenever the Raft core makes progress."""
         if self.active:
+            self._first_check_s = min(self._first_check_s, now_s)
+            self._has_listened = now_s - self._first_check_s >= FOUNDING_DELAY_S
             self._check_recovery_complete()
         elif self._adopted_term:
             # Remove the marker only after the vote for the leader is durable. A node that restarts before then must not
@@ -181,18 +196,19 @@ class DataLossRecovery:
     def _try_found(self, reports: dict[int, pb.NodeInfo | None]) -> str:
         """Ends the recovery if this is a new cluster. Otherwise returns what prevents that."""
         if others := [peer for peer, info in reports.items() if info and self._lists_other_voters(info)]:
-            return f"{self._list_peers(others)} started with other controllers than this node; {_REMEDY_MEMBERS}"
+            return f"{self._list_peers(others)} started with other controllers than this node; {_REMEDY_FILE}"
+        if any(not self._is_new(info.last_index, info.term) for info in self._latest_reports.values()):
+            return _UNLISTED
         missing = [peer for peer, info in reports.items() if info is None]
         history = max([self._history.id, *(read_history(info) for info in reports.values() if info)])
-        if not missing and history == NO_HISTORY:
-            founder = min([self._core.id, *(peer for peer, info in reports.items() if info and info.voters)])
-            if founder == self._core.id:
-                history = self._rng.randrange(UNNAMED_HISTORY + 1, 2**64)
-            else:
-                missing = [founder]
+        founder = min([self._core.id, *(peer for peer, info in reports.items() if info and info.voters)])
+        if not missing and history == NO_HISTORY and founder != self._core.id:
+            missing = [founder]
         if missing:
             return f"a new cluster needs all its nodes for the first start; waiting for {self._list_peers(missing)}"
-        self._history.adopt(history)
+        if not self._has_listened:
+            return "checking that no existing cluster has this node as a member"
+        self._history.adopt(history or self._rng.randrange(UNNAMED_HISTORY + 1, 2**64))
         return self._finish_recovery("all voters are new, so this is a new cluster")
 
     def _list_peers(self, peers: list[int]) -> str:
@@ -206,10 +222,7 @@ class DataLossRecovery:
         has_enough_reports = bool(voters) and len(voter_reports) >= min(majority, len(voters - {core.id}))
         leader = self._latest_reports.get(core.leader)
         if leader and self._lists_other_voters(leader):
-            is_current = core.log.applied >= leader.commit
-            return (
-                f"it started with other controllers than the cluster has; {_REMEDY_MEMBERS}" if is_current else _BEHIND
-            )
+            return _OTHER_CONTROLLERS if core.log.applied >= leader.commit else _BEHIND
         if not has_enough_reports or core.leader not in voter_reports:
             return _BEHIND if core.leader or not voters else _LEADERLESS
         if not self._target_index:
