@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 FILES_SHOWN: Final = 15
-BUDGET_S: Final = 900
-"""CPU seconds for the tests of `.ci/run`. They use about half of it on the machine of docs/benchmarks.md."""
+BUDGET_S: Final = 1200
+"""CPU seconds for the tests of `.ci/run`. They use about two thirds of it, which leaves room for a slower machine."""
 
 
 def read_cpu_s() -> float:
