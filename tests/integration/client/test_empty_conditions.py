@@ -142,6 +142,20 @@ def test_rest_request_without_condition_is_rejected(cluster: InProcessCluster, t
 
 
 @pytest.mark.usefixtures("untouched")
+@pytest.mark.parametrize("query", ["all=", "%61ll=", "all=&cursor=", "all=%20"])
+@pytest.mark.parametrize(("method", "path"), [("DELETE", "flows"), ("POST", "flows/cut"), ("DELETE", "stick/web")])
+def test_rest_request_with_empty_all_is_rejected(cluster: InProcessCluster, method: str, path: str, query: str) -> None:
+    response = httpx.request(method, f"{cluster.urls[0]}/v1/{path}?{query}", json={}, verify=NO_TLS)
+    assert response.status_code == 400
+    assert response.json()["error"]["message"].startswith("all: must be true or false")
+
+
+@pytest.mark.usefixtures("filled")
+def test_rest_request_accepts_all_without_value(cluster: InProcessCluster) -> None:
+    assert httpx.delete(f"{cluster.urls[0]}/v1/flows?all", verify=NO_TLS).json()["deleted"] == len(FLOWS)
+
+
+@pytest.mark.usefixtures("untouched")
 @pytest.mark.parametrize(
     "command",
     [

@@ -43,6 +43,7 @@ from rocinante.server.api.rest.routing import (
     RouteParameter,
     choice_param,
     collect_param_specs,
+    confirmation_param,
     flag_param,
     limit_param,
     list_param,
@@ -135,8 +136,8 @@ READ_ORIGIN: Final = text_param("origin", "Return only the record owned by this 
 DELETE_ORIGIN: Final = text_param(
     "origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter"
 )
-DELETE_ALL: Final = flag_param("all", "Required if no filter is given")
-CUT_ALL: Final = flag_param("all", "Required if neither an ID nor a filter is given")
+DELETE_ALL: Final = confirmation_param("all", "Required if no filter is given")
+CUT_ALL: Final = confirmation_param("all", "Required if neither an ID nor a filter is given")
 FLOWS_BODY: Final[OpenApiSpec] = {
     "required": True,
     "content": {

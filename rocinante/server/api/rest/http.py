@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, unquote_plus
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.encoding import decode_text
@@ -38,6 +38,7 @@ class QueryParams:
     """The parsed query string of a request, with typed accessors that raise InvalidArgument."""
 
     def __init__(self, text: str) -> None:
+        self._text = text
         try:
             self._values = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
         except UnicodeDecodeError:
@@ -73,6 +74,12 @@ class QueryParams:
         if text in {"false", "0", "no"}:
             return False
         raise InvalidArgument(name, f"must be true or false, not {text!r}")
+
+    def get_confirmation(self, name: str) -> bool:
+        """Like `get_flag`, but rejects `?name=`, which is what an unset shell variable produces."""
+        if f"{name}=" in map(unquote_plus, self._text.split("&")):  # parse_qs does not distinguish it from `?name`
+            raise InvalidArgument(name, "must be true or false, not empty")
+        return self.get_flag(name)
 
     def get_choice(self, name: str, choices: tuple[str, ...], default: str) -> str:
         text = self.get_text(name, default)

@@ -39,6 +39,10 @@ _FLAG_SCHEMA: Final[OpenApiSpec] = {
     "default": False,
     "description": "The name without a value, `?name`, means true",
 }
+_CONFIRMATION_SCHEMA: Final[OpenApiSpec] = {
+    "anyOf": [{"type": "boolean"}, {"type": "string", "enum": ["1", "yes", "0", "no"]}],
+    "default": False,
+}
 ANY_PATH_PATTERN: Final = r"[\s\S]*"
 """The pattern for a path parameter that can contain slashes and line breaks and need not be UTF-8."""
 
@@ -88,6 +92,14 @@ def int_param(name: str, minimum: int, maximum: int, default: int, description: 
 def flag_param(name: str, description: str) -> RouteParameter[bool]:
     return RouteParameter(
         lambda ctx: ctx.query.get_flag(name), build_param_spec(name, "query", _FLAG_SCHEMA, description)
+    )
+
+
+def confirmation_param(name: str, description: str) -> RouteParameter[bool]:
+    """Declares a flag that confirms a destructive request."""
+    description += f". `?{name}` means true, but `?{name}=` is an error"
+    return RouteParameter(
+        lambda ctx: ctx.query.get_confirmation(name), build_param_spec(name, "query", _CONFIRMATION_SCHEMA, description)
     )
 
 

@@ -37,6 +37,7 @@ from rocinante.server.api.rest.routing import (
     STRING,
     RouteGroup,
     RouteParameter,
+    confirmation_param,
     flag_param,
     limit_param,
     list_param,
@@ -79,7 +80,7 @@ SERVER: Final = optional_param(
 SOURCE: Final = optional_param(
     "source", "Select only this load balancer's entries; an empty value selects the shared entries"
 )
-CLEAR_ALL: Final = flag_param("all", "Required if neither a key nor a server is given")
+CLEAR_ALL: Final = confirmation_param("all", "Required if neither a key nor a server is given")
 SUM: Final = flag_param("sum", "Sum the counters that the load balancers keep separately")
 ABOVE: Final = list_param(
     "above", STRING, "Select only entries in which a column exceeds a threshold, such as `http_req_rate:100`"
@@ -191,10 +192,11 @@ def clear_stick_table(ctx: RestContext) -> RestResponse:
     source = ctx[SOURCE]
     server = ctx[SERVER]
     cursor = ctx[CURSOR]
+    match_all = ctx[CLEAR_ALL]
     if server is None:
         if cursor:
             raise InvalidArgument("cursor", "is valid only together with server")
-        cleared = ctx.run_synchronously(stick_tables.clear(ctx, name, key, source, match_all=ctx[CLEAR_ALL]))
+        cleared = ctx.run_synchronously(stick_tables.clear(ctx, name, key, source, match_all=match_all))
         return json_response({"cleared": cleared.entries, "index": cleared.index}, index=cleared.index)
     if key is not None:
         raise InvalidArgument("key", "cannot be combined with server")
