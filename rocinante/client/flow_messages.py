@@ -173,14 +173,16 @@ def destructive_selection_to_pb(
     selection: FlowSelection | None, action: str, *, everything: bool
 ) -> flow_pb2.FlowFilter:
     """Like `selection_to_pb`, for a call that deletes or cuts the selected flows. Also raises InvalidArgument for an
-    empty condition, which the message cannot tell from an omitted one, and for no condition without `everything`."""
+    empty condition, which the message cannot tell from an omitted one, and for no condition without `everything`. An
+    origin alone does not count as a condition."""
     message = selection_to_pb(selection) or flow_pb2.FlowFilter()
     for name in (*_MULTI_VALUE_FIELDS, "backend", "origin"):
         is_given = not isinstance(getattr(selection, name, _OMITTED), _OmittedValues | _OmittedText)
         if is_given and not getattr(message, name):
             raise InvalidArgument(name, "is empty: pass a value, or omit the condition to match all flows")
-    if not (everything or message.ByteSize()):
-        raise InvalidArgument("selection", f"is empty: pass everything=True to {action} all flows")
+    if not everything and message == flow_pb2.FlowFilter(origin=message.origin):
+        problem = "has only an origin" if message.origin else "is empty"
+        raise InvalidArgument("selection", f"{problem}: pass everything=True to {action} all flows")
     return message
 
 

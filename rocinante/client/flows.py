@@ -590,10 +590,10 @@ class FlowTableClient(CommonFlows):
         """Terminates connections on all hosts that run the conntrack or IPVS agent. `flows` is a selection, one flow or
         several flows. A gateway that is offline terminates them when it reconnects, if that is within a day.
 
-        New connections are not blocked, even if they use the same addresses and ports. A selection without conditions
-        requires `everything`, and an empty condition is an error. `timeout_s` applies to each page, and `on_progress`
-        is called after each page with the number of connections cut so far. Raises InvalidArgument, Unavailable or
-        OutcomeUnknown. Connections that were cut before an error stay cut."""
+        New connections are not blocked, even if they use the same addresses and ports. A selection without conditions,
+        or with only an origin, requires `everything`, and an empty condition is an error. `timeout_s` applies to each
+        page, and `on_progress` is called after each page with the number of connections cut so far. Raises
+        InvalidArgument, Unavailable or OutcomeUnknown. Connections that were cut before an error stay cut."""
         # Each connection's record is overwritten with a marker record (flows/extensions.py), which makes the gateways'
         # agents delete the connection from the kernel. Nodes of every version accept these records.
         cut = index = cut_ms = 0

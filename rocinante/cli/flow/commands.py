@@ -414,7 +414,7 @@ def delete_flows(
 def cut_connections(
     ctx: typer.Context,
     origin: options.OriginFilterOption = None,
-    all_flows: Annotated[bool, option("--all", "Cut all connections.")] = False,
+    all_flows: Annotated[bool, option("--all", "Cut all connections, or all of those in --origin.")] = False,
     yes: YesOption = False,
 ) -> None:
     """Cut connections on all gateways, selected by ID, by tuple or by filters.
@@ -433,7 +433,7 @@ def cut_connections(
             result = client.flows.cut(flows)
         else:
             query = flows
-            target_text = "all connections" if all_flows else "the matching connections"
+            target_text = "all connections" if all_flows and not origin else "the matching connections"
             confirm_action(
                 f"this cuts {target_text} on all gateways",
                 yes=yes,

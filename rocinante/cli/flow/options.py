@@ -334,15 +334,17 @@ def get_flows_or_query(
 
     Raises BadParameter if the command line has both or neither."""
     ids, protocol, source, destination, zone, *rest = ctx.meta[_FILTERS_META_KEY].values()
-    conditions = dict(zip(("address", "port", "tcp_state", "backend", "service"), rest, strict=True), origin=origin)
+    conditions = dict(zip(("address", "port", "tcp_state", "backend", "service"), rest, strict=True))
     has_conditions = all_flows or any(conditions.values())
     if ids or source is not None or destination is not None:
-        if has_conditions:
+        if has_conditions or origin:
             raise typer.BadParameter("specify either flows (ID, or --source and --destination) or filters, not both")
         return parse_flow_arguments(ids, protocol, source, destination, zone)
     if not (has_conditions or protocol or zone is not None):
-        raise typer.BadParameter("specify flows, a filter or --all")
-    return build_flow_query(**conditions, protocol=[protocol] if protocol else None, zone=zone)
+        raise typer.BadParameter(
+            "--origin needs another filter or --all" if origin else "specify flows, a filter or --all"
+        )
+    return build_flow_query(**conditions, origin=origin, protocol=[protocol] if protocol else None, zone=zone)
 
 
 def get_flow_query(ctx: typer.Context) -> FlowQuery:

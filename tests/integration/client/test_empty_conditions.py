@@ -90,6 +90,7 @@ def test_empty_flow_condition_is_rejected(untouched: Client, cluster: InProcessC
         (lambda client: client.flows.delete_where(address=[], port=443), "^address: is empty"),
         (lambda client: client.flows.delete_where(origin="*"), "everything=True"),
         (lambda client: client.flows.cut(FlowSelection()), "everything=True"),
+        (lambda client: client.flows.cut(FlowSelection(origin="dc1")), "only an origin: pass everything=True"),
         (lambda client: client.flows.update(FLOWS, fields="mark", if_backend=""), "^if_backend"),
         (lambda client: client.kv.delete("", prefix=True), "everything=True"),
         (lambda client: client.kv.delete("\0", range_end="\0"), "everything=True"),
@@ -162,6 +163,8 @@ def test_rest_request_accepts_all_without_value(cluster: InProcessCluster) -> No
         "flow del --origin *",
         *(f"flow del --zone 0 --{name}=" for name in ("address", "port", "protocol", "state", "service", "origin")),
         "flow cut --port 443 --origin=",
+        "flow cut --origin dc1 --yes",
+        "flow cut --origin * --yes",
         "stick clear web",
         "stick clear web 192.0.2.1 --all",
         f"backend disable {BACKEND} --service=",
@@ -169,6 +172,13 @@ def test_rest_request_accepts_all_without_value(cluster: InProcessCluster) -> No
 )
 def test_command_without_condition_is_rejected(cli: RunCli, cluster: InProcessCluster, command: str) -> None:
     assert cli("-c", cluster.endpoints[0], *command.split()).status == 2
+
+
+@pytest.mark.usefixtures("filled")
+def test_rest_cut_of_whole_origin_requires_all(cluster: InProcessCluster) -> None:
+    url = f"{cluster.urls[0]}/v1/flows/cut?origin=dc1"
+    assert httpx.post(url, json={}, verify=NO_TLS).json()["error"]["message"].startswith("all: must be true")
+    assert httpx.post(f"{url}&all", json={}, verify=NO_TLS).json()["cut"] == len(FLOWS)
 
 
 def test_everything_is_deleted_on_request(filled: Client) -> None:

@@ -384,6 +384,12 @@ def _is_linked(node: NodeInterface) -> bool:
     return bool(node.state.imports or node.state.links.tracks_changes)  # a wiped datacenter has no imports yet
 
 
+def _require_condition(flow_filter: FlowFilter, action: str, *, match_all: bool) -> None:
+    """Raises InvalidArgument if the filter selects all flows, or all flows of an origin, without `match_all`."""
+    if replace(flow_filter, origin="").is_empty and not match_all:
+        raise InvalidArgument("all", f"must be true to {action} without a filter other than origin")
+
+
 async def delete_where(
     ctx: RequestContext, flow_filter: FlowFilter, *, origin: str, cursor: bytes, match_all: bool
 ) -> FlowDeleteResult:
@@ -394,8 +400,7 @@ async def delete_where(
     flow_filter = flow_access.restrict_filter(ctx.principal, flow_filter.for_request(), write=True)
     if origin not in ("", ctx.datacenter):
         ctx.principal.check_zone(flow_filter.zone, write=True)
-    if flow_filter.is_empty and not match_all:
-        raise InvalidArgument("all", "must be true to delete all flows without a filter")
+    _require_condition(flow_filter, "delete all flows", match_all=match_all)
     flow_filter = replace(flow_filter, origin=_resolve_delete_datacenter(ctx, origin))
     state, point = ctx.node.state, await ctx.read(linearizable=True)
     is_local = flow_filter.origin in ("", ctx.datacenter)
@@ -457,8 +462,7 @@ async def cut(
             ctx.principal.check_zone(zone, write=True)
     else:
         ctx.principal.check_zone(flow_filter.zone, write=True)
-        if flow_filter.is_empty and not match_all:
-            raise InvalidArgument("all", "must be true to cut all connections without a filter")
+        _require_condition(flow_filter, "cut all connections", match_all=match_all)
     await ctx.read(linearizable=True)
     node = ctx.node
     cut_ms = int.from_bytes(cursor[:_CUT_TIME_BYTES]) or node.now_ms()

@@ -137,7 +137,7 @@ DELETE_ORIGIN: Final = text_param(
     "origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter"
 )
 DELETE_ALL: Final = confirmation_param("all", "Required if no filter is given")
-CUT_ALL: Final = confirmation_param("all", "Required if neither an ID nor a filter is given")
+CUT_ALL: Final = confirmation_param("all", "Required if neither an ID nor a filter other than `origin` is given")
 FLOWS_BODY: Final[OpenApiSpec] = {
     "required": True,
     "content": {
