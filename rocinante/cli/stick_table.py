@@ -27,6 +27,7 @@ from rocinante.cli.common import (
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, OutputTable, print_csv, print_error, print_json_list, print_lines, print_table
 from rocinante.cli.param_types import duration_parser as parse_duration
+from rocinante.cli.param_types import parse_nonempty
 from rocinante.cli.stick_table_format import (
     DisplayStickEntry,
     build_csv_table,
@@ -63,13 +64,16 @@ _complete_tables = cluster_completer(lambda client, _: (info.table.name for info
 TableArgument = Annotated[
     str, argument("TABLE", "Name of the table, as shown by `stick list`.", autocompletion=_complete_tables)
 ]
-SourceOption = Annotated[
-    str | None,
-    option(
-        "--source NAME",
-        "Match only entries from this load balancer. Use - for shared entries.",
-        callback=lambda name: "" if name == "-" else name,  # tables display the empty name as "-"
-    ),
+_SOURCE_HELP: Final = "Match only entries from this load balancer. Use - for shared entries."
+
+
+def _resolve_source(name: str | None) -> str | None:
+    return "" if name == "-" else name  # tables display the empty name as "-"
+
+
+SourceOption = Annotated[str | None, option("--source NAME", _SOURCE_HELP, callback=_resolve_source)]
+ClearSourceOption = Annotated[
+    str | None, option("--source NAME", _SOURCE_HELP, parser=parse_nonempty, callback=_resolve_source)
 ]
 _KEY_HELP: Final = "Key of the entry: an address, integer, string or hex digits. Long keys are truncated as in HAProxy."
 SumOption = Annotated[bool, option("--sum", "Sum the counters of all load balancers.")]
@@ -309,7 +313,7 @@ def clear_entries(
         str | None, option("--server NAME", "Clear only entries that stick to this server, in order to drain it.")
     ] = None,
     all_entries: Annotated[bool, option("--all", "Clear all entries.")] = False,
-    source: SourceOption = None,
+    source: ClearSourceOption = None,
     yes: YesOption = False,
 ) -> None:
     """Clear a stick table, one key, or all entries of a server, in all datacenters and HAProxy instances.

@@ -166,6 +166,7 @@ def test_rest_request_accepts_all_without_value(cluster: InProcessCluster) -> No
         "flow cut --origin dc1 --yes",
         "flow cut --origin * --yes",
         "stick clear web",
+        "stick clear web --all --source=",
         "stick clear web 192.0.2.1 --all",
         f"backend disable {BACKEND} --service=",
     ],
