@@ -27,6 +27,7 @@ from rocinante.formats.health import (
     GrowthContributor,
     HealthLevel,
     HealthSummary,
+    metrics_by_name,
     sort_by_severity,
 )
 from rocinante.limits import LINK_SKEW_MS_MAX
@@ -404,10 +405,14 @@ def _check_reachability(
         for alert in alerts:
             if alert.kind == MEMBER_SILENT:
                 reports_by_subject.setdefault(alert.subject, {})[observer] = alert
+    witnesses = [
+        peer.member.name for peer in status.peers if _reports_unreachable_peers(peer, reports.get(peer.member.name))
+    ]
     merged = []
     for subject, observers in reports_by_subject.items():
         worst = max(observers.values(), key=lambda alert: alert.level.rank)
-        reachable_from = [name for name in alerts_by_node if name not in observers and name != subject]
+        reachable_from = [status.name] if subject in reports else []
+        reachable_from += [name for name in witnesses if name not in observers and name != subject]
         if reachable_from and worst.since_ms < now_ms - constants.PARTITION_CONFIRM_MS:
             text = (
                 f"{subject} is unreachable from {_join_names(observers)}, but reachable from "
@@ -416,6 +421,14 @@ def _check_reachability(
             worst = replace(worst, text=text, level=HealthLevel.WARN, advice="check the network between these nodes")
         merged.append(worst)
     return merged
+
+
+def _reports_unreachable_peers(peer: ObservedPeerStatus, report: HealthReport | None) -> bool:
+    """Returns whether a peer's report would name each node that it cannot reach. A peer that has just started or is not
+    ready names none, and an outdated report has no uptime."""
+    if report is None or peer.role == "not_ready":
+        return False
+    return (metrics_by_name(report.metrics)["uptime_ms"] or 0) >= constants.STARTUP_GRACE_MS
 
 
 def _missing_report_alert(peer: ObservedPeerStatus) -> Alert:

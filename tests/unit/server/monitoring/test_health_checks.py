@@ -12,7 +12,7 @@ import pytest
 
 from rocinante.error_fragments import Alarm
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
-from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel, HealthSummary
+from rocinante.formats.health import BACKEND_GROWN, NODE_METRIC_NAMES, Alert, HealthLevel, HealthSummary
 from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring.alert_catalog import ALERT_DEFINITIONS, alert_from_alarm
 from rocinante.server.monitoring.health_checks import (
@@ -44,7 +44,13 @@ STATUS = NodeStatus(
     applied=9, last_index=9, first_index=1, revision=1, keys=0, flows=0, storage="leveldb", cluster="shop",
     datacenter="dc1", cluster_id=5, uptime_ms=60_000, grpc_enabled=True, peers=(make_peer(2), make_peer(3)),
 )  # fmt: skip
-HEALTHY_REPORT = HealthReport(metrics=(1.0,))
+
+
+def make_report(uptime_ms: int) -> HealthReport:
+    return HealthReport(metrics=tuple(uptime_ms if name == "uptime_ms" else 1.0 for name in NODE_METRIC_NAMES))
+
+
+HEALTHY_REPORT = make_report(60_000)
 NO_LOAD = SustainedLoad()
 
 
@@ -152,6 +158,20 @@ def test_partition_is_distinguished_from_dead_node() -> None:
         .concerns[0]
         .text.startswith("node3 is unreachable from node2, but reachable from node1")
     )
+
+
+@pytest.mark.parametrize(
+    ("role", "report"), [("follower", make_report(4_000)), ("not_ready", HEALTHY_REPORT), ("follower", HealthReport())]
+)
+def test_peer_without_evidence_does_not_count_as_reaching_a_node(role: str, report: HealthReport) -> None:
+    status = replace(STATUS, peers=(make_peer(2, role=role), make_peer(3, connected=False, heard_ms=-1)))
+    assert summarize_health(status, {2: report}).concerns[0].text == "node3 is not responding"
+
+
+def test_starting_node_does_not_count_as_reaching_an_unheard_peer() -> None:
+    status = replace(STATUS, uptime_ms=1_000, peers=(make_peer(2), make_peer(3, connected=False, heard_ms=-1)))
+    silent = Alert("member-silent", HealthLevel.BAD, "node3", "node3 is not responding")
+    assert summarize_health(status, {2: replace(HEALTHY_REPORT, alerts=(silent,))}).concerns[0].text == silent.text
 
 
 def test_no_leader_alert_distinguishes_cluster_wide_from_single_node() -> None:
