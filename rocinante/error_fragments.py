@@ -51,6 +51,12 @@ GRPC_DISABLED: Final = "gRPC is switched off"
 REMOVED: Final = "removed from the cluster"
 """The Kubernetes pod supervisor detects the removal of its node by this substring."""
 
+# Substrings of the reason why a node cannot connect to a peer, which its alert about that peer includes
+
+PEER_REJECTS: Final = "it rejects this node"
+"""The peer is running and has rejected the connection. Its reason follows."""
+DIFFERENT_DATA: Final = "the two nodes have the data of different clusters"
+
 # Prefixes of events
 
 ALARM_OVER: Final = "over: "
@@ -107,6 +113,18 @@ class NotReadyCause(StrEnum):
         if REMOVED in text:
             return cls.NODE_REMOVED
         return next((cause for cause in cls if text.startswith(cause)), None)
+
+
+class PeerRejection(StrEnum):
+    """The reasons for which a running peer rejects a node, as far as their remedies differ."""
+
+    DATA_DIFFERS = DIFFERENT_DATA
+    OTHER = PEER_REJECTS
+
+    @classmethod
+    def from_message(cls, text: str) -> PeerRejection | None:
+        """Returns the rejection that `text` describes, or None if it describes none."""
+        return next((rejection for rejection in cls if rejection in text), None)
 
 
 def infer_reason(code: str, message: str) -> str:

@@ -58,6 +58,8 @@ FRAGMENTS = {
     "STARTING": "starting",
     "GRPC_DISABLED": "gRPC is switched off",
     "REMOVED": "removed from the cluster",
+    "PEER_REJECTS": "it rejects this node",
+    "DIFFERENT_DATA": "the two nodes have the data of different clusters",
     "ALARM_OVER": "over: ",
 }
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from rocinante import error_fragments
-from rocinante.error_fragments import Alarm
+from rocinante.error_fragments import Alarm, PeerRejection
 from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_GROWN,
@@ -363,6 +363,8 @@ def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str, admission
         definition = (
             definition._replace(effect=_IMPACT_QUORUM_AT_RISK) if status.leader else ALERT_DEFINITIONS[NO_LEADER]
         )
+    if alert.kind == MEMBER_SILENT and PeerRejection.from_message(alert.text):
+        definition = definition._replace(command=_LOG_COMMAND)
     effect = definition.effect.format(subject=alert.subject, own=status.datacenter)
     command = definition.command.format(subject=shlex.quote(alert.subject), cluster=cli_prefix)
     return replace(alert, effect=f"{admission} {alert.effect or effect}", command=alert.command or command)

@@ -16,7 +16,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from rocinante.error_fragments import NotReadyCause
+from rocinante.error_fragments import NotReadyCause, PeerRejection
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -50,6 +50,13 @@ from rocinante.server.monitoring.incidents import alert_key
 DISK_FAILED: Final = "disk-failed"
 """The kind of event that is recorded when a node exits because its disk has failed."""
 _LEVEL_LABELS: Final = {HealthLevel.BAD: "Critical", HealthLevel.WARN: "Warning", HealthLevel.UNKNOWN: "Health unknown"}
+_REJECTION_REMEDIES: Final = {
+    PeerRejection.DATA_DIFFERS: {
+        "advice": "decide which data to keep before you change either node",
+        "runbook": "nodes-with-different-data",
+    },
+    PeerRejection.OTHER: {"advice": "correct the reported cause; the nodes then reconnect by themselves"},
+}
 
 
 class SustainedLoad(NamedTuple):
@@ -218,6 +225,9 @@ def _unresponsive_peer_alert(status: NodeStatus, peer: ObservedPeerStatus, now_m
     if failure_message:
         advice = "free up disk space or replace the disk, then start the node; it does not restart automatically"
         overrides |= {"advice": advice, "runbook": "a-lost-node"}
+    elif rejection := PeerRejection.from_message(peer.problem):
+        text = f"{name} is running, but {peer.problem}"
+        overrides |= _REJECTION_REMEDIES[rejection]
     return create_alert(MEMBER_SILENT, name, text, since_ms=since_ms, **overrides)
 
 
@@ -413,7 +423,8 @@ def _check_reachability(
         worst = max(observers.values(), key=lambda alert: alert.level.rank)
         reachable_from = [status.name] if subject in reports else []
         reachable_from += [name for name in witnesses if name not in observers and name != subject]
-        if reachable_from and worst.since_ms < now_ms - constants.PARTITION_CONFIRM_MS:
+        is_rejection = PeerRejection.from_message(worst.text) is not None
+        if reachable_from and not is_rejection and worst.since_ms < now_ms - constants.PARTITION_CONFIRM_MS:
             text = (
                 f"{subject} is unreachable from {_join_names(observers)}, but reachable from "
                 f"{_join_names(reachable_from)}"

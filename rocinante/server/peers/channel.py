@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from rocinante.error_fragments import PEER_REJECTS
 from rocinante.identity import is_ip
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.codes import GrpcStatus
@@ -202,7 +203,7 @@ class PeerChannel:
     def _handle_call_failure(self, failure: CallFailed) -> str:
         self._rejected = failure.status in _REJECTION_STATUSES
         if self._rejected:
-            self.connect_error = f"it rejects this node: {failure.text}"
+            self.connect_error = f"{PEER_REJECTS}: {failure.text}"
             self._peer_ip = ""  # the hostname may resolve to another node, whose exit says nothing about this peer
         for key, value in failure.metadata:
             if key == METADATA_NOT_MEMBER and self._on_not_member is not None and value.isdigit():

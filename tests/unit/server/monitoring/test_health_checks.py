@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.error_fragments import Alarm
+from rocinante.error_fragments import PEER_REJECTS, Alarm
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.health import BACKEND_GROWN, NODE_METRIC_NAMES, Alert, HealthLevel, HealthSummary
 from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, ObservedPeerStatus
@@ -25,6 +25,7 @@ from rocinante.server.monitoring.health_checks import (
     merge_alerts,
 )
 from rocinante.server.monitoring.health_reports import HealthReport
+from rocinante.server.node.consensus.peer_service import _DIVERGED
 from tests.architecture.source import ROOT
 from tests.support.markdown import anchors
 
@@ -172,6 +173,22 @@ def test_starting_node_does_not_count_as_reaching_an_unheard_peer() -> None:
     status = replace(STATUS, uptime_ms=1_000, peers=(make_peer(2), make_peer(3, connected=False, heard_ms=-1)))
     silent = Alert("member-silent", HealthLevel.BAD, "node3", "node3 is not responding")
     assert summarize_health(status, {2: replace(HEALTHY_REPORT, alerts=(silent,))}).concerns[0].text == silent.text
+
+
+def make_rejecting_peer(number: int, reason: str) -> ObservedPeerStatus:
+    return replace(make_peer(number, connected=False, heard_ms=-1), problem=f"{PEER_REJECTS}: {reason}")
+
+
+@pytest.mark.parametrize(
+    ("reason", "runbook"),
+    [(_DIVERGED, "nodes-with-different-data"), ("cluster_id: does not match", "rocinanteonelossfromstandstill")],
+)
+def test_rejecting_peer_is_not_blamed_on_process_or_network(reason: str, runbook: str) -> None:
+    (alert,) = summarize_health(replace(STATUS, peers=(make_peer(2), make_rejecting_peer(3, reason)))).concerns
+    assert alert.text == f"node3 is running, but it rejects this node: {reason}"
+    assert "network" not in alert.advice
+    assert alert.runbook == runbook
+    assert alert.command == "journalctl -u rocinante@node3 -n 50"
 
 
 def test_no_leader_alert_distinguishes_cluster_wide_from_single_node() -> None:
