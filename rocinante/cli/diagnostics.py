@@ -67,6 +67,6 @@ def explain_unavailable(client: Client, endpoints: Sequence[str], error: Unavail
         return error
     if status.leader:
         return error
-    down_count = sum(not peer.connected for peer in status.peers)
-    text = f"the cluster has no leader ({down_count} of {len(status.peers) + 1} nodes are down)"
+    connected = f"{1 + sum(peer.connected for peer in status.peers)} of {1 + len(status.peers)} nodes connected"
+    text = f"the cluster has no leader ({connected}); run `rocinante status` for the cause"
     return Unavailable(f"not written: {text}" if is_write else text, reason=Reason.NO_LEADER)

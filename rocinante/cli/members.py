@@ -229,7 +229,7 @@ def show_leader(ctx: typer.Context) -> None:
     with get_settings(ctx).connect() as client:
         leader_member = client.cluster.leader()
     if leader_member is None:
-        raise Unavailable("no leader is known: a majority of the nodes must be running and able to reach each other")
+        raise Unavailable("no leader is known; run `rocinante status` for the cause")
     print_result(ctx, member_to_json(leader_member), f"{leader_member.name} ({leader_member.endpoint})")
 
 

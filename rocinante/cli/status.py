@@ -115,13 +115,19 @@ def show_status(
     else:
         _print_status(first_status, nodes, services, failover, as_json=cli_settings.is_json_or_yaml)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
-        print_error(
-            f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
-            "to reach each other"
-        )
+        print_error(_describe_missing_leader(first_status, nodes))
         raise typer.Exit(EXIT_UNAVAILABLE)
     if check and not is_healthy:
         raise typer.Exit(EXIT_FAILED)
+
+
+def _describe_missing_leader(first_status: Status, nodes: dict[str, Status | None]) -> str:
+    voters = [first_status.endpoint, *(peer.endpoint for peer in first_status.peers if not peer.learner)]
+    running_count = sum(nodes[endpoint] is not None for endpoint in voters)
+    text = f"no leader is known to {first_status.name}"
+    if 2 * running_count > len(voters):
+        return f"{text}, although {running_count} of {len(voters)} voters are running: see the alarms"
+    return f"{text}: a majority of the {len(voters)} voters must be running and able to reach each other"
 
 
 def _fetch_overview(

@@ -387,7 +387,10 @@ def _check_leader(status: NodeStatus, reports: Mapping[str, HealthReport | None]
         return []
     if not status.leader and not any(peer.role == "leader" and peer.connected for peer in status.peers):
         text = f"there is no leader in term {status.term}; writes are blocked until one is elected"
-        return [create_alert(NO_LEADER, status.cluster, text)]
+        if not _is_majority_running(status):
+            return [create_alert(NO_LEADER, status.cluster, text)]
+        advice = "a majority is running; if this persists, resolve the other alarms, or check the nodes' logs"
+        return [create_alert(NO_LEADER, status.cluster, text, advice=advice)]
     leaderless = [
         name for name, report in reports.items() if report and any(alert.kind == NO_LEADER for alert in report.alerts)
     ]
@@ -398,6 +401,12 @@ def _check_leader(status: NodeStatus, reports: Mapping[str, HealthReport | None]
         create_alert(NO_LEADER, name, f"{name} has no leader, although the cluster has one", **overrides)
         for name in names
     ]
+
+
+def _is_majority_running(status: NodeStatus) -> bool:
+    voters = [peer for peer in status.peers if not peer.member.learner]
+    running = [peer for peer in voters if peer.connected or PeerRejection.from_message(peer.problem)]
+    return 2 * (1 + len(running)) > 1 + len(voters)
 
 
 def _check_reachability(

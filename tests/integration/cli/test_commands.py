@@ -149,7 +149,7 @@ def test_status_without_leader_exits_3(cluster_cli: RunCli, cluster: InProcessCl
     cluster.node.be_without_leader()
     result = cluster_cli("status")
     assert (result.status, result.text.splitlines()[0]) == (3, "Cluster test in dc1: no leader, 1 of 1 nodes responded")
-    assert "a majority of the 1 nodes must be running" in result.err
+    assert "although 1 of 1 voters are running" in result.err
     assert cluster_cli("leader").status == 3
 
 

@@ -191,6 +191,19 @@ def test_rejecting_peer_is_not_blamed_on_process_or_network(reason: str, runbook
     assert alert.command == "journalctl -u rocinante@node3 -n 50"
 
 
+@pytest.mark.parametrize(
+    ("peer", "advice"),
+    [
+        (make_peer(2), "a majority is running"),
+        (make_rejecting_peer(2, _DIVERGED), "a majority is running"),
+        (make_peer(2, connected=False), "start the nodes that are down"),
+    ],
+)
+def test_no_leader_advice_asks_for_a_majority_only_if_it_is_missing(peer: ObservedPeerStatus, advice: str) -> None:
+    status = replace(STATUS, role="follower", leader=0, peers=(peer, make_peer(3, connected=False)))
+    assert summarize_health(status).concerns[0].advice.startswith(advice)
+
+
 def test_no_leader_alert_distinguishes_cluster_wide_from_single_node() -> None:
     no_leader_alert = Alert("no-leader", HealthLevel.BAD, "node2", "node2 has no leader")
     leaderless = replace(STATUS, role="follower", leader=0)
