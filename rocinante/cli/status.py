@@ -228,12 +228,8 @@ def _print_status_table(
     failover: FailoverStatus | None,
 ) -> None:
     response_count = sum(node_status is not None for node_status in nodes.values())
-    leader = next(
-        (n.name for n in nodes.values() if n is not None and n.id == first_status.leader), first_status.leader_endpoint
-    )
-    leader_text = f"leader {leader}, term {first_status.term}" if first_status.leader else "no leader"
     print_lines(
-        f"Cluster {first_status.cluster} in {first_status.datacenter}: {leader_text}, "
+        f"Cluster {first_status.cluster} in {first_status.datacenter}: {_describe_leader(first_status, nodes)}, "
         f"{response_count} of {len(nodes)} nodes responded"
     )
     print_health_summary(_select_best_health_status(first_status, nodes))
@@ -255,6 +251,15 @@ def _print_status_table(
         for endpoint, node_status in nodes.items()
     ]
     print_table(OutputTable(_COLUMNS, rows, _NUMERIC_COLUMNS, ("VERSION", "STORAGE", "UP", "KEYS", "FLOWS")))
+
+
+def _describe_leader(first_status: Status, nodes: dict[str, Status | None]) -> str:
+    source = first_status if first_status.leader else _select_best_health_status(first_status, nodes)
+    if not source.leader:
+        return "no leader"
+    name = next((n.name for n in nodes.values() if n is not None and n.id == source.leader), source.leader_endpoint)
+    note = "" if first_status.leader else f" (not known to {first_status.name})"
+    return f"leader {name}{note}, term {source.term}"
 
 
 def _select_best_health_status(first_status: Status, nodes: dict[str, Status | None]) -> Status:

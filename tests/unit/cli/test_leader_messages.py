@@ -44,3 +44,8 @@ def test_request_error_counts_connected_nodes() -> None:
     client.cluster.status.return_value = make_status(1)
     error = explain_unavailable(client, ["host1"], Unavailable("no leader"), is_write=False)
     assert error.message == "the cluster has no leader (3 of 3 nodes connected); run `rocinante status` for the cause"
+
+
+def test_status_header_names_a_leader_that_the_queried_node_does_not_know() -> None:
+    nodes = {"host1": make_status(1, term=5), "host2": make_status(2, leader=2, term=2)}
+    assert status._describe_leader(nodes["host1"], nodes) == "leader node2 (not known to node1), term 2"
