@@ -204,7 +204,7 @@ class FlowFilter:
             states=frozenset(_parse_condition_values("tcp_state", tcp_state, parse_tcp_state)),
             backend=BackendMatch.parse(backend) if backend else None,
             zone=None if zone is None else parse_u16(zone, "zone"),
-            origin=origin,
+            origin="" if origin == "*" else origin,  # as in a deletion
         )
 
     def for_request(self) -> FlowFilter:

@@ -182,6 +182,10 @@ def test_rest_cut_of_whole_origin_requires_all(cluster: InProcessCluster) -> Non
     assert httpx.post(f"{url}&all", json={}, verify=NO_TLS).json()["cut"] == len(FLOWS)
 
 
+def test_cut_of_every_origin_matches_all_flows(filled: Client) -> None:
+    assert filled.flows.cut(FlowSelection(origin="*"), everything=True).cut == len(FLOWS)
+
+
 def test_everything_is_deleted_on_request(filled: Client) -> None:
     assert filled.kv.delete("", prefix=True, everything=True).deleted == 1
     filled.kv.put("a", "1")
