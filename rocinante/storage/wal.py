@@ -153,6 +153,8 @@ class SegmentLog:
         hard_state = validate_hard_state(state.first, state.last, state.hard_state, state.snapshot)
         meta = find_usable_snapshot(self._snapshots, state.snapshot, state.first, self._path.parent)
         _check_terms(replayed.entries, hard_state.term, meta)
+        # The next snapshot may be older than a corrupt one, from which the commit index was derived.
+        replayed.state = state._replace(hard_state=hard_state)
         self._resume_writing(replayed, is_synced=replayed.sequence == acknowledged)
         # A crash may have occurred after a snapshot file was written but before the log recorded it. Such a newer
         # snapshot may conflict with the log, so remove it, along with any newer snapshot that is corrupt.

@@ -35,6 +35,7 @@ REGRESSION_SEEDS = {
     "and needed its vote",
     21019: "the demoted one of two voters had one more entry than the other, which still considered its vote necessary",
     42715: "messages were reordered, and each response made the leader resend its entire window",
+    41352: "the commit index went back after a corrupt snapshot was replaced by an older one",
     578344203: "a conditional write with a past deadline did not return the live record of another origin",
 }
 """Additional seeds that each found a bug, with a description of it."""

@@ -364,6 +364,22 @@ def test_corrupt_snapshot_falls_back_to_older_one(tmp_path: Path, damage: Callab
     assert index_range(reload_log(tmp_path).entries) == (46, 50)
 
 
+def test_commit_index_of_a_lost_snapshot_survives_the_next_one(tmp_path):
+    engine, _ = open_and_load(tmp_path)
+    append_entries(engine, 1, 40, commit=20)
+    for index in (20, 30):
+        write_snapshot(engine, index, CONTENT)
+        engine.log.compact(make_snapshot_meta(index), 15)
+    engine.close()
+    max((tmp_path / "snapshots").iterdir()).unlink()
+    engine, loaded = open_and_load(tmp_path)
+    assert (loaded.snapshot.index, loaded.hard_state.commit) == (20, 30)
+    write_snapshot(engine, 25, CONTENT)
+    engine.log.compact(make_snapshot_meta(25), 15)
+    engine.close()
+    assert reload_log(tmp_path).hard_state.commit == 30
+
+
 @pytest.mark.parametrize("keep_from", [15, 31])
 def test_missing_snapshot_recovers_only_with_retained_log(tmp_path: Path, keep_from: int) -> None:
     create_compacted_directory(tmp_path, keep_from)[1].unlink()
