@@ -110,8 +110,8 @@ class LinkInvariants:
         self._put_indexes: dict[tuple[str, bytes, bytes], list[int]] = {}
         """(origin, key, value) → every index that wrote it. A renewal to the same deadline repeats a record."""
         self._positions: dict[str, LinkPosition] = {}
-        self._completeness: dict[str, list[tuple[int, bool]]] = {}
-        """Origin → (index, whether the replica was complete from that index on), for each change of its position."""
+        self._past_positions: dict[str, list[tuple[int, LinkPosition]]] = {}
+        """Origin → (index, the replica's position from that index on)."""
         self._highest_imported: dict[tuple[str, int], int] = {}
         """(origin, incarnation) → the highest source index that was imported."""
         self._sync_starts: dict[str, TablesVersion] = {}
@@ -159,11 +159,16 @@ class LinkInvariants:
         tables = [self.table_at(index, self.datacenter), *later_tables]
         return {key: value for key, value in puts.items() if all(table.get(key) == value for table in tables)}
 
-    def was_complete(self, index: int, origin: str) -> bool:
-        """Returns whether this cluster had all flows of an origin at `index`."""
-        history = self._completeness.get(origin, [])
-        position = bisect_right(history, index, key=lambda entry: entry[0])
-        return origin == self.datacenter or (position > 0 and history[position - 1][1])
+    def was_complete(self, index: int, origin: str, *, for_full_sync: bool) -> bool:
+        """Returns whether this cluster had all flows of an origin at `index`.
+
+        Only a full sync excludes an incremental sync of the hub. Other changes without a position may be the key
+        deletions of a live stream, which continues during that sync."""
+        history = self._past_positions.get(origin, [])
+        count = bisect_right(history, index, key=lambda entry: entry[0])
+        position = history[count - 1][1] if count else LinkPosition()
+        is_incomplete = position.is_syncing if for_full_sync else position.is_full_sync
+        return origin == self.datacenter or (position.index > 0 and not is_incomplete)
 
     # --- checks for each entry
 
@@ -192,9 +197,7 @@ class LinkInvariants:
                 self._check_expiry(host, expiry.rows.origin, expiry.now_ms)
         self._versions.append(TablesVersion(index, self._scheduler.now, tables))
         for origin, imported in state.imports.items():
-            self._completeness.setdefault(origin, []).append(
-                (index, imported.link_position.index > 0 and not imported.link_position.is_syncing)
-            )
+            self._past_positions.setdefault(origin, []).append((index, imported.link_position))
         self._record_writes(index, events)
         if state.incarnation != self._incarnation:
             self._incarnation = state.incarnation
@@ -287,9 +290,8 @@ class LinkInvariants:
                 self._scheduler.count("incremental syncs completed")
         else:
             self._scheduler.count("full syncs completed")
-        if (command.flags & LinkImportFlags.FULL_SYNC_DONE or expected.is_syncing) and not source.was_complete(
-            index, origin
-        ):
+        is_full_sync = bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
+        if (is_full_sync or expected.is_syncing) and not source.was_complete(index, origin, for_full_sync=is_full_sync):
             self._fail(
                 f"the replica of {origin} is considered complete, but {command.source} did not have all its flows at "
                 f"index {index}"
@@ -365,7 +367,7 @@ class LinkInvariants:
             if self.registry.current[origin]._removed_flow_while_recovering(key):
                 continue
             if not any(
-                history._lacked_flow_since(origin, key, at_sync_start.time_s)
+                history._lacked_flow_since(origin, key, value, at_sync_start.time_s)
                 for history in self.registry.histories.values()
             ):
                 self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {format_flow_value(value)}")
@@ -376,11 +378,14 @@ class LinkInvariants:
         presence = (key in version.tables.get(self.datacenter, {}) for version in self._versions)
         return not self._incarnation and (True, False) in pairwise(presence)
 
-    def _lacked_flow_since(self, origin: str, key: bytes, since: float) -> bool:
+    def _lacked_flow_since(self, origin: str, key: bytes, value: bytes, since: float) -> bool:
+        """Returns whether this cluster lacked a flow after a time, or after it had that value. A sync starts earlier at
+        its source than at the subscriber, and carries the deletions in between."""
+        written_index = self.written.get((origin, key, value), self.index)
         for version in reversed(self._versions):
             if key not in version.tables.get(origin, {}):
                 return True
-            if version.time_s < since:
+            if version.time_s < since and version.index <= written_index:
                 break
         return False
 
