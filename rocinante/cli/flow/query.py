@@ -16,6 +16,7 @@ from rocinante.client import Client, FlowChange, FlowCounts, FlowEntry, FlowSele
 from rocinante.client.types import FlowCount
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, format_address, parse_endpoint, unpack_key
 from rocinante.flows.filter import NetworkPrefix, parse_networks
+from rocinante.flows.session import is_status_key
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 
@@ -104,10 +105,12 @@ class FlowQuery:
         return FlowCounts(groups.total(), tuple(counts))
 
     def list_sorted(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
-        """Returns the first `limit` flows in a sort order, or all of them if `limit` is 0."""
+        """Returns the first `limit` flows in a sort order, or all of them if `limit` is 0. Like a node's ranking, the
+        result omits the records of backends."""
         if 0 < limit <= FLOW_LIST_RECORDS_MAX and not self.needs_client_filter:
             return client.flows.first(order, self.selection, limit=limit, stale=stale)
-        entries = self.iter_entries(client, stale=stale)
+        listed = self.iter_entries(client, stale=stale)
+        entries = (entry for entry in listed if not is_status_key(entry.record.key, with_listings=True))
 
         def get_rank(entry: FlowEntry) -> int:
             return _SORT_KEYS[order](entry.record)
