@@ -180,6 +180,10 @@ def test_held_upgrade_rolls_back_and_finalizes_under_load(tmp_path: Path, previo
 def test_upgrade_is_held_until_all_members_can_finalize(tmp_path: Path, previous: Path, new: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster, Client(cluster.endpoints()) as client:
         start_and_upgrade(cluster, previous, new, 1, 2)
+        cluster.wait_until(
+            lambda: all(peer.connected for peer in client.cluster.status(cluster.endpoint(1)).peers),
+            "the leader has reconnected to the restarted node2",
+        )
         assert "node3 runs an older release" in send_rest(cluster, 1, "POST", "/v1/admin/finalize", {}).error[1]
 
         restart_with_version(cluster, 3, new)
