@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import json
 from collections.abc import Iterator
@@ -318,7 +317,7 @@ def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str,
 
 def test_upgrade_reports_the_hold_whatever_the_option_of_the_previous_release(node: OverlayHost) -> None:
     node.write_file("/run/test/on-start", """echo '8, "upgrade_held": true' >rules""")
-    inventory = copy.deepcopy(INVENTORY)
+    inventory = json.loads(json.dumps(INVENTORY))
     inventory["rocinante"]["vars"]["rocinante_hold_upgrades"] = False
     node.write_file("/run/test/hosts.yml", json.dumps(inventory))
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION))
