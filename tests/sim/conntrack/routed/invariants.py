@@ -178,6 +178,8 @@ class Invariants:
         self._gateways[gateway] = GatewayFacts()
         for flow, facts in self._flows.items():
             self._release(flow, gateway)
+            if facts.witnesses and gateway in facts.last_packet_at.keys() - facts.witnesses.keys():
+                facts.is_end_missed |= not facts.is_end_known  # it may have stored its entry again by now
             facts.last_packet_at.pop(gateway, None)
             facts.witnesses.pop(gateway, None)
 
