@@ -8,6 +8,7 @@ from itertools import product
 from typing import Final
 
 from rocinante.flows import unpack_record
+from rocinante.formats.datacenter_links import LinkState
 from tests.sim.failover.history import Evidence, Item, ItemKind, Violation, Write
 from tests.sim.failover.plan import FLOWS_MAX
 from tests.sim.failover.site import Site
@@ -107,7 +108,9 @@ class Oracle:
         for item in unchecked | dict.fromkeys(changed):
             visible_version = view.get(item, 0)
             if violation := item.check(site.name, visible_version):
-                if item.writes.get(visible_version) in self._unsweepable:
+                if item.writes.get(visible_version) in self._unsweepable or (
+                    not visible_version and self._awaits_successor(site, item)
+                ):
                     item.known.pop(site.name)
                 else:
                     self.report(violation)
@@ -157,6 +160,16 @@ class Oracle:
     def get_shown_version(self, site: str, item: Item) -> int:
         """Returns the version of an item at the last check of a site, or 0 if it was absent."""
         return self._views[site].get(item, 0)
+
+    def _awaits_successor(self, site: Site, item: Item) -> bool:
+        """Returns whether a site that lost data has replaced a flow's record, and is not yet linked to `site`, which
+        had that record from a third site (docs/internals/links.md, limits of recovery)."""
+        unreached = {link.datacenter for link in site.links() if link.state is not LinkState.LIVE} & self.rewound
+        known = max(item.known[site.name], key=lambda write: write.version)
+        return item.kind is ItemKind.FLOW and any(
+            write.site in unreached and known.site not in (site.name, write.site) and write.version > known.version
+            for write in item.writes.values()
+        )
 
     def find_sites_with(self, item: Item) -> list[str]:
         return [name for name, view in self._views.items() if item in view]

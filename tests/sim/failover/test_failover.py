@@ -32,6 +32,7 @@ REGRESSION_SEEDS = (
     4633,  # a write lost to a recovered record: F2
     4777,  # a flow that ended during a fetch left no tombstone: R6
     *(41481, 41845),  # a reissued stick entry replaced a third datacenter's later put: an accepted loss
+    41778,  # a wiped datacenter's move ended a record before its successor had arrived everywhere: an accepted loss
     578344256,  # a wiped datacenter cleared a stick entry before it knew the fastest clock: an accepted loss
     1202163521,  # the changes of an unfinished sync were not recovered: R8
 )
