@@ -17,7 +17,7 @@ from tests.support.tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-SEEDS = [3, 5, 6, 7, 14, 15, 19, 22, 24, 25, 26, 27, 33, 35, 36, 41, 42, 44, 48, 53, 54, 55, 56, 59, 75]
+SEEDS = [3, 5, 6, 7, 9, 14, 15, 19, 22, 24, 25, 26, 27, 33, 35, 36, 41, 42, 44, 48, 53, 54, 55, 56, 59, 75]
 """Short runs that together inject every kind of fault."""
 LINKED_SEEDS = [10, 30, 710_020]
 STICK_SEEDS = [1_007, 1_010]

@@ -13,7 +13,7 @@ from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(1, 16)
+SEEDS = range(1, 18)
 REGRESSION_SEEDS = (
     # The first faults that the oracle found: P3, P5, F4, F7, E3, C2, R5, R6 and R7.
     *(169, 213, 238, 413, 523, 527, 540, 836, 1027, 1042, 1069),
