@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 FILES_SHOWN: Final = 15
-BUDGET_S: Final = 1200
-"""CPU seconds for the tests of `.ci/run`. They use about two thirds of it, which leaves room for a slower machine."""
+BUDGET_S: Final = 1400
+"""CPU seconds for the tests of `.ci/run`. They use 750 to 1,000, depending on the speed of a shared machine."""
 
 
 def read_cpu_s() -> float:
