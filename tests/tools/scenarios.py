@@ -12,7 +12,7 @@ SCENARIOS: Final = {
     "Raft under faults": "faults/test_faults.py::test_short_fault_scenario_violates_no_invariants",
     "the first start": "integration/node/test_histories.py::test_empty_majority_serves_nothing_until_a_disk_returns",
     "membership": "integration/node/test_membership.py",
-    "backups": "integration/node/test_restored_cluster.py::test_restore_contains_only_saved_data",
+    "backups": "integration/node/test_restored_cluster.py",
     "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",
     "TLS": "integration/node/test_tls.py",
     "grpcio": "integration/tls/test_grpcio.py",
