@@ -1,40 +1,36 @@
-"""The `rocinante proxy` command, which prints the recommended configuration of a proxy, and checks a site."""
+"""The `rocinante proxy` command, which generates the configuration of a proxy, and checks a site."""
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from rocinante.agents.affinity import constants
-from rocinante.cli.agent.affinity_config import (
-    DEFAULT_SERVICES_FILE,
-    AgentOption,
-    BindOption,
-    HandoverOption,
-    KeepaliveOption,
-    NginxPart,
-    NoLeasesOption,
-    NoQueueOption,
-    ProxyKind,
-    RelayOption,
-    ServiceOption,
-    ServicesOption,
-    UpstreamOption,
-    print_proxy_config,
-    print_valid,
-    select_named,
-)
-from rocinante.cli.common import ClusterCliGroup, OfflineCliCommand, subcommand
+from rocinante.agents.errors import AgentError
+from rocinante.cli.agent.control import report_agent_error
+from rocinante.cli.common import ClusterCliGroup, OfflineCliCommand, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
+from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, SERVICES_HELP, ServicesOption
 from rocinante.errors import ConfigError, InvalidArgument
+
+if TYPE_CHECKING:
+    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+    from rocinante.backends.settings import ServiceConfig
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Configure nginx, Caddy or Envoy for sticky sessions.", no_args_is_help=True
 )
+
+
+class ProxyKind(StrEnum):
+    NGINX = "nginx"
+    CADDY = "caddy"
+    ENVOY = "envoy"
 
 
 class StreamPart(StrEnum):
@@ -42,11 +38,48 @@ class StreamPart(StrEnum):
     SCRIPT = "script"
 
 
+_ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
+_AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
 _RoutesOption = Annotated[
     Path | None, option("--routes-dir DIR", f"The agent's --routes-dir (default {constants.DEFAULT_ROUTES_DIRECTORY}).")
 ]
 _PartOption = Annotated[
-    StreamPart | None, option("--part PART", "nginx: print stream or script, the two files for TCP and UDP services.")
+    StreamPart | None, option("--part PART", "nginx: stream or script, the two files for TCP and UDP services.")
+]
+_RelayOption = Annotated[
+    str,
+    option(
+        "--relay IP:PORT|PATH",
+        "nginx: the address from which those of the internal listeners are derived. They use its port at other "
+        "loopback addresses, or its path with a suffix (default: the agent's address).",
+    ),
+]
+_HandoverOption = Annotated[
+    bool,
+    option(
+        "--handover",
+        "nginx and Caddy: generate the file with which a site moves to or from the agent without a logout.",
+    ),
+]
+_UpstreamOption = Annotated[
+    list[str] | None,
+    option("--upstream [SERVICE=]NAME", "nginx: the site's own upstream, for --handover. Give one for each service."),
+]
+_KeepaliveOption = Annotated[
+    bool, option("--keepalive", "Caddy: reuse backend connections. Caddy may then repeat a GET that has failed.")
+]
+_NoLeasesOption = Annotated[
+    bool, option("--no-leases", "nginx and Envoy: call the agent for every request. nginx then needs no secure_link.")
+]
+_NoQueueOption = Annotated[
+    bool,
+    option(
+        "--no-queue",
+        "nginx: let a UDP service reach backends on any port. Datagrams that arrive during the lookup are then lost.",
+    ),
+]
+_BindOption = Annotated[
+    str, option("--bind IP:PORT", f"Envoy: the address for HTTP clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
 ]
 
 
@@ -59,58 +92,78 @@ _PartOption = Annotated[
     "rocinante proxy config nginx --handover --upstream app > /etc/nginx/conf.d/rocinante.conf",
     cls=OfflineCliCommand,
 )
-def print_config(
+def generate_config(
     ctx: typer.Context,
     proxy: Annotated[ProxyKind, argument("PROXY", "nginx, caddy or envoy.", case_sensitive=False)],
     services: ServicesOption = DEFAULT_SERVICES_FILE,
-    service: ServiceOption = "",
-    handover: HandoverOption = False,
-    upstream: UpstreamOption = None,
-    bind: BindOption = "",
+    service: _ServiceOption = "",
+    handover: _HandoverOption = False,
+    upstream: _UpstreamOption = None,
+    bind: _BindOption = "",
     part: _PartOption = None,
-    agent: AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
+    agent: _AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
     routes_dir: _RoutesOption = None,
-    relay: RelayOption = "",
-    keepalive: KeepaliveOption = False,
-    no_leases: NoLeasesOption = False,
-    no_queue: NoQueueOption = False,
+    relay: _RelayOption = "",
+    keepalive: _KeepaliveOption = False,
+    no_leases: _NoLeasesOption = False,
+    no_queue: _NoQueueOption = False,
 ) -> None:
-    """Print the configuration with which a proxy uses the affinity agent. It needs no options.
+    """Generate the configuration with which a proxy uses the affinity agent.
 
-    For nginx and Caddy, the output is a part that your site includes, and its first lines show how. For Envoy, it is a
+    For nginx and Caddy, the result is a part that your site includes, and its first lines show how. For Envoy, it is a
     complete configuration.
 
     While the agent is down, the proxy sends an issued cookie to the backend that it names. Requests of other services
     then fail, because a wrong backend would end the login."""
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config import caddy
+    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 
-    if handover and (part or routes_dir):
-        raise InvalidArgument("--handover", "applies only without --part and --routes-dir")
-    selected = {config.name: config for config in select_named(services, service, proxy)}
-    nginx_part = NginxPart(part) if part else None
-    has_http = not all(config.protocol.is_layer4 for config in selected.values())
-    if proxy is ProxyKind.NGINX and has_http and not (part or handover):
-        nginx_part = NginxPart.UPSTREAMS
-    print_proxy_config(
-        ctx,
-        proxy,
-        services,
-        service,
-        agent,
-        fallback=not handover,
-        no_guess=not handover,
-        part=nginx_part,
-        relay=relay,
-        bind=bind,
-        keepalive=keepalive,
-        no_leases=no_leases,
-        no_queue=no_queue,
-        routes_dir=routes_dir,
-        handover=handover,
-        upstream=upstream,
+    is_nginx = proxy is ProxyKind.NGINX
+    _check_options(
+        ("--part", part, is_nginx, "to nginx"),
+        ("--relay", relay, is_nginx, "to nginx"),
+        ("--bind", bind, proxy is ProxyKind.ENVOY, "to envoy"),
+        ("--keepalive", keepalive, proxy is ProxyKind.CADDY, "to caddy; the other proxies always reuse connections"),
+        ("--upstream", upstream, handover and is_nginx, "to nginx with --handover"),
+        ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx and caddy"),
+        ("--handover", handover, not (part or routes_dir), "without --part and --routes-dir"),
     )
-    for warning in list_login_warnings(selected) + list_cookie_warnings(selected):
+    named = _select_named(services, service, proxy)
+    if is_nginx and not (part or handover) and all(config.protocol.is_layer4 for config in named):
+        part = StreamPart.STREAM
+    has_leases = proxy is not ProxyKind.CADDY and not (part or handover)
+    _check_options(
+        ("--no-leases", no_leases, has_leases, "to the HTTP services of nginx and envoy"),
+        ("--no-queue", no_queue, part is StreamPart.STREAM, "to nginx with --part stream"),
+    )
+    selected, warnings = _select_served(named, proxy, part)
+    try:
+        options = ProxyOptions(parse_local_address(agent, "--agent"), routes_dir)
+        if handover:
+            text = _render_handover(selected, proxy, upstream or [])
+        elif is_nginx:
+            text = _render_nginx(selected, options, part, relay, has_leases=not no_leases, has_queue=not no_queue)
+        elif proxy is ProxyKind.CADDY:
+            text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
+        else:
+            text = _render_envoy(selected[0], options, bind, has_leases=not no_leases)
+    except AgentError as error:
+        raise report_agent_error("affinity", error) from None
+    by_name = {config.name: config for config in named}
+    for warning in warnings + list_login_warnings(by_name) + list_cookie_warnings(by_name):
         print_error(f"warning: {warning}")
+    print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
+
+
+_CHECK_HELP: Final = """\
+Check the services file, and a site that uses it. Exit with status 2 if there is an error.
+
+Each setting of the site that would not work with the agent is an error, with its place and its fix. Warnings do not
+change the status.
+
+JSON output: `{valid, services, warnings}`."""
 
 
 @subcommand(
@@ -120,6 +173,7 @@ def print_config(
     "nginx -T | rocinante proxy check --nginx -",
     "caddy adapt --config /etc/caddy/Caddyfile | rocinante proxy check --caddy -",
     cls=OfflineCliCommand,
+    help=f"{_CHECK_HELP}\n\n{SERVICES_HELP}",
 )
 def check_site(
     ctx: typer.Context,
@@ -131,12 +185,6 @@ def check_site(
         typer.FileBinaryRead | None, option("--caddy FILE", "The output of `caddy adapt`, or - for standard input.")
     ] = None,
 ) -> None:
-    """Check the services file, and a site that uses it. Exit with status 2 if there is an error.
-
-    Each setting of the site that would not work with the agent is an error, with its place and its fix. Warnings, such
-    as that about a service that would not keep a browser's login, do not change the status.
-
-    JSON output: `{valid, services, warnings}`."""
     from rocinante.agents.affinity import caddy_check, nginx_check
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
     from rocinante.agents.services.config import load_services
@@ -150,4 +198,119 @@ def check_site(
         warnings += findings.warnings
     if problems:
         raise ConfigError(problems)
-    print_valid(ctx, list(configs), warnings)
+    if not get_settings(ctx).is_json_or_yaml:
+        for warning in warnings:
+            print_error(f"warning: {warning}")
+    document = {"valid": True, "services": list(configs), "warnings": warnings}
+    print_result(ctx, document, f"valid; services: {', '.join(configs)}")
+
+
+def _check_options(*rules: tuple[str, object, bool, str]) -> None:
+    """Each rule has an option's name and value, whether it applies, and when it does."""
+    for name, value, applies, condition in rules:
+        if value and not applies:
+            raise InvalidArgument(name, f"applies only {condition}")
+
+
+def _select_named(file: Path, service: str, proxy: ProxyKind) -> list[ServiceConfig]:
+    from rocinante.agents.services.config import load_services
+
+    configs = load_services(file)
+    selected = [config for name, config in configs.items() if service in ("", name)]
+    if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
+        raise InvalidArgument("--service", f"must be one of {', '.join(configs)}")
+    return selected
+
+
+def _select_served(
+    services: list[ServiceConfig], proxy: ProxyKind, part: StreamPart | None
+) -> tuple[list[ServiceConfig], list[str]]:
+    """Returns the services that belong in the output, and warnings. Raises InvalidArgument if there are none."""
+    from rocinante.backends.settings import KEY_HEADER
+
+    served, warnings = [], []
+    for service in services:
+        if cause := _explain_omission(service, proxy, part):
+            warnings.append(f"{service.name} uses {service.protocol}, {cause}")
+        else:
+            served.append(service)
+    if not served:
+        raise InvalidArgument("services", "; ".join(warnings))
+    warnings = [f"the output omits a service: {warning}" for warning in warnings if part is not StreamPart.SCRIPT]
+    warnings += [
+        f"{service.name} has no cookie or header, so this HTTP configuration takes its key from X-Affinity-Key; "
+        "for a TCP or UDP service, set protocol and listen"
+        for service in served
+        if not (service.protocol.is_layer4 or service.cookie) and service.header == KEY_HEADER
+    ]
+    return served, warnings
+
+
+def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart | None) -> str:
+    from rocinante.backends.settings import Balance, Protocol
+
+    if service.balance is Balance.CONNECTION:
+        return "with balance: connection, which requires the conntrack agent with --services"
+    if proxy is ProxyKind.NGINX:
+        if service.protocol.is_layer4 == bool(part):
+            return ""
+        return "which belongs in the file without --part" if part else "which requires --part stream"
+    if service.protocol is Protocol.UDP or (service.protocol is Protocol.TCP and proxy is ProxyKind.CADDY):
+        return f"for which {proxy.title()} cannot call the agent; use nginx, or the conntrack agent with --services"
+    return ""
+
+
+def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams: list[str]) -> str:
+    from rocinante.agents.affinity.proxy_config import caddy, nginx_router
+    from rocinante.backends.settings import BackendName
+
+    if not (services := [service for service in services if service.is_issued]):
+        raise InvalidArgument("--handover", "requires a service with an issued cookie")
+    for item in (item for service in services for item in service.backends):
+        if isinstance(item.address, BackendName):
+            raise InvalidArgument("--handover", f"requires IP addresses: replace {item.address} in a copy of the file")
+    if proxy is ProxyKind.CADDY:
+        return caddy.render_handover(services)
+    names = {service or services[0].name: name for service, _, name in (text.rpartition("=") for text in upstreams)}
+    expected = [service.name for service in services]
+    if names.keys() != set(expected) or not all(re.fullmatch(r"[-\w.]+", name, re.ASCII) for name in names.values()):
+        raise InvalidArgument("--upstream", f"must name the site's upstream block for each of {', '.join(expected)}")
+    return nginx_router.render_handover(services, names)
+
+
+def _render_envoy(service: ServiceConfig, options: ProxyOptions, bind: str, *, has_leases: bool) -> str:
+    from rocinante.agents.affinity.proxy_config import envoy
+    from rocinante.agents.control_server import parse_address_option
+
+    if not service.protocol.is_layer4:
+        address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
+        return envoy.render_config(service, options, address, has_leases=has_leases)
+    if bind:
+        raise InvalidArgument("--bind", f"applies only to HTTP services; {service.name} uses its listen addresses")
+    return envoy.render_tcp_config(service, options)
+
+
+def _render_nginx(
+    services: list[ServiceConfig],
+    options: ProxyOptions,
+    part: StreamPart | None,
+    relay: str,
+    *,
+    has_leases: bool,
+    has_queue: bool,
+) -> str:
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config import nginx_leases, nginx_router, nginx_stream
+
+    if part is StreamPart.SCRIPT:
+        return nginx_stream.render_script()
+    # No program listens on the agent's port at all addresses, so that port is free at the other loopback addresses.
+    base = options.agent
+    if relay or isinstance(base, Path):
+        base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
+    if part is StreamPart.STREAM:
+        if isinstance(base, Path):
+            raise InvalidArgument("--relay", "must be IP:PORT with --part stream")
+        return nginx_stream.render_stream_part(services, options, base, has_queue=has_queue)
+    key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
+    return nginx_router.render_upstreams_part(services, options, base, key)

@@ -1,7 +1,7 @@
 """Measures nginx with known sessions three ways: with its own hash, with Lua and a local Redis, and with the agent.
 
 Each way has its own nginx process, and they receive wrk's load in turn. The agent's nginx runs the generated
-configuration with issued cookies, without leases or in the form with `try_files`. All ways
+configuration with issued cookies, without leases. All ways
 reuse their connections to the backends.
 
 The agent is then restarted with many sessions, while clients measure their slowest request."""
@@ -194,8 +194,6 @@ def main() -> None:
         script.write_text(LOAD_SCRIPT % Path(root, "keys"))
         stores = {"hash": None, "Redis": start_redis(site, sessions), "agent": agent}
         proxies = {way: start_nginx(site, store, backends) for way, store in stores.items()}
-        stores["try_files"] = agent
-        proxies["try_files"] = start_generated(site, "named-nginx", agent)
         claims = agent.status()["claims"]
         samples = defaultdict(list)
         for _ in range(arguments.rounds):
@@ -205,10 +203,9 @@ def main() -> None:
         print_rates(samples)
         print(f"during the load: {agent.status()['claims'] - claims} claims, {agent.status()['renewals']} renewals")
         sessions |= store_sessions(client, ports, arguments.restart_sessions - len(sessions))
-        with_fallback = start_generated(site, "nginx", agent, options=["--fallback"], is_patient=False)
-        for name, proxy in ("without", proxies["agent"]), ("with", with_fallback):
-            delays = ", ".join(f"{measure_restart(proxy, agent, sessions):.2f} s" for _ in range(arguments.rounds))
-            print(f"slowest request during a restart with {len(sessions):,} sessions, {name} a fallback: {delays}")
+        proxy = start_generated(site, "nginx", agent, wait_s=0)
+        delays = ", ".join(f"{measure_restart(proxy, agent, sessions):.2f} s" for _ in range(arguments.rounds))
+        print(f"slowest request during a restart with {len(sessions):,} sessions: {delays}")
 
 
 if __name__ == "__main__":

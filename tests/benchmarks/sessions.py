@@ -1,6 +1,6 @@
 """Compares the CPU time per request of a proxy and the affinity agent with that of the proxy's own stickiness.
 
-    nginx     an issued cookie: with leases, without them, and in the form with `try_files`
+    nginx     an issued cookie: with and without leases
     learned   stored sessions whose ID nginx has learned
     envoy     an issued cookie
     caddy     an issued cookie, with and without the reuse of connections
@@ -35,7 +35,6 @@ from tests.support.ports import free_ports
 
 BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "new": 800}
 """The browsers of one round in each row, which keep a proxy busy for up to about two seconds."""
-RECOMMENDED: Final = ("--fallback", "--no-guess")
 WARM_UP_BROWSERS: Final = 100
 PAGE_BACKENDS: Final = 3
 NEW_SESSION_BACKENDS: Final = 100
@@ -147,7 +146,7 @@ def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
 
 def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends: Sequence[str]) -> Iterator[Setup]:
     def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = (), recipe: str = "") -> Setup:
-        proxy = start_generated(site, kind, agent, service, options=[*options, *RECOMMENDED], recipe=recipe)
+        proxy = start_generated(site, kind, agent, service, options=options, recipe=recipe)
         return Setup(row, name, proxy, agent)
 
     yield start_native(site, row, backends)
@@ -155,7 +154,6 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
         yield start("issued cookie", "current-nginx")
         yield start("Chromium, no TLS", "current-nginx")._replace(user_agent=CHROMIUM)
         yield start("without leases", "current-nginx", options=["--no-leases"])
-        yield start("with try_files", "current-named-nginx")
     elif row == "learned":
         yield start("stored learned ID", "nginx", "learned")
     elif row == "envoy":
@@ -167,7 +165,7 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
     kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
     with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
         service = "learned" if row == "learned" else "issued"
-        proxy = start_generated(site, kind, previous, service, options=RECOMMENDED)
+        proxy = start_generated(site, kind, previous, service)
     yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
 
 

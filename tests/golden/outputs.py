@@ -22,28 +22,22 @@ from tests.integration.agents.affinity.generated import generate
 DIRECTORY: Final = Path(__file__).parent
 SERVICES: Final = DIRECTORY / "services.yaml"
 _PROXY_ARGUMENTS: Final = {
-    "nginx/web.conf": "--service=web --part=upstreams --fallback --no-guess",
-    "nginx/web-plain.conf": "--service=web --part=upstreams --no-leases --agent=/run/agent",
-    "nginx/shop.conf": "--service=My-Shop --part=upstreams --fallback --routes-dir=/routes",
-    "nginx/rpc.conf": "--service=rpc --part=upstreams --fallback",
-    "nginx/tools.conf": "--service=tools --part=upstreams --fallback",
-    "nginx/api.conf": "--service=api --part=upstreams --fallback",
+    "nginx/web.conf": "--service=web",
+    "nginx/web-plain.conf": "--service=web --no-leases --agent=/run/agent",
+    "nginx/shop.conf": "--service=My-Shop --routes-dir=/routes",
+    "nginx/rpc.conf": "--service=rpc",
+    "nginx/tools.conf": "--service=tools",
+    "nginx/api.conf": "--service=api",
     "nginx/handover.conf": "--service=web --handover --upstream=app",
-    "nginx/try-files-http.conf": "--service=web --part=http --fallback",
-    "nginx/try-files-server.conf": "--service=web --part=server --fallback",
-    "nginx/try-files-learned-http.conf": "--service=blog --part=http",
-    "nginx/try-files-learned-server.conf": "--service=blog --part=server",
     "nginx/stream.conf": "--part=stream",
-    "nginx/stream-fallback.conf": "--part=stream --fallback",
-    "caddy/web.caddy": "--service=web --fallback --no-guess",
+    "caddy/web.caddy": "--service=web",
     "caddy/blog.caddy": "--service=blog --keepalive",
-    "caddy/tools.caddy": "--service=tools --fallback",
+    "caddy/tools.caddy": "--service=tools",
     "caddy/handover.caddy": "--service=web --handover",
-    "envoy/web.yaml": "--service=web --fallback --no-guess",
+    "envoy/web.yaml": "--service=web",
     "envoy/rpc.yaml": "--service=rpc --no-leases",
-    "envoy/tools.yaml": "--service=tools --fallback",
+    "envoy/tools.yaml": "--service=tools",
     "envoy/mqtt.yaml": "--service=mqtt",
-    "envoy/mqtt-fallback.yaml": "--service=mqtt --fallback",
 }
 _ROUTED: Final = ReturnPaths(
     frozenset({ip_address("10.0.1.1").packed}), frozenset({ip_address("10.0.1.2").packed}), frozenset({3})

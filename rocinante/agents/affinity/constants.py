@@ -34,7 +34,7 @@ COOKIE_VALUES_MAX: Final = 6
 """Number of a request's cookies that are tried as its key. Each can need reads from the cluster."""
 
 PROXY_WAIT_S: Final = 15
-"""Default time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
+"""Time for which a proxy waits for the agent. It covers a crash and a restart on a busy host."""
 FALLBACK_WAIT_MS: Final = 800
 """The same if it can route the cookie itself."""
 FALLBACK_RESPONSE_S: Final = 0.5

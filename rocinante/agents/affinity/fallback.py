@@ -1,7 +1,7 @@
 """Keeps drains from overlooking the users of a proxy that serves without its agent.
 
-Files that were generated with `--fallback` say so in the query of their requests. nginx also names a listener of its
-own there, which shows later whether it still runs."""
+The generated files have a fallback for an issued cookie, and say so in the query of their requests. nginx also names a
+TCP listener of its own there, which shows later whether it still runs."""
 
 from __future__ import annotations
 

@@ -1,17 +1,16 @@
 """The `rocinante agent affinity` command, which provides sticky sessions to nginx, Envoy, Caddy and other programs. Its
-subcommands query the running agent, validate its file, or print the configuration of a proxy."""
+subcommands query the running agent."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.services.constants import CLUSTER_WAIT_S, STARTUP_WAIT_S
 from rocinante.agents.state_directory import claim_state_directory
-from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption, print_proxy_config, print_valid
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -22,9 +21,9 @@ from rocinante.cli.agent.control import (
     default_control_socket,
     require_state_directory,
 )
-from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, subcommand
-from rocinante.cli.help import argument, option
-from rocinante.errors import ConfigError
+from rocinante.cli.common import format_examples, get_settings
+from rocinante.cli.help import option
+from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.gc_tuning import permanent_allocations
 
 if TYPE_CHECKING:
@@ -35,7 +34,6 @@ app = typer.Typer(
     epilog=format_examples(
         "rocinante agent affinity --services services.yaml",
         "rocinante -c 192.0.2.11:35001 agent affinity --listen /run/rocinante-affinity/http",
-        "rocinante agent affinity check services.yaml",
     ),
 )
 
@@ -50,13 +48,9 @@ RoutesOption = Annotated[
     Path | None,
     option(
         "--routes-dir DIR",
-        "Directory in which a proxy with --fallback finds the current backends, drains and disables. It must be able "
+        "Directory in which a proxy's fallback finds the current backends, drains and disables. It must be able "
         "to read it. Give each agent its own.",
     ),
-]
-NginxOption = Annotated[
-    typer.FileBinaryRead | None,
-    option("--nginx FILE", "Also check the site in this output of `nginx -T`, or in - for standard input."),
 ]
 ListenOption = Annotated[
     list[str] | None,
@@ -156,109 +150,4 @@ def _run_agent(
         runner.run(agent, title, notes, control=control, metrics=metrics, reports_health=False, state_dir=state_dir)
 
 
-_CHECK_HELP: Final = """\
-Validate a services file. Exit with status 0 if it is valid, or print one line per error and exit with status
-2. Warnings about cookie settings that lose sessions do not change the status.
-
-With --nginx, each setting of the site that would not work with the agent is an error, with its file, line and fix.
-`rocinante proxy check` also fails if the site and the services disagree."""
-SERVICES_HELP: Final = """\
-`services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
-starts with a letter. The settings are:
-
-`cookie` or `header`: where a request has its key (default: the header X-Affinity-Key).
-
-`ttl`: the lifetime of a session after its last request (default 1h).
-
-`issued`: whether the agent issues the cookie (default false).
-
-`learned`: whether the backends issue the keys (default false).
-
-`cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
-`SameSite=None; Secure` with TLS).
-
-`protocol`: the protocol of the backends: `http` (the default), `https`, `h2c`, `h2`, `grpc`, `grpcs`, `tcp` or `udp`.
-A `tcp` or `udp` service identifies a client by its address, and has no cookie or header.
-
-`listen`: for `tcp` and `udp`, the IP:PORT that clients connect to, or a list of up to 16 (required). A gateway or
-director needs a specific address, and backends of the same address family.
-
-`extraPorts`: up to 16 further ports on each `listen` address. Each leads to the same port of the backend's host.
-
-`balance`: `client` to send all flows of an address to one backend (the default), or `connection` to hash the source
-port too. Only a gateway supports `connection`.
-
-`proxyProtocol`: whether a proxy sends the PROXY header to the backends (default false).
-
-`tls`: for `https`, `h2` and `grpcs`, a mapping with `ca` (default /etc/ssl/certs/ca-certificates.crt) and
-`serverName`, the DNS name in every backend's certificate (required unless all backends have the same host name).
-
-`check`: true to check each backend once a second (the default), false for no checks, or a mapping with `path`,
-`host`, `port`, `protocol`, `status`, `drainStatus`, `interval`, `timeout`, `fall` and `rise`. A `udp` service
-needs false, a TCP `port`, or `send` with a datagram and optionally `expect` with bytes that the response must
-contain. Both are text, or a mapping such as `{hex: "00 01"}`.
-
-`moveAfter`: the time for which sessions stay on a failed backend, even one that refuses connections (default 0s, at
-most 1h).
-
-`removal`: `move` to move the sessions of a backend that leaves the file or DNS (the default), or `drain` to keep
-them there while it passes its checks.
-
-`forgetAfter`: the time for which this host blocks drains once its agent is silent or stopped (default and maximum
-168h). An agent counts as silent after 30 s.
-
-`remoteProxy`: `wait` if drains must wait for a proxy in another network namespace, whose connections are unknown
-(the default), or `warn` to accept a warning.
-
-`failover`: whether new sessions use the backends that other hosts list, such as those of another datacenter, while
-none in this file is usable. A director gives up its addresses instead. The default is false for proxies, and true for
-gateways and directors.
-
-`networks`: the networks, such as 10.0.0.0/24, in which the agent uses backends that only other hosts list (default
-all). The session of any other backend moves.
-
-`mirror`: whether the agent holds all sessions of the service (the default), or only those that it has served.
-
-`backends`: at most 256, each as HOST:PORT or with `address`, `weight` (1 to 1,000) and `draining`. Put
-an IPv6 address and its port in quotes.
-
-Top-level keys that begin with `x-` are ignored, so they can hold YAML anchors."""
-
-
-@subcommand(
-    app,
-    "check",
-    "rocinante agent affinity check services.yaml",
-    "rocinante agent affinity check services.yaml --nginx nginx-dump.txt",
-    cls=OfflineCliCommand,
-    help=f"{_CHECK_HELP}\n\n{SERVICES_HELP}",
-)
-def check_services(
-    ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")], nginx: NginxOption = None
-) -> None:
-    from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
-    from rocinante.agents.services.config import load_services
-
-    services = load_services(file)
-    warnings = list_cookie_warnings(services)
-    if nginx is not None:
-        from rocinante.agents.affinity.nginx_check import check_site
-
-        findings = check_site(nginx, services.values())
-        if findings.problems:
-            raise ConfigError(findings.problems)
-        warnings += findings.mismatches + findings.warnings
-    print_valid(ctx, list(services), warnings)
-
-
-subcommand(
-    app,
-    "config",
-    "rocinante agent affinity config nginx --part upstreams --fallback --no-guess > /etc/nginx/conf.d/rocinante.conf",
-    "rocinante agent affinity config nginx --part stream > /etc/nginx/rocinante-stream.conf",
-    "rocinante agent affinity config nginx --part script > /etc/nginx/rocinante-stream.js",
-    "rocinante agent affinity config caddy --fallback --no-guess > /etc/caddy/rocinante.caddy",
-    "rocinante agent affinity config envoy --service web --bind 192.0.2.21:80",
-    cls=OfflineCliCommand,
-)(print_proxy_config)
 add_status_commands(app, "affinity")

@@ -197,7 +197,7 @@ def _flatten_ports(port_lists: list[Any] | None) -> list[int]:
 @subcommand(app, "check", "rocinante agent conntrack check services.yaml", cls=OfflineCliCommand)
 def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The services file.")]) -> None:
     """Validate a file for --services, and list its TCP and UDP services. Exit with status 0 if a gateway can serve
-    them, or print one line per error and exit with status 2. `rocinante agent affinity check --help` lists the
+    them, or print one line per error and exit with status 2. `rocinante proxy check --help` lists the
     settings."""
     from rocinante.agents.balancer.config import load_balanced_services
     from rocinante.agents.gateway.data_plane import explain_unsupported

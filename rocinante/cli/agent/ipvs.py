@@ -17,7 +17,6 @@ from rocinante.agents.ipvs.constants import (
     STATE_DIRECTORY,
     ForwardingMethod,
 )
-from rocinante.cli.agent.affinity_config import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.cli.agent.control import (
     AgentCommandGroup,
     ControlSocketOption,
@@ -31,6 +30,7 @@ from rocinante.cli.agent.control import (
 from rocinante.cli.common import OfflineCliCommand, format_examples, get_settings, print_result, subcommand
 from rocinante.cli.help import option
 from rocinante.cli.output import print_error
+from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.errors import InvalidArgument
 
 app = typer.Typer(

@@ -68,9 +68,7 @@ def check_advice(lab: FormLab, capsys: pytest.CaptureFixture[str], *, is_handove
     options = [f"--agent={lab.agent.address}", f"--relay=127.0.0.1:{free_port()}"]
     options = ["--handover", "--upstream=app"] if is_handover else options
     (directory / "conf.d").mkdir()
-    (file := directory / "conf.d/rocinante.conf").write_text(
-        generate(services, "nginx", *options, command="proxy config")
-    )
+    (file := directory / "conf.d/rocinante.conf").write_text(generate(services, "nginx", *options))
     locations = _HANDOVER_LOCATIONS if is_handover else _LOCATIONS
     text = _SITE.replace(
         "<locations>", "".join(f"location {path} {{\n{body}\n}}\n" for path, body in locations.items())

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from rocinante.net.ca import create_ca, issue_certificate
 from tests.differential.proxies.backend import Application, Backend
-from tests.integration.agents.affinity.generated import find_current, generate
+from tests.integration.agents.affinity.generated import PATIENT_S, find_current, generate
 from tests.integration.agents.affinity.harness import Proxy, Site
 from tests.support.ports import free_port
 
@@ -171,7 +171,7 @@ class Lab:
         if is_native:
             text = self._format_nginx_upstreams(has_sticky=program != "nginx") + text.replace("$rocinante", "rocinante")
         else:
-            text = self._generate("nginx", service, "--part=upstreams", f"--relay={directory}/internal") + text
+            text = self._generate("nginx", service, f"--relay={directory}/internal") + text
         modules = ["ndk_http", "ngx_http_lua"] if "_by_lua" in text else []
         return self._site.start_nginx(
             directory, port, http=text, modules=modules, program=program, access_log=f"{directory}/access.log"
@@ -182,7 +182,7 @@ class Lab:
         services = json.loads((self.agent.directory / "services.yaml").read_text())["services"]
         path = self.agent.directory / "selected.yaml"
         path.write_text(json.dumps({"services": {name: services[name] for name in (service, "shop")}}))
-        return generate(path, proxy, f"--agent={self.agent.address}", "--agent-timeout=60", *options)
+        return generate(path, proxy, f"--agent={self.agent.address}", *options, wait_s=PATIENT_S)
 
     def _format_nginx_upstreams(self, *, has_sticky: bool) -> str:
         """Returns the native upstreams. Debian's nginx has no `sticky`, so it hashes the client's address."""

@@ -180,7 +180,7 @@ class FormLab:
         (file := directory / "services.yaml").write_text(json.dumps({"services": services}))
         if mode is Mode.HANDOVER:
             upstream = ["--upstream=app"] * (form.proxy == "nginx")
-            return generate(file, form.proxy, "--handover", *upstream, command="proxy config")
+            return generate(file, form.proxy, "--handover", *upstream)
         agent = self._dead_agent.address if mode in WITHOUT_AGENT else self.agent.address
         arguments = [form.proxy, f"--agent={agent}", f"--routes-dir={self._routes}"]
         if form.proxy == "nginx":
@@ -189,13 +189,12 @@ class FormLab:
             arguments += [f"--bind=127.0.0.1:{port}", *["--no-leases"] * (mode is not Mode.LEASE)]
         if mode in (Mode.RELEASED, Mode.RELEASED_FALLBACK):
             return self._generate_released(file, *arguments)
-        return generate(file, *arguments, command="proxy config")
+        return generate(file, *arguments)
 
     def _generate_released(self, file: Path, proxy: str, *options: str) -> str:
         """Runs the previous release only once for each proxy, and then replaces the ports of the options."""
         if proxy not in self._released:
-            form = ["--fallback", "--no-guess", *["--part=upstreams"] * (proxy == "nginx")]
-            self._released[proxy] = options, generate_with_release(PREVIOUS_RELEASE, file, proxy, *options, *form)
+            self._released[proxy] = options, generate_with_release(PREVIOUS_RELEASE, file, proxy, *options)
         first_options, text = self._released[proxy]
         old, new = (re.findall(r"(?m):(\d+)$", "\n".join(item)) for item in (first_options, options))
         ports = dict(zip(old, new, strict=True))

@@ -193,7 +193,7 @@ def test_unmanaged_proxy_gets_commands_if_it_needs_new_files(shared_host, web, c
         {"web": web | change | {"backends": [*web["backends"], "127.0.0.1:1"]}}, proxy=""
     )
     plan = shared_host.run_step("plan", request | {"options": f"AFFINITY_OPTIONS=--listen {listener}\n"})
-    command = f"rocinante agent affinity config nginx --part upstreams --agent {listener}"
+    command = f"rocinante proxy config nginx --agent {listener}"
     for cause, warning in zip(causes, plan["notices"], strict=True):
         assert f"changes the agent's {cause}." in warning
         assert f": {command} > /etc/nginx/conf.d/rocinante.conf && systemctl {RELOAD}." in warning
@@ -247,6 +247,16 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
     assert warning.startswith(f"this change removes {tcp}/tcp of the service mqtt")
     assert host.actions == [RELOAD]
     assert not list(host.root.glob("etc/nginx/rocinante-stream.*"))
+
+
+def test_upgrade_accepts_the_options_in_a_record_of_the_previous_release(host, web):
+    host.deploy(host.build_request({"web": web}))
+    record = host.root / import_part("proxy").ManagedProxy().record_path.lstrip("/")
+    options = "--fallback --no-guess --agent-timeout 5 --no-leases"
+    record.write_text(record.read_text().replace('"options": ""', f'"options": "{options}"'))
+    host.version = "0.19.0"
+    assert host.deploy({}) == []
+    assert "secure_link" not in host.read("/etc/nginx/conf.d/rocinante.conf")
 
 
 @pytest.mark.extended

@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.layer4.example_services import ExampleServices
 from tests.e2e.layer4.pair_lab import PairLab
 from tests.e2e.layer4.sites import Gateway
-from tests.integration.agents.affinity.generated import generate
+from tests.integration.agents.affinity.generated import PATIENT_S, generate
 from tests.integration.agents.affinity.harness import NGINX_MODULES
 from tests.support.doc_examples import read_commands, read_example
 from tests.support.tools import requires
@@ -72,9 +72,8 @@ def start_proxy(example: ExampleServices, number: int) -> Gateway:
     for line in read_commands("on each proxy", "tcp-udp-proxies.md").splitlines():
         words = shlex.split(line.replace(SERVICES_PATH, str(proxy.services_file)).replace("/etc/nginx", str(directory)))
         if words[0] == "rocinante":
-            assert words[1:3] == ["proxy", "config"]  # it implies these options, but has no timeout
-            implied = ("--fallback", "--no-guess") if "stream" in words else ()
-            Path(words[-1]).write_text(generate(proxy.services_file, *words[3:-2], *implied, "--agent-timeout=60"))
+            assert words[1:3] == ["proxy", "config"]
+            Path(words[-1]).write_text(generate(proxy.services_file, *words[3:-2], wait_s=PATIENT_S))
         else:
             host.run(*words)
     modules = "".join(f"load_module {NGINX_MODULES}/ngx_{name}_module.so;\n" for name in ("stream", "stream_js"))

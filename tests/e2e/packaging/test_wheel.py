@@ -141,7 +141,7 @@ def test_installed_package_finds_web_ui(installed: Path) -> None:
 def test_installed_package_has_the_templates_and_scripts_of_the_proxies(installed: Path, wheel: Path) -> None:
     files = {str(path.relative_to(ROOT)) for path in ROOT.glob("rocinante/agents/affinity/proxy_config/[ts]*/**/*.*")}
     assert files <= set(zipfile.ZipFile(wheel).namelist())
-    command = "agent", "affinity", "config", "nginx", "--part=script", f"--services={ROOT}/tests/golden/services.yaml"
+    command = "proxy", "config", "nginx", "--part=script", f"--services={ROOT}/tests/golden/services.yaml"
     assert "export default" in run_in_venv(installed, "rocinante", *command)
 
 

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.integration.agents.affinity.generated import PASSWORD, generate
-from tests.integration.agents.affinity.harness import RELEASED_RECIPES, Site, send
+from tests.integration.agents.affinity.generated import PASSWORD, PATIENT_S, generate
+from tests.integration.agents.affinity.harness import Site, send
 from tests.integration.agents.ratelimit.harness import LIMITS_TEMPLATE, load_limited_site, run_agent
 from tests.integration.client.servers import in_process_cluster
 from tests.support.cluster import Cluster
@@ -65,15 +65,12 @@ class Lab:
         """Starts an example with additional settings in each block, and returns its port."""
         directory, port = self._site.allocate()
         options = [self._agent.directory / "services.yaml", "nginx", f"--agent={self._agent.address}"]
-        options += [f"--relay={directory}/relay", "--agent-timeout=60"]
+        options += [f"--relay={directory}/relay"]
         if file == LIMITED_SITE:
             text = load_limited_site(p8081=str(self._limiter.port), p8000=str(self._app))
             text = text.replace("100ms", "60s")
-        elif "rocinante-server.conf" in text:
-            (directory / "rocinante-server.conf").write_text(generate(*options, "--service=web", "--part=server"))
-            http += generate(*options, "--service=web")
         else:
-            http += generate(*options, "--part=upstreams")
+            http += generate(*options, wait_s=PATIENT_S)
         if "proxy_set_header" in http and file == LIMITED_SITE:  # the manual's line belongs next to the others
             text = re.sub("proxy_set_header X-Real-IP.*", "", text)
         if "grpc_pass" in text:
@@ -111,12 +108,6 @@ def forge_user(lab, example):
 def test_search_finds_the_known_examples():
     pages = {LIMITED_SITE, "docs/examples/nginx/grpc.conf", "docs/examples/nginx/site.conf", "docs/tutorial-login.md"}
     assert dict(EXAMPLES).keys() >= {*pages, "packaging/kubernetes/nginx/nginx.conf"}
-
-
-def test_checks_detect_both_faults_of_try_files(lab):
-    unsafe = ("", (RELEASED_RECIPES / "named-location.conf").read_text())
-    assert request_source(lab, unsafe) == SOURCE
-    assert forge_user(lab, unsafe) == "user=admin"
 
 
 def test_if_exposes_no_file(lab, example):

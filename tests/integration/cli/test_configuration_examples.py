@@ -19,7 +19,7 @@ from tests.support.tools import requires
         ("cluster/access.yaml", "access check"),
         ("director/services.yaml", "agent ipvs config --services"),
         ("limits/limits.yaml", "agent ratelimit check"),
-        ("services/layer4.yaml", "agent affinity check"),
+        ("services/layer4.yaml", "proxy check --services"),
     ],
 )
 def test_rocinante_accepts_example(cli, name, command):
@@ -30,7 +30,7 @@ def test_rocinante_accepts_example(cli, name, command):
 def test_rocinante_accepts_example_with_tls_backends(cli, tmp_path):
     text = read_example("services/protocols.yaml")
     (tmp_path / "services.yaml").write_text(text.replace("internal-ca.pem", "certs/ca-certificates.crt"))
-    result = cli("agent", "affinity", "check", str(tmp_path / "services.yaml"))
+    result = cli("proxy", "check", "--services", str(tmp_path / "services.yaml"))
     assert result.status == 0, result.err
 
 

@@ -1,4 +1,4 @@
-"""Generates the reference of `services.yaml`. The descriptions are those of `rocinante agent affinity check --help`."""
+"""Generates the reference of `services.yaml`. The descriptions are those of `rocinante proxy check --help`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from rocinante.cli.agent.affinity import SERVICES_HELP
+from rocinante.cli.services_file import SERVICES_HELP
 from tests.tools.reference.markdown import escape, table
 
 _BALANCERS: Final = {

@@ -1,14 +1,4 @@
 ---
-- name: Change the site to the current form
-  hosts: app
-  become: true
-  gather_facts: false
-  tasks:
-    - name: Write a site with proxy_pass
-      ansible.builtin.import_tasks: ../tasks/site.yml
-      vars:
-        site_routes: location / { proxy_pass http://$rocinante_shop; }
-
 - name: Change the proxies and deploy the application while users are logged in
   hosts: localhost
   gather_facts: false

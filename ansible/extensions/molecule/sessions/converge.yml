@@ -19,10 +19,10 @@
     - name: Start the application
       ansible.builtin.import_tasks: ../tasks/restart_shop.yml
 
-    - name: Write a site for the files that the previous release generates
+    - name: Write the site
       ansible.builtin.import_tasks: ../tasks/site.yml
       vars:
-        site_routes: include /etc/nginx/rocinante-server.conf; location / { try_files "" @rocinante_shop; }
+        site_routes: location / { proxy_pass http://$rocinante_shop; }
 
 - name: Deploy the previous release
   hosts: localhost
@@ -32,5 +32,4 @@
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: site.yml
-        run_vars:
-          rocinante_affinity_proxy_files: {http: /etc/nginx/conf.d/rocinante.conf, server: /etc/nginx/rocinante-server.conf}
+        run_vars: {rocinante_affinity_listen: "127.0.0.1:8082"}

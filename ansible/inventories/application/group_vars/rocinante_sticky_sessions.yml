@@ -1,7 +1,5 @@
 ---
 rocinante_affinity_proxy: nginx
-# Users keep their backend while the agent is down.
-rocinante_affinity_proxy_options: --fallback --no-guess
 rocinante_affinity_services:
   web:
     cookie: route

@@ -39,8 +39,10 @@ def read_metrics() -> dict[str, float]:
 
 def list_services(text: str, arguments: list[str]) -> set[str]:
     """Raises HostProblem if the agent would reject the services or its arguments."""
+    if arguments:
+        run("rocinante", "agent", "affinity", *arguments, "status", "--help")  # only parses them
     with temporary_file(text) as path:
-        output = run("rocinante", "agent", "affinity", *arguments, "check", "--output=json", path)
+        output = run("rocinante", "proxy", "check", "--output=json", f"--services={path}")
     return set(json.loads(output)["services"])
 
 

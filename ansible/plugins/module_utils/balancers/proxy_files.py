@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from typing import Final
 
@@ -16,7 +17,7 @@ DEFAULT_PATHS: Final = {
     "caddy": "/etc/caddy/rocinante.caddy",
     "envoy": "/etc/envoy/rocinante.yaml",
 }
-NGINX_PARTS: Final = ("upstreams", "http", "server", "stream", "script")
+NGINX_PARTS: Final = ("upstreams", "stream", "script")
 _PARTS_BY_OPTION: Final = {"--no-leases": ("upstreams", "envoy"), "--no-queue": ("stream",)}
 PROXIES: Final = ("nginx", "caddy", "envoy")
 
@@ -35,9 +36,9 @@ def select_paths(settings: Json) -> dict[str, str]:
 
 
 def generate(part: str, services: str, *arguments: str) -> str:
-    selection = ("nginx", f"--part={part}") if part in NGINX_PARTS else (part,)
+    selection = [part] if part in PROXIES else ["nginx"] if part == "upstreams" else ["nginx", f"--part={part}"]
     with temporary_file(services) as path:
-        return run("rocinante", "agent", "affinity", "config", *selection, *arguments, f"--services={path}")
+        return run("rocinante", "proxy", "config", *selection, *arguments, f"--services={path}")
 
 
 def generate_files(settings: Json, services: str, listener: str, relay: str) -> Files:
@@ -52,4 +53,10 @@ def generate_files(settings: Json, services: str, listener: str, relay: str) -> 
 def find_generated_files(proxy: str) -> dict[str, str]:
     """Returns the generator's arguments for each generated file in the proxy's directory."""
     paths = [path for path in list_files(f"/etc/{proxy}", "**/*") if locate(path).is_file() and COPY_SUFFIX not in path]
-    return {path: header[1] for path in paths if (header := GENERATED_HEADER.match(read_file(path) or ""))}
+    headers = {path: GENERATED_HEADER.match(read_file(path) or "") for path in paths}
+    return {path: remove_former_options(header[1]) for path, header in headers.items() if header}
+
+
+def remove_former_options(arguments: str) -> str:
+    """Converts the generator's arguments in a record or a file of 0.10.0."""
+    return re.sub(r" ?--(fallback|no-guess|agent-timeout[ =]\d+|part upstreams)", "", arguments)

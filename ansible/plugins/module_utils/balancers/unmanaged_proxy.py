@@ -72,12 +72,11 @@ def list_causes_for_new_files(services: str, options: str) -> list[str]:
 
 
 def summarize_generated(services: str) -> list[object]:
-    """Returns what the files of any proxy depend on. Caddy's list no backends, and the others have fingerprints."""
+    """Returns what the files of any proxy depend on. They have a fingerprint for each service."""
     summary: list[object] = []
-    with suppress(HostProblem):
-        summary.append(generate("caddy", services))
-    with suppress(HostProblem):
-        summary.append(re.findall(r'"fingerprint": "\w+"', generate("stream", services)))
+    for part in "caddy", "stream":
+        with suppress(HostProblem):
+            summary.append(set(re.findall(r'(?:/[-.\w]+\?config=|"fingerprint": ")\w+', generate(part, services))))
     return summary
 
 
@@ -86,8 +85,8 @@ def list_manual_commands(listener: str) -> list[str]:
     commands = []
     for proxy in PROXIES:
         found = [
-            f"rocinante agent affinity config {arguments} --agent {listener} > {shlex.quote(path)}"
+            f"rocinante proxy config {arguments} --agent {listener} > {shlex.quote(path)}"
             for path, arguments in find_generated_files(proxy).items()
         ]
         commands += [*found, f"systemctl reload-or-restart {proxy}"] if found else []
-    return commands or [f"rocinante agent affinity config PROXY --agent {listener} > FILE", "systemctl reload PROXY"]
+    return commands or [f"rocinante proxy config PROXY --agent {listener} > FILE", "systemctl reload PROXY"]

@@ -30,16 +30,16 @@ argument_specs:
         type: dict
         default: {}
         description: >-
-          The path of each generated file, by nginx's part (upstreams, http, server, stream, script), or by caddy or envoy.
+          The path of each generated file, by nginx's part (upstreams, stream, script), or by caddy or envoy.
           If empty, the role writes the files that the services need to their default paths.
       affinity_proxy_options:
         type: str
         default: ""
-        description: Additional options of `rocinante agent affinity config`.
+        description: Additional options of `rocinante proxy config`.
       affinity_probe:
         type: list
         elements: str
         default: []
         description: >-
           URLs of your site that use the agent and return a success or a redirect. Each host requests them from its own
-          proxy. Required for Caddy, and for nginx's parts http and server.
+          proxy. Required for Caddy.

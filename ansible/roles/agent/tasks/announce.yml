@@ -11,5 +11,5 @@
   ansible.builtin.debug:
     msg: >-
       WARNING: The proxy of {{ inventory_hostname }} keeps the files that another version generated. Afterwards, run
-      `rocinante agent affinity config` again for each of them, and reload the proxy. With rocinante_affinity_proxy, the playbooks do that.
+      `rocinante proxy config` again for each of them, and reload the proxy. With rocinante_affinity_proxy, the playbooks do that.
   when: agent_found.results[0].stat.exists and not agent_found.results[1].stat.exists

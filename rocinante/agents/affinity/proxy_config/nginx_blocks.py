@@ -60,13 +60,13 @@ def list_agent_headers(service: ServiceConfig, scheme: str, client: str, *, has_
 def list_agent_calls(
     service: ServiceConfig, options: ProxyOptions, headers: Mapping[str, str], router: str
 ) -> list[AgentCall]:
-    """Returns the calls for `auth_request`. `router` is the listener of the caller, if that is a router.
+    """Returns the calls for `auth_request`. `router` is the listener of the caller.
 
     One that can route the cookie itself waits only briefly. It has a third call, `recover`, in which a second attempt
     waits for the observers."""
     # The agent trusts the fingerprint in a header only with its own Host.
     plain_query = "" if "Host" in headers else f"?config={compute_fingerprint(service)}"
-    is_brief = bool(router) and options.routes_cookie(service)
+    is_brief = service.is_issued
     first_wait = f"{options.cookie_wait_ms}ms" if is_brief else f"{options.wait_s}s"
     query = options.add_fallback_query(service, plain_query, router)
     calls = [AgentCall(name, name, query, first_wait) for name in ("route", "retry")]

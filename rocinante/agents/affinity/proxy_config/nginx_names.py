@@ -20,7 +20,7 @@ _NAME_CHARACTERS_MAX: Final = 24
 _HASH_DIGITS: Final = 6
 _PLAIN_NAME: Final = re.compile(r"[a-z0-9]+(_[a-z0-9]+)*")
 _RESERVED_NAMES: Final = ("agent", "agent_again", "backend", "connection", "cookie", "upstream")
-"""The upstreams and variables of `--part http`, which the same nginx may include."""
+"""These services have a hash in their public name. Sites contain that name, so the list must not change."""
 
 
 def format_public_name(service_name: str) -> str:
@@ -48,14 +48,12 @@ def derive_listener(service_name: str, role: str, base: LocalAddress) -> str:
 
 
 class RouterListeners(NamedTuple):
-    """The listeners of a router. `templates/nginx/router.conf.j2` explains the first four."""
+    """The listeners of a router. `templates/nginx/router.conf.j2` explains them."""
 
     plain: str
     tls: str
     read: str
     read_tls: str
-    fallback: str
-    """The one through which a relay reaches nginx's own proxy, which can resolve the backends' host names."""
 
 
 def derive_listeners(service_name: str, base: LocalAddress) -> RouterListeners:

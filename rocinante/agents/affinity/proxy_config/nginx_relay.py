@@ -9,9 +9,7 @@ parsed only to find their end. If that is in doubt, neither connection is used a
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
-from hashlib import sha256
 from typing import Final
 
 from rocinante.agents.affinity.constants import POOLED_CONNECTION_S
@@ -36,27 +34,10 @@ _HEADER_SOURCES: Final = {"X-Forwarded-Host": ["host"], "X-Forwarded-For": ["x-f
 """The headers for the agent that come from other headers of the site's request. The first one present counts."""
 
 
-def format_relay_upstream(service_name: str) -> str:
-    """Returns the name of a relay's upstream. It has no `_`, because it is the site's default Host header."""
-    words = re.findall("[a-z0-9]+", service_name.lower()[:24])
-    return "-".join(["rocinante-relay", *words, sha256(service_name.encode()).hexdigest()[:12]])
-
-
-def list_router_settings(
+def list_relay_settings(
     service: ServiceConfig, options: ProxyOptions, listeners: RouterListeners
 ) -> dict[str, _Setting]:
-    """Returns the settings of a relay that takes the place of a router. Without the agent, it sends its requests to the
-    fallback listener, where the location `@without_agent` serves them. Raises InvalidArgument."""
-    settings = list_relay_settings(service, options, listeners.tls) | {
-        "tls_listener": _split_listener(listeners.tls)[0]
-    }
-    if options.falls_back(service):
-        settings["fallback"] = _split_listener(listeners.fallback)
-    return settings
-
-
-def list_relay_settings(service: ServiceConfig, options: ProxyOptions, listener: str = "") -> dict[str, _Setting]:
-    """Returns the settings that every relay has. Raises InvalidArgument."""
+    """Returns the settings of `scripts/relay.lua`. Raises InvalidArgument."""
     if service.protocol.uses_http2:
         raise InvalidArgument(
             f"services.{service.name}.protocol",
@@ -74,7 +55,8 @@ def list_relay_settings(service: ServiceConfig, options: ProxyOptions, listener:
         "name": f"rocinante {service.name} {compute_fingerprint(service)} {agent}",
         "agent": _split_listener(agent),
         "wait_ms": 1000 * options.wait_s,
-        "query": options.add_fallback_query(service, query, listener),
+        "query": query,
+        "tls_listener": _split_listener(listeners.tls)[0],
         "fixed_headers": "".join(f"{name}: {value}\r\n" for name, value in headers.items() if name not in copied),
         "copied_headers": [[f"{name}: ", *map(_format_prefix, _HEADER_SOURCES.get(name, [name]))] for name in copied],
         "key_header": _format_prefix(get_request_header(service)),

@@ -15,7 +15,7 @@ from rocinante.agents.affinity.proxy_config.nginx_names import (
     format_server_address,
     require_distinct,
 )
-from rocinante.agents.affinity.proxy_config.nginx_relay import format_lua, list_router_settings
+from rocinante.agents.affinity.proxy_config.nginx_relay import format_lua, list_relay_settings
 from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 from rocinante.agents.services.constants import LEASE_S_MAX
 from rocinante.agents.services.leases import BACKEND_TAG_DIGITS, SERVICE_TAG_DIGITS, supports_lease_cookie
@@ -33,14 +33,14 @@ def render_upstreams_part(
     require_distinct(
         (service.name for service in services), lambda name: [format_public_name(name), *derive_listeners(name, base)]
     )
-    router_functions = derive_listeners, format_lua, format_pass_directive, format_server_address, list_router_settings
+    router_functions = derive_listeners, format_lua, format_pass_directive, format_server_address, list_relay_settings
     return render_nginx_template(
         "upstreams.conf.j2",
         (*router_functions, has_cookie_variable, tag_backends, tag_service),
         services=services,
         options=options,
         base=base,
-        has_cookie_fallback=any(map(options.routes_cookie, services)),
+        has_cookie_fallback=any(service.is_issued for service in services),
         leased=[service for service in services if lease_key and supports_lease_cookie(service)],
         lease_key=lease_key,
         BACKEND_TAG_DIGITS=BACKEND_TAG_DIGITS,

@@ -67,14 +67,13 @@ def _describe_stream(
 ) -> _Stream:
     name = format_public_name(service.name)
     retry, lookup, resolver, queries = (derive_listener(service.name, role, base) for role in _ROLES)
-    queue = find_queue_target(service) if has_queue and not options.falls_back(service) else None
+    queue = find_queue_target(service) if has_queue else None
     settings: dict[str, object] = {
         "name": service.name,
         "fingerprint": compute_fingerprint(service, queue),
         "lookupUrl": _format_agent_url(options),
         "extraPorts": service.extra_ports,
         "proxyProtocol": service.has_proxy_protocol,
-        "fallback": f"{name}__fallback" if options.falls_back(service) else "",
     }
     if service.protocol is Protocol.TCP:
         settings |= {"retryAddress": retry, "upstreamVariable": f"{name}__pool"}

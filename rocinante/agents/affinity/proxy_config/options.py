@@ -24,21 +24,18 @@ SHARED_CACHE_HEADERS: Final = ("CDN-Cache-Control", "Surrogate-Control", "X-Acce
 @dataclass(frozen=True, slots=True)
 class ProxyOptions:
     agent: LocalAddress
-    wait_s: int = constants.PROXY_WAIT_S
-    has_fallback: bool = False
-    """Whether the proxy chooses a backend itself if the agent does not respond."""
-    allows_guess: bool = True
-    """Whether that also applies to a service without an issued cookie, which is then routed by the client's address."""
-    cookie_wait_ms: int = constants.FALLBACK_WAIT_MS
-    """Replaces `wait_s` for the first lookup if the proxy can route the cookie itself."""
     routes_directory: Path | None = None
     """Set if the agent's `--routes-dir` is known, and so has the addresses of host names."""
 
-    def falls_back(self, service: ServiceConfig) -> bool:
-        return self.has_fallback and (self.allows_guess or service.is_issued)
+    @property
+    def wait_s(self) -> int:
+        """The time for which a request waits for the agent."""
+        return constants.PROXY_WAIT_S
 
-    def routes_cookie(self, service: ServiceConfig) -> bool:
-        return self.has_fallback and service.is_issued
+    @property
+    def cookie_wait_ms(self) -> int:
+        """Replaces `wait_s` for the first lookup of an issued cookie, which the proxy can route itself."""
+        return constants.FALLBACK_WAIT_MS
 
     def format_routes_path(self, service: ServiceConfig) -> str:
         """Raises InvalidArgument."""
@@ -48,7 +45,7 @@ class ProxyOptions:
     def add_fallback_query(self, service: ServiceConfig, query: str = "", listener: str = "") -> str:
         """Extends the query of a request to the agent (agents/affinity/fallback.py)."""
         value = "" if listener.startswith("unix:") else listener
-        return f"{query}{'&' if query else '?'}fallback={value}" if self.falls_back(service) else query
+        return f"{query}{'&' if query else '?'}fallback={value}" if service.is_issued else query
 
 
 class QueueTarget(NamedTuple):
@@ -76,7 +73,7 @@ def compute_fingerprint(service: ServiceConfig, queue: QueueTarget | None = None
     """Returns 12 hexadecimal digits that change whenever a proxy needs new files for the service.
 
     The backends are not part of it, because a proxy also reaches those that its files do not list. Files
-    with a `queue` reach only those that match it."""
+    with a `queue` reach only those that match it. Like the backends, `cookieAttributes` affects only the fallback."""
     settings: list[object] = [
         *(service.cookie.decode(), service.header.decode(), service.is_learned, service.is_issued),
         service.protocol,

@@ -35,7 +35,7 @@ PROXIES = ("nginx", "envoy", "caddy")
 RECIPE_FILES = {"nginx": "sessions.conf", "envoy": "envoy.yaml", "caddy": "Caddyfile"}
 NGINX_MODULES = "/usr/lib/nginx/modules"
 RELEASED_RECIPES = Path(__file__).with_name("released_recipes")
-"""Proxy configurations that were written by hand, and a `try_files` site."""
+"""Proxy configurations that were written by hand."""
 INHERIT_SOCKET = """
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as manager:

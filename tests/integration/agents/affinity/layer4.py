@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
-from tests.integration.agents.affinity.generated import generate
+from tests.integration.agents.affinity.generated import PATIENT_S, generate
 from tests.integration.agents.affinity.harness import NGINX_MODULES, Agent, Proxy, Site, load_recipe, send
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
@@ -136,9 +136,15 @@ def keep_active(flows: Sequence[socket.socket]) -> Iterator[None]:
 def start_stream(site: Site, agent: Agent, *options: str, access: str = "", workers: int = 0) -> Proxy:
     """Starts nginx with the manual's `stream` block, for all TCP and UDP services of the agent."""
     directory, port = site.allocate()
-    arguments = [f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", f"--relay=127.0.0.1:{port}", *options]
+    arguments = [f"--agent=127.0.0.1:{agent.port}", f"--relay=127.0.0.1:{port}", *options]
     for part, suffix in (("stream", "conf"), ("script", "js")):
-        text = generate(agent.directory / "services.yaml", "nginx", f"--part={part}", *arguments * (part == "stream"))
+        text = generate(
+            agent.directory / "services.yaml",
+            "nginx",
+            f"--part={part}",
+            *arguments * (part == "stream"),
+            wait_s=PATIENT_S,
+        )
         (directory / f"rocinante-stream.{suffix}").write_text(text)
     main = re.sub("# The site's .*", access, load_recipe("nginx/stream.conf").replace("/etc/nginx", str(directory)))
     http = f"server {{ listen 127.0.0.1:{port}; return 200; }}"
@@ -148,12 +154,12 @@ def start_stream(site: Site, agent: Agent, *options: str, access: str = "", work
     return proxy
 
 
-def start_tcp_proxy(site: Site, kind: str, agent: Agent, name: str, options: Sequence[str] = ()) -> Proxy:
+def start_tcp_proxy(site: Site, kind: str, agent: Agent, name: str) -> Proxy:
     """Starts nginx or Envoy for one service."""
     if kind == "nginx":
-        return start_stream(site, agent, f"--service={name}", *options)
-    arguments = [f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", f"--service={name}", *options]
-    text = generate(agent.directory / "services.yaml", "envoy", *arguments)
+        return start_stream(site, agent, f"--service={name}")
+    arguments = [f"--agent=127.0.0.1:{agent.port}", f"--service={name}"]
+    text = generate(agent.directory / "services.yaml", "envoy", *arguments, wait_s=PATIENT_S)
     directory, admin_port = site.allocate()
     text += f"admin: {{address: {{socket_address: {{address: 127.0.0.1, port_value: {admin_port}}}}}}}\n"
     proxy = site.start_envoy(directory, admin_port, text)

@@ -13,7 +13,13 @@ import pytest
 from rocinante.agents.affinity.server import AffinityHttpHandler
 from rocinante.cli.main import run
 from tests.integration.agents.affinity.browser import Browser
-from tests.integration.agents.affinity.generated import find_current, generate, needs_proxies, start_generated
+from tests.integration.agents.affinity.generated import (
+    PATIENT_S,
+    find_current,
+    generate,
+    needs_proxies,
+    start_generated,
+)
 from tests.integration.agents.affinity.harness import Agent, load_recipe, run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
@@ -35,8 +41,10 @@ def start_agent_with_spare(site, client, *, is_managed=False, **options):
 def start_caddy(site, kind, agent, text, *options):
     """Starts a variant of the manual's Caddyfile, and returns its port."""
     directory, port = site.allocate()
-    arguments = ["caddy", f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", *options]
-    (directory / "rocinante.caddy").write_text(generate(agent.directory / "services.yaml", *arguments))
+    arguments = ["caddy", f"--agent=127.0.0.1:{agent.port}", *options]
+    (directory / "rocinante.caddy").write_text(
+        generate(agent.directory / "services.yaml", *arguments, wait_s=PATIENT_S)
+    )
     text = text.replace("/etc/caddy", str(directory)).replace("www.example.com", f"http://:{port}")
     return site.start_caddy(directory, port, text, "caddy" if kind == "caddy" else find_current("caddy")).port
 
@@ -97,7 +105,10 @@ def test_caddy_passes_small_bodies_and_repeats_no_received_request(site, client,
 @each_caddy
 def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, client, kind):
     apps = dict(zip(("web", "a.b-c"), site.start_apps(2), strict=True))
-    agent = site.start_agent(client.endpoints, {name: {"backends": [app.address]} for name, app in apps.items()})
+    agent = site.start_agent(
+        client.endpoints,
+        {name: {"cookie": name, "issued": True, "backends": [app.address]} for name, app in apps.items()},
+    )
     routes = "".join(
         f"import rocinante_{name}:choose\n"
         f"reverse_proxy /{name} {{\nheader_up Host {name}\nimport rocinante_{name}:backend\n}}\n"
@@ -105,7 +116,7 @@ def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, clien
     )
     routes = f"@services path /web /a.b-c\nhandle @services {{\n{routes}}}"
     text = load_own_block(routes).replace("web:recover", "web:recover\nimport rocinante_a.b-c:recover")
-    port = start_caddy(site, kind, agent, text, "--fallback")
+    port = start_caddy(site, kind, agent, text)
     for name, app in apps.items():
         headers = send(port, f"/{name}").headers
         assert (headers["X-Served-By"], headers["X-Host"]) == (app.address, name)
@@ -191,7 +202,7 @@ def test_fallback_does_not_override_the_agent(site, client, tmp_path, kind, stat
     agent = site.start_agent(client.endpoints, web_service([], backends=[f"127.0.0.1:{free_port()}"], issued=True))
     site_files = Agent(tmp_path, agent.port, "agent", [])
     site_files.write_services(web_service([other], issued=True))
-    port = start_generated(site, kind, site_files, options=["--fallback"]).port
+    port = start_generated(site, kind, site_files).port
     assert send(port, "/", {"Transfer-Encoding": "chunked"}, "POST", "0\r\n\r\n").status == status
     assert other.paths == []
 

@@ -35,7 +35,7 @@ RARE_CHECKS = {"interval": "1h", "timeout": "30s"}
 each_proxy = pytest.mark.parametrize(
     ("kind", "session"),
     [(kind, session) for kind in PROXIES for session in SESSION_KINDS]
-    + [("current-nginx", "issued"), ("current-caddy", "issued"), ("named-nginx", "issued")],
+    + [("current-nginx", "issued"), ("current-caddy", "issued")],
 )
 
 
@@ -125,19 +125,18 @@ def test_refused_request_is_retried_and_received_request_is_not(site, client, ki
     assert newcomer.open(port).status in (502, 503)
 
 
-@pytest.mark.parametrize(("kind", "session"), [*((kind, "learned") for kind in PROXIES), ("named-nginx", "issued")])
-def test_site_stays_closed_and_guesses_only_on_request(site, client, tmp_path, kind, session):
+@pytest.mark.parametrize("kind", PROXIES)
+def test_site_stays_closed_without_the_agent_and_serves_only_issued_cookies(site, client, tmp_path, kind):
     app, private = site.start_apps(2)
-    services = web_service([app], **SESSION_KINDS[session]) | {"admin": {"backends": [private.address]}}
-    agent = site.start_agent(client.endpoints, services)
-    rules = list_access_rules(kind.removeprefix("current-"), private, tmp_path)
-    options = ["--fallback", "--agent-timeout=1"]
-    guessing = [start_generated(site, kind, agent, access=access, options=options) for access in rules]
-    strict = start_generated(site, kind, agent, options=["--agent-timeout=1"])
+    services = web_service([app], issued=True) | {"blog": web_service([app], learned=True)["web"]}
+    agent = site.start_agent(client.endpoints, services | {"admin": {"backends": [private.address]}})
+    rules = list_access_rules(kind, private, tmp_path)
+    serving = [start_generated(site, kind, agent, access=access, wait_s=1) for access in rules]
+    strict = start_generated(site, kind, agent, "blog", wait_s=1)
     headers = dict.fromkeys(("X-Affinity-Backend", "X-Envoy-Original-Dst-Host"), private.address)
 
     def assert_closed_and_serving():
-        for proxy in guessing:
+        for proxy in serving:
             assert send(proxy.port, "/", headers).status == 401
             response = send(proxy.port, "/a%2Fb/../admin?c=d", headers | PASSWORD, "POST", "x" * 100_000)
             assert (response.text, response.headers["X-Served-By"]) == ("POST /a%2Fb/../admin?c=d 100000", app.address)
@@ -177,7 +176,7 @@ def test_session_is_learned_if_agent_crashes_during_login(site, client, kind):
 def test_login_is_not_repeated_if_agent_stays_down(site, client, kind, status):
     (app,) = site.start_apps(1)
     agent = site.start_agent(client.endpoints, web_service([app], learned=True))
-    port = start_generated(site, kind, agent, options=["--fallback", "--agent-timeout=1"]).port
+    port = start_generated(site, kind, agent, wait_s=1).port
     with ThreadPoolExecutor(1) as pool:
         login = start_slow_login(pool, app, Browser(), port)
         agent.kill()
@@ -198,7 +197,7 @@ def test_caddy_site_keeps_its_error_page_and_the_retry(site, client, kind):
     assert user.open(port).headers["X-Served-By"] == other.address
 
 
-def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
+def test_nginx_accepts_unusual_names(tmp_path):
     services = tmp_path / "services.yaml"
     backends = "['[2001:db8:1111:2222:3333:4444:5555:6666]:65535', 'localhost:1']"
     names = ("API", "agent", "backend", "a.b-c_" + "d" * 57)
@@ -207,15 +206,12 @@ def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
         + load_recipe("services/known.yaml").partition("services:\n")[2]
         + "".join(f"  {name}: {{backends: {backends}}}\n" for name in names)
     )
-    http, server, upstreams = (
-        generate(services, "nginx", "--fallback", f"--relay={tmp_path}/r", f"--part={part}")
-        for part in ("http", "server", "upstreams")
-    )
+    upstreams = generate(services, "nginx", f"--relay={tmp_path}/r")
     targets = re.findall(r"^# +(proxy_pass .*;)", upstreams, re.M)
     assert len(set(targets)) == 7
-    server += "".join(f"location /{number} {{ {target} }}" for number, target in enumerate(targets))
+    server = "".join(f"location /{number} {{ {target} }}" for number, target in enumerate(targets))
     modules = "".join(f"load_module /usr/lib/nginx/modules/{name}_module.so;" for name in ("ndk_http", "ngx_http_lua"))
-    http = f"variables_hash_bucket_size 128; {http}"  # as the manual advises for several services
+    http = "variables_hash_bucket_size 128;"  # as the manual advises for several services
     http = f"access_log off; {http} {upstreams} server {{ listen unix:{tmp_path}/s; {server} }}"
     (tmp_path / "nginx.conf").write_text(f"{modules} pid {tmp_path}/pid; events {{}} http {{ {http} }}")
     result = subprocess.run(["nginx", "-qt", "-c", tmp_path / "nginx.conf"], capture_output=True, text=True)
@@ -225,11 +221,10 @@ def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        (["nginx", "--part=server"], "supports only letters"),
-        (["nginx", "--part=upstreams"], "supports only letters"),
+        (["nginx"], "supports only letters"),
         (["envoy"], "must be one of a, b"),
         (["caddy", "--service=c"], "must be one of a, b"),
-        (["caddy", "--part=http"], "applies only to nginx"),
+        (["caddy", "--part=stream"], "applies only to nginx"),
         (["caddy", "--agent=/run/a;b"], "absolute path"),
         (["nginx", "--relay=0.0.0.0:1"], "loopback"),
     ],
@@ -237,6 +232,6 @@ def test_nginx_accepts_both_forms_with_unusual_names(tmp_path):
 def test_unusable_input_is_rejected_without_output(tmp_path, capsys, arguments, cause):
     services = tmp_path / "services.yaml"
     services.write_text("services: {a: {header: x$y, backends: ['localhost:1']}, b: {backends: ['localhost:1']}}")
-    assert run(["agent", "affinity", "config", f"--services={services}", *arguments]) == 2
+    assert run(["proxy", "config", f"--services={services}", *arguments]) == 2
     output = capsys.readouterr()
     assert (output.out, cause in output.err) == ("", True)

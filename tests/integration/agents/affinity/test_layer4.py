@@ -169,9 +169,9 @@ def test_nginx_serves_and_retries_backends_that_its_files_do_not_list(site, clie
 
 
 @needs_envoy
-def test_fallback_is_optional_and_does_not_override_a_refusal(site, client) -> None:
+def test_proxy_refuses_clients_without_a_decision_of_the_agent(site, client) -> None:
     services, ports, backends = {}, {}, {}
-    for name in ("nginx", "nginx-fallback", "envoy", "envoy-fallback", "udp", "udp-fallback"):
+    for name in ("nginx", "envoy", "udp"):
         port, extra, listen = free_ports(3)
         protocol, kind = ("udp", UdpBackend) if "udp" in name else ("tcp", TcpBackend)
         backends[name] = [kind(site, host, port, extra) for host in HOSTS]
@@ -181,7 +181,7 @@ def test_fallback_is_optional_and_does_not_override_a_refusal(site, client) -> N
     proxies = {}
     for name in services:
         kind = "envoy" if "envoy" in name else "nginx"
-        proxies[name] = start_tcp_proxy(site, kind, agent, name, ["--fallback"] * name.endswith("fallback"))
+        proxies[name] = start_tcp_proxy(site, kind, agent, name)
         disable(client, name, backends[name])
     wait_applied(agent, len(services) * len(HOSTS))
 
@@ -193,21 +193,11 @@ def test_fallback_is_optional_and_does_not_override_a_refusal(site, client) -> N
         else:
             assert visit(site, SOURCES[0], ports[name][0]) == ""
 
-    def find_host(name, source, port):
-        is_udp = "udp" in name
-        return get_host(ask(connect(site, source, port, socket.SOCK_DGRAM)) if is_udp else visit(site, source, port))
-
     for name in services:
         assert_refused(name, "are drained or disabled")
     agent.kill()
     for name in services:
-        if name.endswith("fallback"):
-            first, second = ([find_host(name, source, port) for source in SOURCES] for port in ports[name])
-            assert first == second
-            assert {*first} <= {*HOSTS}
-            assert len({*first}) > 1
-        else:
-            assert_refused(name, "agent does not respond")
+        assert_refused(name, "agent does not respond")
 
 
 def test_nginx_queues_datagrams_during_the_lookup(site, client) -> None:

@@ -20,7 +20,7 @@ from rocinante.agents.services.leases import sign_lease
 from rocinante.backends.records import parse_backend_address
 from rocinante.client import Client
 from tests.integration.agents.affinity.apps.echo import App
-from tests.integration.agents.affinity.generated import find_current, generate
+from tests.integration.agents.affinity.generated import PATIENT_S, find_current, generate
 from tests.integration.agents.affinity.harness import Proxy, Response, Site, run_agent, send
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -75,7 +75,7 @@ class Setup(NamedTuple):
     port: int
 
     def generate(self, *options: str) -> str:
-        return generate(self.services, "nginx", "--part=upstreams", f"--agent=127.0.0.1:{self.port}", *options)
+        return generate(self.services, "nginx", f"--agent=127.0.0.1:{self.port}", *options, wait_s=PATIENT_S)
 
 
 class Session(NamedTuple):
@@ -131,7 +131,7 @@ def agent(cluster, tmp_path_factory) -> Iterator[Setup]:
 def start_site(agent, program: str) -> tuple[Proxy, bytes]:
     site = agent.site
     directory, port = site.allocate()
-    generated = agent.generate("--agent-timeout=60", f"--relay=127.0.0.1:{free_port()}")
+    generated = agent.generate(f"--relay=127.0.0.1:{free_port()}")
     key = re.findall(r"(\w+)\$hostname", generated)[0] + socket.gethostname().lower()
     generated = f"variables_hash_bucket_size 128; {generated}"  # as the manual advises for several services
     proxy = site.start_nginx(directory, port, http=generated + SITE.replace("PORT", str(port)), program=program)

@@ -20,7 +20,7 @@ from rocinante.agents.affinity.fast_path import parse_route_request
 from rocinante.agents.affinity.proxy_config.options import compute_fingerprint
 from rocinante.agents.services.config import load_services
 from rocinante.cli.main import run
-from tests.integration.agents.affinity.generated import generate, needs_proxies
+from tests.integration.agents.affinity.generated import PATIENT_S, generate, needs_proxies
 from tests.integration.agents.affinity.harness import send
 from tests.support.ca import CertificateAuthority
 from tests.support.polling import TIMEOUT_S, wait_until
@@ -28,7 +28,6 @@ from tests.support.ports import free_port
 from tests.support.protocol_backends import WebBackend
 
 pytestmark = [pytest.mark.slow, needs_proxies]
-each_form = pytest.mark.parametrize("form", ["upstreams", "named"])
 OK = b"HTTP/1.1 200 OK\r\n"
 EMPTY = b"Content-Length: 0\r\n\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -115,21 +114,11 @@ class Relay:
         self.services = self.directory / "services.yaml"
         service = {"cookie": "sid", "learned": True, "backends": self.addresses}
         self.services.write_text(json.dumps({"services": {"admin": service, "web": service | settings}}))
-        self.relay_port = free_port()
-        """The named form also opens the next port, which is free only at an address that no other test uses."""
-        self._options = ["nginx", f"--agent={self.agent.address}", f"--relay=127.0.83.1:{self.relay_port}"]
+        self._options = ["nginx", f"--agent={self.agent.address}", f"--relay=127.0.0.1:{free_port()}"]
 
-    def generate(self, *options):
-        return generate(self.services, *self._options, "--agent-timeout=60", *options)
-
-    def start(self, form="upstreams", http="", options=(), edit=lambda text: text):
-        if form == "upstreams":
-            text = self.generate("--part=upstreams", *options)
-            location = "location / { proxy_pass http://$rocinante_web; }"
-        else:  # the parts list different services
-            text = self.generate(*options)
-            location = self.generate("--part=server", "--service=web", *options)
-            location += 'location / { try_files "" @rocinante_web; }'
+    def start(self, http="", options=(), edit=lambda text: text):
+        text = generate(self.services, *self._options, *options, wait_s=PATIENT_S)
+        location = "location / { proxy_pass http://$rocinante_web; }"
         text = http + edit(text) + SITE % (self.port, location)
         self.proxy = self._site.start_nginx(self.directory, self.port, http=text, modules=["ndk_http", "ngx_http_lua"])
         return self
@@ -172,10 +161,9 @@ RESPONSES = [
 ]
 
 
-@each_form
 @pytest.mark.parametrize("read_bytes", [1, 65536])
-def test_connections_are_reused_after_each_kind_of_response(site, form, read_bytes):
-    relay = Relay(site).start(form, edit=lambda text: text.replace("MAX = 65536,", f"MAX = {read_bytes},"))
+def test_connections_are_reused_after_each_kind_of_response(site, read_bytes):
+    relay = Relay(site).start(edit=lambda text: text.replace("MAX = 65536,", f"MAX = {read_bytes},"))
     for method, response, body in RESPONSES:
 
         def is_reused(method=method, response=response, body=body):
@@ -191,14 +179,13 @@ def test_connections_are_reused_after_each_kind_of_response(site, form, read_byt
     assert relay.proxy.process.log.read_text() == ""
 
 
-@each_form
-def test_site_reuses_its_connection_up_to_a_limit(site, form):
+def test_site_reuses_its_connection_up_to_a_limit(site):
     def edit(text):
         return text.replace("REQUESTS_MAX = 500", "REQUESTS_MAX = 3").replace(
             "local first_request =", 'ngx.log(ngx.WARN, "accepted") local first_request ='
         )
 
-    relay = Relay(site).start(form, edit=edit)
+    relay = Relay(site).start(edit=edit)
     assert [relay.get(number % 2) for number in range(7)] == list("0101010")
     assert relay.proxy.process.log.read_text().count("accepted") == 3
 
@@ -249,9 +236,8 @@ def test_response_may_precede_the_end_of_the_request(site):
     assert relay.backends[0].requests[-1].connection is not request.connection
 
 
-@each_form
-def test_regenerated_id_is_held_until_the_agent_has_stored_it(site, form):
-    relay = Relay(site).start(form)
+def test_regenerated_id_is_held_until_the_agent_has_stored_it(site):
+    relay = Relay(site).start()
     relay.holds_observations = True
     assert relay.get(0) == "0"
     client, request = relay.begin("POST", b"name=ann")
@@ -291,28 +277,16 @@ def test_parallel_requests_share_only_a_plain_lookup_of_their_key(site, cookie, 
     assert relay.get(0) == "1"
 
 
-def test_server_part_of_0_7_0_reaches_its_relay_by_position(site):
+def test_tls_listener_works_with_unix_sockets(site):
     relay = Relay(site)
-    location = f"location / {{ proxy_pass http://127.0.83.1:{relay.relay_port + 1}; proxy_http_version 1.1; }}"
-    text = relay.generate() + SITE % (relay.port, location)
-    site.start_nginx(relay.directory, relay.port, http=text, modules=["ndk_http", "ngx_http_lua"])
-    assert relay.get(0) == "0"
-    assert relay.agent.requests[0].path.startswith("/route/web")
-
-
-def test_tls_listener_and_fallback_work_with_unix_sockets(site):
-    relay = Relay(site)
-    options = [f"--relay={relay.directory}/relay", "--fallback"]
+    options = [f"--relay={relay.directory}/relay"]
     relay.start(options=options, edit=lambda text: text.replace("map $https ", "map on "))
     assert relay.get(0) == "0"
     assert relay.agent.requests[0].headers["X-Forwarded-Proto"] == "https"
-    relay.agent.respond = lambda request: request.connection.shutdown(socket.SHUT_RDWR)
-    assert send(relay.port).status == 200
 
 
-@each_form
-def test_failed_request_is_not_repeated_and_gets_the_error_page(site, form):
-    relay = Relay(site).start(form)
+def test_failed_request_is_not_repeated_and_gets_the_error_page(site):
+    relay = Relay(site).start()
     assert relay.get(0) == "0"  # nginx repeats a request only on a reused connection
     client, request = relay.begin()
     request.connection.shutdown(socket.SHUT_RDWR)
@@ -341,35 +315,24 @@ def test_backend_connection_closes_when_the_client_leaves(site):
         wait_until(lambda request=request: request.connection in relay.backends[0].closed)
 
 
-@each_form
-def test_settings_of_the_http_block_apply_only_at_the_site(site, form):
+def test_settings_of_the_http_block_apply_only_at_the_site(site):
     count = "_by_lua_block { if not ngx.req.is_internal() then ngx.log(ngx.WARN, 'port ', ngx.var.server_port) end }"
     http = """
     limit_req_zone $http_cookie zone=requests:1m rate=1r/m; limit_req zone=requests;
     limit_conn_zone $http_cookie zone=connections:1m; limit_conn connections 1;
     add_header X-Passed 1; sub_filter 1 11; sub_filter_types *; limit_rate_after 1m;
     """ + "".join(f"{phase}{count}\n" for phase in ("server_rewrite", "rewrite", "access", "header_filter", "log"))
-    relay = Relay(site).start(form, http)
+    relay = Relay(site).start(http)
     responses = [send(relay.port, "/", {"Cookie": f"sid={number}"}) for number in range(1, 4)]
     assert {(response.status, response.text) for response in responses} == {(200, "11")}
-    assert len(responses[0].headers.get_all("X-Passed", [])) == (form == "upstreams")  # the server part replaces it
+    assert len(responses[0].headers.get_all("X-Passed", [])) == 1
     assert send(relay.port, "/", {"Cookie": "sid=1"}).status == 503
     log = relay.proxy.process.log.read_text()
     assert log.count("port ") == log.count(f"port {relay.port}") > 0
 
 
-def test_server_part_needs_the_relay_of_its_own_service(site):
-    relay = Relay(site)
-    upstream = relay.generate("--part=server", "--service=web").partition("proxy_pass http://")[2].partition(";")[0]
-    definition = next(line for line in relay.generate().splitlines() if line.startswith(f"upstream {upstream} "))
-    assert definition in relay.generate("--service=web")
-    assert upstream not in relay.generate("--service=admin")
-    assert definition.split()[4] not in relay.generate("--service=admin")
-
-
-@each_form
-def test_agent_gets_the_fingerprint_and_the_browser_headers_on_its_fast_path(site, form):
-    relay = Relay(site).start(form)
+def test_agent_gets_the_fingerprint_and_the_browser_headers_on_its_fast_path(site):
+    relay = Relay(site).start()
     browser = {"User-Agent": "a", "Origin": "https://b", "Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}
     send(relay.port, "/", browser | {"Cookie": "a=b; sid=1", "Host": "c", "X-Affinity-Config": "0", "Range": "d"})
     (request,) = relay.agent.requests
@@ -403,16 +366,15 @@ def test_route_cookie_stays_out_of_shared_caches(site):
         assert response.headers.get_all(name) == [value]
 
 
-@each_form
-def test_fallback_serves_reused_connections_but_no_rejected_request(site, form):
-    relay = Relay(site).start(form, options=["--fallback"])
+def test_request_without_a_decision_is_rejected(site):
+    relay = Relay(site).start()
     assert relay.get(0) == "0"
     relay.agent.respond = lambda _: b"HTTP/1.1 431 Too Large\r\n" + EMPTY
     assert send(relay.port).status == 431
     relay.agent.respond = relay.route
     assert relay.get(0) == "0"
     relay.agent.respond = lambda request: request.connection.shutdown(socket.SHUT_RDWR)
-    assert {relay.get(key) for key in (0, 1, 0, 1)} in ({"0"}, {"1"})
+    assert send(relay.port).status == 503
 
 
 def test_https_backend_is_verified(site, tmp_path):
@@ -432,5 +394,5 @@ def test_https_backend_is_verified(site, tmp_path):
 @pytest.mark.parametrize("protocol", ["h2c", "grpc"])
 def test_http2_is_refused(site, capsys, protocol):
     services = Relay(site, protocol=protocol).services
-    assert run(["agent", "affinity", "config", "nginx", "--part=upstreams", f"--services={services}"]) == 2
+    assert run(["proxy", "config", "nginx", f"--services={services}"]) == 2
     assert "only over http or https" in capsys.readouterr().err

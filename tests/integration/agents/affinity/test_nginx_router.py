@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from tests.integration.agents.affinity.browser import Browser
-from tests.integration.agents.affinity.generated import find_current, generate, start_generated
+from tests.integration.agents.affinity.generated import PATIENT_S, find_current, generate, start_generated
 from tests.integration.agents.affinity.harness import Agent, run_agent, send, web_service
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
@@ -57,8 +57,8 @@ def find_nginx(kind):
 
 def start_nginx(site, agent, server, *options, kind="nginx", http=""):
     directory, port = site.allocate()
-    arguments = ["nginx", "--part=upstreams", f"--agent=127.0.0.1:{agent.port}", "--agent-timeout=60", *options]
-    text = generate(agent.directory / "services.yaml", *arguments)
+    arguments = ["nginx", f"--agent=127.0.0.1:{agent.port}", *options]
+    text = generate(agent.directory / "services.yaml", *arguments, wait_s=PATIENT_S)
     text += f"{http} server {{ listen 127.0.0.1:{port}; {server} }}"
     return site.start_nginx(directory, port, http=text, program=find_nginx(kind), access_log=f"{directory}/access")
 
@@ -145,7 +145,7 @@ def test_site_handles_a_failed_backend_as_its_own_error(site, client, kind):
 def test_request_that_nginx_cannot_repeat_gets_a_new_connection_to_the_router(site, client, kind):
     """A reload closes idle connections at any moment. The router copies its count of requests into the response."""
     agent = start_agent(site, client, web_service(site.start_apps(1), issued=True))
-    text = generate(agent.directory / "services.yaml", "nginx", "--part=upstreams", f"--agent=127.0.0.1:{agent.port}")
+    text = generate(agent.directory / "services.yaml", "nginx", f"--agent=127.0.0.1:{agent.port}")
     text = text.replace("access_log off;", "add_header X-Count $connection_requests;")
     directory, port = site.allocate()
     locations = "location / { proxy_pass http://$rocinante_web; } location /plain { proxy_pass http://rocinante_web; }"
@@ -158,7 +158,7 @@ def test_request_that_nginx_cannot_repeat_gets_a_new_connection_to_the_router(si
 def test_fallback_does_not_replace_a_running_agent(site, client):
     (app,) = site.start_apps(1)
     agent = start_agent(site, client, web_service([app], issued=True))
-    port = start_nginx(site, agent, "location / { proxy_pass http://rocinante_web; }", "--fallback").port
+    port = start_nginx(site, agent, "location / { proxy_pass http://rocinante_web; }").port
     wait_until(lambda: client.backends.list("web", app.address))
     client.backends.change_states([app.address], "disabled", service="web", force=True)
     wait_until(lambda: send(agent.port, "/route/web").status == 503)
@@ -189,10 +189,6 @@ def test_cookie_is_private_and_never_added_to_a_shareable_response(site, client)
         sent = [value for name, value in headers if name == "Cache-Control"]
         assert received.get_all("Cache-Control", []) == sent + ["private"] * (not is_shareable)
 
-    app.extra_headers = [("Cache-Control", "public")]
-    received = send(start_generated(site, "named-nginx", agent).port).headers
-    assert received.get_all("Cache-Control") == ["public", "private"]
-
 
 def test_cache_that_ignores_the_usual_headers_does_not_store_the_cookie(site, client):
     agent = start_agent(site, client, web_service(site.start_apps(1), issued=True))
@@ -203,11 +199,10 @@ def test_cache_that_ignores_the_usual_headers_does_not_store_the_cookie(site, cl
     assert len(cookies) == 2
 
 
-@pytest.mark.parametrize("kind", ["nginx", "named-nginx"])
-def test_host_header_can_be_the_key(site, client, kind):
+def test_host_header_can_be_the_key(site, client):
     apps = site.start_apps(2)
     agent = start_agent(site, client, {"web": {"header": "Host", "backends": [app.address for app in apps]}})
-    port = start_generated(site, kind, agent).port
+    port = start_generated(site, "nginx", agent).port
     for app in apps:
         assert agent.call("learn", f"tenant{app.port}", app.address).status == 200
         assert send(port, "/", {"Host": f"tenant{app.port}"}).headers["X-Served-By"] == app.address

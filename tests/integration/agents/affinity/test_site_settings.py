@@ -47,7 +47,7 @@ def nginx(site, client):
     agent = site.start_agent(client.endpoints, services, is_managed=True)
     directory, port = site.allocate()
     file = agent.directory / "services.yaml"
-    (directory / "rocinante.conf").write_text(generate(file, "nginx", "--part=upstreams", f"--agent={agent.address}"))
+    (directory / "rocinante.conf").write_text(generate(file, "nginx", f"--agent={agent.address}"))
     text = SITE.replace("PORT", str(port)).replace("FILES", str(files_port)).replace("HERE", str(directory))
     proxy = site.start_nginx(
         directory, port, http=f"include rocinante.conf; {text}", modules=["ndk_http", "ngx_http_lua"]
@@ -89,7 +89,7 @@ def test_log_names_the_backend_and_the_response_does_not(nginx):
 def test_check_reads_the_output_of_nginx(nginx, capsys):
     dump = nginx.directory / "dump"
     dump.write_bytes(subprocess.check_output(["nginx", "-T", "-e", "stderr", "-c", nginx.directory / "nginx.conf"]))
-    assert run(["agent", "affinity", "check", str(nginx.services), f"--nginx={dump}"]) == 0
+    assert run(["proxy", "check", f"--services={nginx.services}", f"--nginx={dump}"]) == 0
     (problem,) = capsys.readouterr().err.splitlines()
     number = int(problem.partition("nginx.conf:")[2].partition(":")[0])
     assert "proxy_ignore_headers" in (nginx.directory / "nginx.conf").read_text().splitlines()[number - 1]

@@ -1,4 +1,4 @@
-"""Tests that a site with `--fallback` keeps its users without the agent, and that it can move in and out."""
+"""Tests that a site keeps its users without the agent, and that it can move in and out."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_site_loses_no_more_than_with_the_cookie_of_its_proxy(site, tmp_path):
     agent = site.start_agent(
         cluster.endpoints(), services, routes, "--use-last-valid", "--timeout=0.25", "--wait=1", is_managed=True
     )
-    ours = [start_generated(site, kind, agent, options=["--fallback", routes], is_patient=False) for kind in PROXIES]
+    ours = [start_generated(site, kind, agent, options=[routes], wait_s=0) for kind in PROXIES]
     controls = [start_own(site, kind, method, apps) for kind, method in COOKIE_METHODS.items()]
     pool = site.enter_context(ThreadPoolExecutor(64))
     users = []
@@ -104,7 +104,7 @@ def test_new_host_keeps_users_of_draining_backends_if_its_agent_fails_before_any
     client.backends.set_state(old.address, "draining", service="web", force=True)
     routes = f"--routes-dir={tmp_path}"
     agent = site.start_agent(client.endpoints, web_service([new], **ISSUED), routes)
-    proxy = start_generated(site, kind, agent, options=["--fallback", routes])
+    proxy = start_generated(site, kind, agent, options=[routes])
     wait_until((tmp_path / "web" / f"not-{old.address}").exists, "the routes have the other host's backend")
     agent.kill()
     assert user.find_backend(proxy) == old.address
@@ -118,7 +118,7 @@ def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site,
     routes = [f"--routes-dir={tmp_path}"] * has_routes
     # With the directory, the proxy also reaches the backends that its file lacks, such as those of a host name.
     agent = site.start_agent(client.endpoints, web_service(apps[:1] if has_routes else apps, **ISSUED), *routes)
-    proxy = start_generated(site, kind, agent, options=["--fallback", *routes])
+    proxy = start_generated(site, kind, agent, options=routes)
     agent.reload(web_service(apps, **ISSUED, ttl="2h"))
     agent.wait_status(backends_up=4)
     users = {user.find_backend(proxy): user for user in (User() for _ in range(60))}
@@ -150,7 +150,7 @@ def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site,
 
 def test_agent_withdraws_once_its_proxy_has_gone(site, client):
     agent = site.start_agent(client.endpoints, web_service(site.start_apps(2), **ISSUED))
-    proxy = start_generated(site, "nginx", agent, options=["--fallback"])
+    proxy = start_generated(site, "nginx", agent)
     User().find_backend(proxy)
     wait_until(lambda: [item.balancers for item in client.backends.list()] == [1])
     proxy.kill()
@@ -161,18 +161,6 @@ def test_agent_withdraws_once_its_proxy_has_gone(site, client):
         lambda: any(item.safe_to_stop for item in client.backends.list("web")[0].backends),
         lambda: f"the retired host no longer blocks: {client.backends.list('web')}",
     )
-
-
-@pytest.mark.parametrize("kind", PROXIES)
-def test_no_guess_limits_the_fallback_to_issued_cookies(site, client, kind):
-    apps = site.start_apps(1)
-    agent = site.start_agent(
-        client.endpoints, web_service(apps, **ISSUED) | {"api": web_service(apps, learned=True)["web"]}
-    )
-    options = ["--fallback", "--no-guess", "--agent-timeout=1"]
-    proxies = [start_generated(site, kind, agent, name, options=options) for name in ("web", "api")]
-    agent.kill()
-    assert [send(proxy.port).status for proxy in proxies] == [200, 503]
 
 
 @pytest.mark.parametrize(
@@ -187,7 +175,7 @@ def test_users_stay_logged_in_while_a_site_moves_in_and_out(site, client, kind, 
     agent = site.start_agent(client.endpoints, web_service(apps, **ISSUED))
     old = start_own(site, kind, method, apps)
     handover = start_own(site, kind, method, apps, agent.directory / "services.yaml")
-    new = start_generated(site, kind, agent, options=["--fallback"])
+    new = start_generated(site, kind, agent)
     users = []
     # One proxy changes at a time, so users alternate between two configurations.
     for fleet in [old], [old, handover], [handover, new], [new], [new, handover], [handover]:

@@ -69,9 +69,9 @@ def test_shared_name_has_one_warning():
 def test_check_prints_warnings_and_succeeds(tmp_path, capsys):
     service = {"cookie": "a", "issued": True, "cookieAttributes": "Path=/; SameSite=None", "backends": ["10.0.0.5:80"]}
     (file := tmp_path / "services.yaml").write_text(json.dumps({"services": {"web": service}}))
-    assert run(["agent", "affinity", "check", str(file)]) == 0
+    assert run(["proxy", "check", f"--services={file}"]) == 0
     output, errors = capsys.readouterr()
     assert output == "valid; services: web\n"
     assert "warning: services.web.cookieAttributes: browsers reject SameSite=None" in errors
-    assert run(["--output=json", "agent", "affinity", "check", str(file)]) == 0
+    assert run(["--output=json", "proxy", "check", f"--services={file}"]) == 0
     assert len(json.loads(capsys.readouterr().out)["warnings"]) == 1

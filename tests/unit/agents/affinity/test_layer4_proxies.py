@@ -43,13 +43,13 @@ def with_backends(*addresses):
 def generate(tmp_path, capsys):
     def call(arguments, names=SERVICES):
         (tmp_path / "services.yaml").write_text(json.dumps({"services": {name: SERVICES[name] for name in names}}))
-        status = run(["agent", "affinity", "config", f"--services={tmp_path}/services.yaml", *arguments.split()])
+        status = run(["proxy", "config", f"--services={tmp_path}/services.yaml", *arguments.split()])
         return status, *capsys.readouterr()
 
     return call
 
 
-@pytest.mark.parametrize("arguments", ["nginx", "nginx --part=server", "nginx --part=upstreams --no-leases", "caddy"])
+@pytest.mark.parametrize("arguments", ["nginx", "nginx --no-leases", "caddy"])
 def test_http_output_omits_layer4_services_with_a_warning(generate, arguments):
     status, text, warnings = generate(arguments)
     assert status == 0
@@ -57,14 +57,6 @@ def test_http_output_omits_layer4_services_with_a_warning(generate, arguments):
     assert "omits a service: mqtt uses tcp" in warnings
     assert "omits a service: game uses udp" in warnings
     assert "plain has no cookie or header" in warnings
-
-
-@pytest.mark.parametrize("part", ["", "--part=http", "--part=server", "--part=upstreams"])
-def test_only_the_form_for_try_files_has_a_security_warning(generate, part):
-    status, text, warnings = generate(f"nginx {part}", ["web"])
-    assert status == 0
-    assert "warning" not in text
-    assert ("can expose the application's files" in warnings) == (part != "--part=upstreams")
 
 
 @pytest.mark.parametrize("proxy", ["nginx", "envoy"])
@@ -78,7 +70,7 @@ def test_proxy_refuses_to_balance_by_connection(generate, monkeypatch, proxy):
 def test_stream_output_has_only_layer4_services(generate):
     _, text, warnings = generate("nginx --part=stream")
     assert [name for name in SERVICES if f'"name": "{name}"' in text] == ["mqtt", "game"]
-    assert "web uses http, which requires --part upstreams" in warnings
+    assert "web uses http, which belongs in the file without --part" in warnings
     assert "routeByName" in generate("nginx --service=game")[1]
     assert "routeByName" not in generate("nginx --service=game --no-queue")[1]
 
@@ -89,7 +81,7 @@ def test_stream_output_has_only_layer4_services(generate):
         ("caddy --service=mqtt", "Caddy cannot"),
         ("envoy --service=game", "Envoy cannot"),
         ("envoy --service=mqtt --bind=127.0.0.1:80", "uses its listen addresses"),
-        ("nginx --service=mqtt --part=upstreams", "requires --part stream"),
+        ("nginx --service=web --part=stream", "without --part"),
         ("nginx --service=mqtt --relay=/run/relay", "must be IP:PORT"),
         ("nginx --no-queue", "only to nginx with --part stream"),
     ],

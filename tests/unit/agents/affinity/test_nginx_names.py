@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.affinity.proxy_config.nginx import render_http_part, render_server_part
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name
 from rocinante.agents.affinity.proxy_config.nginx_router import render_upstreams_part
 from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-from rocinante.backends.settings import Protocol, ServiceConfig
+from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument
 
 BASE = ("127.0.0.1", 8082)
@@ -36,12 +35,6 @@ def test_public_name_that_sites_contain_is_stable(service, name):
     assert format_public_name(service) == name
 
 
-def test_public_names_avoid_those_of_the_named_locations():
-    text = render_http_part([ServiceConfig("web", ())], OPTIONS, BASE)
-    for name in set(re.findall(r"\brocinante_(\w+)", text)):
-        assert format_public_name(name) != f"rocinante_{name}"
-
-
 def test_listener_depends_on_the_service_the_role_and_the_base():
     bases = [BASE, ("127.0.0.2", 8082), Path("/run/a")]
     listeners = [derive_listener(service, role, base) for service in "aA" for role in "xy" for base in bases]
@@ -52,21 +45,7 @@ def test_listener_depends_on_the_service_the_role_and_the_base():
         assert port == "8082"
 
 
-def test_parts_with_different_services_agree_on_a_relay():
-    admin, web = (ServiceConfig(name, (), cookie=b"sid", is_learned=True) for name in ("admin", "web"))
-    (target,) = re.findall(r"proxy_pass http://(\S+);", render_server_part([web], OPTIONS, BASE))
-    listener = derive_listener("web", "relay", BASE)
-    assert f"upstream {target} {{ server {listener};" in render_http_part([admin, web], OPTIONS, BASE)
-    assert target not in render_http_part([admin], OPTIONS, BASE)
-
-
 def test_services_with_the_same_public_name_are_rejected():
     services = [ServiceConfig(name, ()) for name in ("my-app", "my_app_4c9a75")]
     with pytest.raises(InvalidArgument, match="my-app and my_app_4c9a75 would both use"):
         render_upstreams_part(services, OPTIONS, BASE)
-
-
-@pytest.mark.parametrize("render", [render_http_part, render_server_part])
-def test_named_locations_reject_other_protocols(render):
-    with pytest.raises(InvalidArgument, match="use --part upstreams"):
-        render([ServiceConfig("web", (), protocol=Protocol.GRPC)], OPTIONS, BASE)

@@ -20,23 +20,6 @@ def run_with(tmp_path, capsys, monkeypatch):
     return run_command
 
 
-@pytest.mark.parametrize(
-    ("settings", "short", "long"),
-    [
-        (WEB, "nginx", "nginx --part upstreams --fallback --no-guess"),
-        (WEB, "caddy", "caddy --fallback --no-guess"),
-        (WEB, "envoy", "envoy --fallback --no-guess"),
-        (WEB, "nginx --handover --upstream app", "nginx --handover --upstream app"),
-        ("protocol: tcp, listen: '192.0.2.1:80'", "nginx", "nginx --part stream --fallback --no-guess"),
-    ],
-)
-def test_config_prints_the_recommended_form_without_a_warning(run_with, settings, short, long):
-    status, output = run_with(settings, f"proxy config {short}")
-    assert status == 0
-    assert output.out == run_with(settings, f"agent affinity config {long}")[1].out
-    assert not output.err
-
-
 @pytest.mark.parametrize("command", ["proxy config caddy", "proxy check"])
 @pytest.mark.parametrize(
     ("settings", "warns"),

@@ -69,7 +69,6 @@ def test_fingerprint_changes_only_with_settings_that_need_new_files():
     "change",
     [
         {"cookie": b"other"},
-        {"cookie_attributes": "Path=/app; Secure"},
         {"ttl_s": 5, "check": None, "has_failover": True, "has_mirror": False, "move_after_s": 9},
     ],
 )

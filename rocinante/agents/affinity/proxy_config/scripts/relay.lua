@@ -202,7 +202,6 @@ local function add_route_cookie(response, cookie)
     return add_header(text, "Cache-Control: " .. directives .. "\r\nX-Accel-Expires: 0\r\nSet-Cookie: " .. cookie)
 end
 
-if settings.fallback and ngx.var.server_addr == settings.fallback[1] then return ngx.exec("@without_agent") end
 local first_request = ngx.req.raw_header()
 local site, backend = assert(ngx.req.socket(true)), ngx.socket.tcp()
 
@@ -212,10 +211,10 @@ local function stop(last_response)
     return ngx.exit(ngx.HTTP_OK)
 end
 
-local function reject(status, header)
+local function reject(status)
     local body = "<html><body><h1>" .. status .. "</h1></body></html>\n"
     local framing = "Content-Type: text/html\r\nContent-Length: " .. #body .. "\r\nConnection: close\r\n\r\n"
-    return stop({"HTTP/1.1 ", status, "\r\n", header or "", framing, body})
+    return stop({"HTTP/1.1 ", status, "\r\n", framing, body})
 end
 
 -- The site would repeat a request whose reused connection just closes. After an invalid response it does not, and
@@ -237,30 +236,22 @@ local function connect(address, timeout_ms)
     return ok, cause
 end
 
--- Connects to the backend of a request. Returns its address, and the agent's response unless it is the fallback.
+-- Connects to the backend of a request. Returns its address, and the agent's response.
 local function open_backend(request)
     local decision, problem = route(request)
-    if decision then
-        local address = find_header(decision, "\nx-affinity-backend:")
-        local ok, cause = connect(address, 2000)    -- the agent then tests the backend
-        if not ok then
-            decision = call_agent("retry", request, settings.query, "")
-            if not decision then return fail(address, cause) end
-            address = find_header(decision, "\nx-affinity-backend:")
-            ok, cause = connect(address)
-        end
-        if not ok then return fail(address, cause) end
-        return address, decision
+    if not decision then
+        return reject(problem == "status 431" and "431 Request Header Fields Too Large" or "503 Service Unavailable")
     end
-    -- With these two statuses the agent runs, and a client must not be able to force the fallback.
-    if problem == "status 431" then return reject("431 Request Header Fields Too Large") end
-    if problem == "status 503" or not settings.fallback then
-        local location = settings.redirect_without_agent
-        return reject("503 Service Unavailable", location and "X-Accel-Redirect: " .. location .. "\r\n")
+    local address = find_header(decision, "\nx-affinity-backend:")
+    local ok, cause = connect(address, 2000)    -- the agent then tests the backend
+    if not ok then
+        decision = call_agent("retry", request, settings.query, "")
+        if not decision then return fail(address, cause) end
+        address = find_header(decision, "\nx-affinity-backend:")
+        ok, cause = connect(address)
     end
-    local ok, cause = backend:connect(unpack(settings.fallback))
-    if not ok then return fail("fallback", cause) end
-    return "fallback"
+    if not ok then return fail(address, cause) end
+    return address, decision
 end
 
 local function copy_response(exchange, request, address, decision)
@@ -272,8 +263,8 @@ local function copy_response(exchange, request, address, decision)
         if not status then return fail(address, "the status line is invalid") end
     until status >= 200 or status == 101
     response.is_http10 = response.text:byte(8) == 48
-    if decision then observe(request, response, address) end
-    local cookie = decision and find_header(decision, "\nx-affinity-cookie:")
+    observe(request, response, address)
+    local cookie = find_header(decision, "\nx-affinity-cookie:")
     local text = cookie and add_route_cookie(response, cookie) or response.text
 
     exchange.is_tunnel = status == 101
@@ -282,7 +273,7 @@ local function copy_response(exchange, request, address, decision)
         length = 0
     end
     local is_last = exchange.is_last or length == UNTIL_CLOSE or not exchange.is_sent or ngx.worker.exiting()
-    if decision then text = add_header(text, "X-Pad: " .. address) end    -- for the site's log, and not its client
+    text = add_header(text, "X-Pad: " .. address)    -- for the site's log, and not its client
     if is_last and not exchange.is_tunnel then text = add_header(text, "Connection: close") end
     local excess = copy_body(backend, site, text, data, length)
     if is_last or not excess then return stop() end
