@@ -20,5 +20,4 @@ rocinante:
 # The hosts of the agents: also rocinante_gateways, rocinante_directors, rocinante_load_balancers, rocinante_rate_limits
 # and rocinante_sniffers. ../application has agents with their services.
 rocinante_sticky_sessions:
-  vars: {rocinante_agent_allow_outage: false}
   hosts: {}

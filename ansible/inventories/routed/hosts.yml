@@ -6,7 +6,6 @@ all:
     rocinante_cluster: example
     rocinante_package: rocinante.deb
     rocinante_secure: true
-    rocinante_agent_allow_outage: false
 rocinante:
   hosts:
     dc1-node1: {ansible_host: 192.0.2.11}

@@ -27,11 +27,7 @@ options:
     elements: str
     default: []
   allow_outage:
-    description: Whether a service that works may stop working.
-    type: bool
-    default: false
-  keep_addresses:
-    description: Whether C(plan) refuses to remove an address that works, unless I(allow_outage) is set.
+    description: Whether a service that works may stop working, or lose its connections.
     type: bool
     default: false
 """
@@ -61,13 +57,12 @@ from ..module_utils.balancers.unmanaged_proxy import UnmanagedProxy
 
 BALANCERS = {balancer.name: balancer for balancer in (ManagedProxy(), UnmanagedProxy(), Gateway(), Director())}
 CHANGE_STEPS = {"plan": plan, "apply": apply, "commit": commit, "restore": restore}
-HOST_STEPS = {"check_failover": check_failover, "check_retirement": check_retirement, "withdraw": withdraw}
+HOST_STEPS = {"check_retirement": check_retirement, "withdraw": withdraw}
 OPTIONS = {
-    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, *HOST_STEPS]},
+    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, "check_failover", *HOST_STEPS]},
     "request": {"type": "dict", "default": {}},
     "replace": {"type": "list", "elements": "str", "default": []},
     "allow_outage": {"type": "bool", "default": False},
-    "keep_addresses": {"type": "bool", "default": False},
 }
 
 
@@ -75,11 +70,13 @@ def main() -> None:
     module = AnsibleModule(OPTIONS, supports_check_mode=True)
     step = module.params["step"]
     request = {**module.params["request"], "is_dry_run": module.check_mode}
-    request |= {name: module.params[name] for name in ("replace", "allow_outage", "keep_addresses")}
+    request |= {name: module.params[name] for name in ("replace", "allow_outage")}
     result: dict[str, object] = {"changed": False, "notices": []}
     try:
         if module.check_mode and step not in ("plan", "check_retirement"):
             result["skipped"] = True
+        elif step == "check_failover":
+            result.update(check_failover(allows_outage=request["allow_outage"]))
         elif step in HOST_STEPS:
             result.update(HOST_STEPS[step]())
         else:

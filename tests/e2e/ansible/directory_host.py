@@ -85,6 +85,8 @@ class DirectoryHost:
         return CompletedProcess((), status, output.buffer.getvalue().decode(), errors.buffer.getvalue().decode())
 
     def run_systemctl(self, action: str, unit: str) -> CompletedProcess[str]:
+        if action == "daemon-reload":
+            return complete()
         units = self.enabled if action in ("is-enabled", "enable", "disable") else self.active
         if action.startswith("is-"):
             return complete(status=unit not in units)

@@ -41,6 +41,7 @@ def host(tmp_path: Path) -> Iterator[OverlayHost]:
             host.sh(f"dpkg --status {name} >/dev/null 2>&1 || printf '{status}' >>/var/lib/dpkg/status")
         for name in ("sysctl", "ipvsadm"):
             host.write_file(f"/usr/local/bin/{name}", f'#!/bin/sh\necho {name} "$*" >>/run/test/log\n')
+        host.sh("echo 0 >/proc/sys/net/ipv4/ip_forward; rm -f /etc/sysctl.conf /etc/sysctl.d/*")
         host.sh("ip link add wan0 up type bridge; ip address add 192.0.2.11/24 dev wan0")
         host.sh("ip address add 192.0.2.1/24 dev wan0; ip address add 2001:db8::1/64 dev wan0")  # as keepalived would
         host.write_file("/etc/rocinante/rocinante.yaml", "")
@@ -63,12 +64,14 @@ def test_director_is_deployed_idempotently_and_uninstalled(host: OverlayHost) ->
     assert "virtual_ipaddress { 192.0.2.1/24 dev wan0 } virtual_ipaddress_excluded { 2001:db8::1/64" in config
     assert "real_server 10.1.0.21 8080" in config
 
+    assert "policy drop" in host.sh("nft list table inet rocinante_director")
+
     host.sh("nft add table ip rocinante-ipvs")
     status, output = host.run_playbook("uninstall.yml", uninstall_confirm="lb1")
     assert (status, host.existing_paths(KEEPALIVED_CONFIG, SYSCTL_CONFIG)) == (0, []), output
     log = host.sh("cat /run/test/log")
     assert log.index("stop keepalived") < log.index("rocinante-ipvs.service") < log.index("--stop-daemon backup")
-    assert host.sh("nft list tables") == ""
+    assert host.sh("nft list tables; cat /proc/sys/net/ipv4/ip_forward") == "0"
 
 
 def test_director_without_addresses_gets_only_agent(host: OverlayHost) -> None:

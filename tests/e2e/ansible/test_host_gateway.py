@@ -4,7 +4,9 @@ The molecule scenarios `routed` and `vrrp` run it with the real programs."""
 from __future__ import annotations
 
 import json
+import re
 import socket
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +20,8 @@ KEEPALIVED = "/etc/keepalived/keepalived.conf"
 BIRD = "/etc/bird/bird.conf"
 NETWORKD = "/etc/systemd/networkd.conf.d/rocinante-gateway.conf"
 FORWARDING = "/proc/sys/net/ipv4/ip_forward"
+OWN_SYSCTLS = "/etc/sysctl.d/50-router.conf"
+FILTER = "/etc/rocinante/gateway-forwarding.nft"
 HEADER = "# Written by the gateway role.\n"
 HANDWRITTEN = "vrrp_instance database {\n  virtual_ipaddress { 192.0.2.10/24 }\n}\n"
 retirement = import_part("retirement")
@@ -29,6 +33,8 @@ class GatewayHost(DirectoryHost):
         self.port = port
         self.reports = []
         self.failover = []
+        self.tables = {}
+        """Each table of the forwarding filter, with the value of the sysctl when it was first loaded."""
         self._loaded = []
         self.write(FORWARDING, "0")
 
@@ -51,9 +57,19 @@ class GatewayHost(DirectoryHost):
         if program == "birdc":
             state = "Idle   BGP Error: Bad peer AS" if "wrong" in (self.read(BIRD) or "") else "Established"
             return complete(f"router_1 BGP  ---  up  14:00:00.000  {state}   \n" * ("bird" in self.active))
+        if program == "nft" and "rocinante_services" not in arguments[0]:
+            return self.run_nft(*arguments)
         if program in ("nft", "ip"):
             self.actions.append(program)
         return super().execute(program, *arguments) if program in ("rocinante", "systemctl") else complete()
+
+    def run_nft(self, command, argument=""):
+        if command == "-f":
+            self.tables.setdefault(re.findall(r"table inet \w+", Path(argument).read_text())[0], self.read(FORWARDING))
+        elif command != "list":
+            assert self.read(FORWARDING) == "0" or self.read(OWN_SYSCTLS), "the host would forward everything"
+            del self.tables[command.partition("delete ")[2]]
+        return complete("\n".join(self.tables))
 
     def query_agent(self, _target):
         if AGENT not in self.active or not (text := self.read(SERVICES)):
@@ -105,29 +121,27 @@ def test_mistyped_port_is_refused_before_any_change(host, name):
     assert host.actions == []
 
 
-@pytest.mark.parametrize("options", [{}, {"keep_addresses": True, "allow_outage": True}])
-def test_removal_of_working_address_gets_a_warning(host, options):
-    host.deploy(host.build_request())
-    (warning,) = host.deploy(host.build_request(address="192.0.2.1:1838") | options)
-    assert warning.startswith("this change removes 192.0.2.1:1883/tcp of the service mqtt")
-
-
 @pytest.mark.parametrize("edit", [(":1883", ":1838"), ("192.0.2.1", "192.0.2.2"), None])
-def test_removal_of_working_address_is_refused_on_request(host, edit):
-    request = host.build_request() | {"keep_addresses": True}
+def test_removal_of_working_address_needs_an_allowed_outage(host, edit):
+    request = host.build_request()
     host.deploy(request)
     files = host.read_files()
     services = request["services"].replace(*edit) if edit else ""
     with pytest.raises(HostProblem, match=r"removes 192.0.2.1:1883/tcp"):
         host.deploy(request | {"services": services})
     assert host.read_files() == files
+    host.deploy(request | {"services": services, "allow_outage": True})
+    assert host.read(SERVICES) == (services or None)
 
 
 def test_renamed_service_and_dead_address_may_change(host):
-    strict = {"keep_addresses": True}
     host.deploy(host.build_request(port=free_port(), address="192.0.2.1:1838"))
-    assert host.deploy(host.build_request() | strict) == []
-    assert host.deploy(host.build_request("renamed") | strict) == []
+    assert host.deploy(host.build_request()) == []
+    assert host.deploy(host.build_request("renamed")) == []
+
+
+def check_failover(allows_outage=False):
+    return import_part("failover").check_failover(allows_outage=allows_outage)["notices"]
 
 
 def report_failover(outcome, lost, place=None):
@@ -141,7 +155,7 @@ def report_failover(outcome, lost, place=None):
         (report_failover("safe", None), ""),
         (report_failover("unsafe", 0), ""),
         (report_failover("unsafe", 7, "another host"), ""),
-        (report_failover("unsafe", 7), "its 7 connections of the service mqtt may be lost"),
+        (report_failover("unprotected", 7), "its 7 connections of the service mqtt may be lost"),
         (report_failover("unknown", None), "its connections of the service mqtt may be lost"),
         (complete(status=3), "it is unknown whether"),
     ],
@@ -149,14 +163,22 @@ def report_failover(outcome, lost, place=None):
 def test_failover_that_would_lose_connections_gets_a_warning(host, monkeypatch, response, warning):
     monkeypatch.setattr(import_part("failover"), "RECOVERY_TIMEOUT_S", 0)
     host.failover = [response]
-    notices = import_part("failover").check_failover()["notices"]
+    notices = check_failover()
     assert [notice[: len(warning)] for notice in notices] == [warning] * bool(warning)
+
+
+def test_unsafe_failover_needs_an_allowed_outage(host, monkeypatch):
+    monkeypatch.setattr(import_part("failover"), "RECOVERY_TIMEOUT_S", 0)
+    host.failover = [report_failover("unsafe", 7)] * 2
+    with pytest.raises(HostProblem, match=r"its 7 connections .*lb2 failed.*rocinante_agent_allow_outage=true"):
+        check_failover()
+    assert len(check_failover(allows_outage=True)) == 1
 
 
 @pytest.mark.parametrize(("outcome", "warnings"), [("unsafe", 0), ("unprotected", 1)])
 def test_failover_check_waits_only_for_a_gateway_that_can_recover(host, outcome, warnings):
     host.failover = [report_failover(outcome, 7), report_failover("safe", 0)]
-    assert len(import_part("failover").check_failover()["notices"]) == warnings
+    assert len(check_failover()) == warnings
 
 
 @pytest.mark.parametrize(("options", "warnings"), [("--group edge", 0), (f"--group edge --services {SERVICES}", 1)])
@@ -164,7 +186,7 @@ def test_failover_check_skips_a_gateway_without_services(host, options, warnings
     """The token of such a gateway may read no service, so the command fails."""
     host.write("/etc/default/rocinante-conntrack", f"CONNTRACK_OPTIONS={options}\n")
     host.failover = [complete(status=1)]
-    assert len(import_part("failover").check_failover()["notices"]) == warnings
+    assert len(check_failover()) == warnings
 
 
 def test_intended_outage_is_allowed(host):
@@ -212,6 +234,7 @@ def test_failed_first_deployment_leaves_nothing_that_attracts_traffic(host):
     host.run_step("restore", host.build_request())
     assert host.actions == ["stop keepalived", f"stop {AGENT}", "nft"]
     assert host.enabled == set()
+    assert host.tables == {}
     assert host.read_files() == files
 
 
@@ -332,7 +355,68 @@ def test_file_that_would_stop_forwarding_at_next_boot_is_named(host, path, text,
         with pytest.raises(HostProblem, match=f"{path} .* at the next boot"):
             host.run_step("plan", host.build_request())
     else:
-        assert not host.run_step("plan", host.build_request())["is_due"]
+        assert host.run_step("plan", host.build_request())["notices"] == []
+
+
+@pytest.mark.parametrize("kind", ["gateway", "director"])
+def test_filter_precedes_forwarding_and_ends_after_it(host, kind):
+    sysctls = {f"/etc/sysctl.d/60-rocinante-{kind}.conf": "net.ipv4.ip_forward = 1\n"}
+    request = host.build_request(method="nat") | {"kind": kind, "files": sysctls}
+    host.deploy(request)
+    assert host.tables == {f"table inet rocinante_{kind}": "0"}
+    host.tables.clear()
+    assert host.run_step("plan", request)["is_due"]
+    host.deploy(request)
+    retirement.withdraw()
+    assert host.read(FORWARDING) == "0"
+    assert host.tables == {}
+    assert not list(host.root.glob("etc/systemd/system/*/*"))
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        (FORWARDING, "1"),
+        (OWN_SYSCTLS, "net.ipv4.ip_forward=1"),
+        ("/etc/sysctl.d/60-rocinante-gateway.conf", "net.ipv4.ip_forward = 1"),
+    ],
+)
+def test_router_gets_no_filter_and_keeps_forwarding(host, path, text):
+    host.write(path, text)
+    for _ in range(2):
+        host.deploy(host.build_request())
+    assert host.tables == {}
+    retirement.withdraw()
+    assert host.read(FORWARDING) == "1"
+
+
+def test_gateway_without_services_gets_no_filter(host):
+    host.deploy(host.build_request() | {"services": ""})
+    assert host.tables == {}
+
+
+def test_filter_is_added_by_an_empty_file_and_removed_by_an_own_sysctl(host):
+    host.write(FORWARDING, "1")
+    host.write(FILTER, "")
+    host.deploy(host.build_request())
+    assert "policy drop" in host.read(FILTER)
+    host.write(OWN_SYSCTLS, "net.ipv4.ip_forward=1")
+    host.deploy(host.build_request())
+    assert host.tables == {}
+    assert not host.run_step("plan", host.build_request())["is_due"]
+
+
+@pytest.mark.parametrize(
+    ("listen", "own", "is_filtered"),
+    [([], "", False), (["2001:db8::1"], "", True), (["2001:db8::1"], "net.ipv6.conf.all.forwarding=1", False)],
+)
+def test_ipv6_is_filtered_if_only_the_services_need_it(host, listen, own, is_filtered):
+    host.write("/proc/sys/net/ipv6/conf/all/forwarding", "1")
+    host.write(OWN_SYSCTLS, own)
+    host.deploy(host.build_request(listen=listen))
+    assert ("ipv6 accept" not in host.read(FILTER)) == is_filtered
+    retirement.withdraw()
+    assert host.read("/proc/sys/net/ipv6/conf/all/forwarding") == ("0" if is_filtered else "1")
 
 
 def test_ipv6_forwarding_is_required_and_made_persistent(host):
@@ -363,5 +447,5 @@ def test_gateway_is_not_retired_while_own_keepalived_could_hold_its_address(host
 
 def test_failover_check_only_warns_on_a_host_without_the_package(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    (notice,) = import_part("failover").check_failover()["notices"]
+    (notice,) = check_failover()
     assert notice.startswith("it is unknown whether its connections would survive: cannot run rocinante")

@@ -243,8 +243,9 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
     probes = import_part("proxy_probes").list_probes(request["settings"])
     assert [probe.name for probe in probes] == ["the service web", f"tcp {tcp}", f"udp {udp}"]
     host.write_nginx_site(PROXY_PASS)
-    (warning,) = host.deploy(host.build_request({"web": web}))
-    assert warning.startswith(f"this change removes {tcp}/tcp of the service mqtt")
+    with pytest.raises(HostProblem, match=f"this change removes {tcp}/tcp of the service mqtt"):
+        host.deploy(host.build_request({"web": web}))
+    host.deploy(host.build_request({"web": web}) | {"allow_outage": True})
     assert host.actions == [RELOAD]
     assert not list(host.root.glob("etc/nginx/rocinante-stream.*"))
 

@@ -264,7 +264,6 @@ def test_readme_and_examples_are_secure():
     texts = ["".join(path.read_text() for path in each.rglob("*.yml")) for each in COLLECTION.glob("inventories/*")]
     for text in (*texts, steps[1].inventory):
         assert "rocinante_secure: true" in text
-        assert "rocinante_agent_allow_outage: false" in text
 
 
 @pytest.mark.extended

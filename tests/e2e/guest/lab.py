@@ -271,6 +271,13 @@ class Lab:
         self._relays.pop(name).shutdown(socket.SHUT_RDWR)
         self._agents.pop(name, None)
 
+    def reaches_server_directly(self) -> bool:
+        """Returns whether the active director routes the client to a real server's own address."""
+        self._client.run_ip_batch(f"route replace 10.1.0.21 via {VIP}")
+        with traffic.open_socket(self._client, "TCP", "10.1.0.21") as connection:
+            connection.settimeout(5)
+            return connection.connect_ex(("10.1.0.21", SERVICES["nat"].server_port)) == 0
+
     def kill_server(self, name: str) -> None:
         """Makes a real server refuse all connections and datagrams until the next reset."""
         self._servers[name].run("nft", "-f", "-", text=_DEAD_SERVER_RULES)

@@ -10,6 +10,7 @@ import pytest
 from rocinante.agents.ipvs.constants import BACKUP_PORT, DEFAULT_GROUP, MASTER_PORT, SYNC_ADDRESS
 from rocinante.client import FlowSelection
 from rocinante.flows import Backend, FlowRecord
+from tests.e2e.ansible.modules import import_plugin
 from tests.e2e.guest.directors import ENTRIES, PERSISTENT, Directors, wait
 from tests.e2e.guest.lab import AGENT_USER, PERSISTENCE_S, SERVICES, VIP
 from tests.e2e.guest.machine import TEST_TIMEOUT_S, GuestLab
@@ -54,6 +55,17 @@ def test_connections_survive_killed_director_and_failback(directors: Directors, 
     directors.wait_active("director1")
     wait(lambda: not lab.has_address("director2", VIP), "director2 has released the address")
     directors.assert_all_survive()
+
+
+def test_filter_of_the_collection_forwards_only_the_services(directors: Directors, lab: GuestLab) -> None:
+    directors.boot("director1", agent=False)
+    directors.wait_active("director1")
+    assert lab.reaches_server_directly()
+    rules = import_plugin("module_utils.balancers.director").Director().filter.render_rules(covers_ipv6=False)
+    lab.run("director1", "nft", "-f", lab.write_file("director1", "filter.nft", rules))
+    lab.connect(*SERVICES)
+    assert lab.check_connections() == dict.fromkeys(SERVICES, "alive")
+    assert not lab.reaches_server_directly()
 
 
 def test_connections_survive_restart_of_keepalived(directors: Directors, lab: GuestLab) -> None:

@@ -162,6 +162,7 @@ class Lab:
     def _create_namespace(self, part: str) -> None:
         run_command("ip", "netns", "add", resource_name(self.name, part))
         self._run_ip(part, "link", "set", "lo", "up")
+        run_command(*_netns_exec_prefix(self.name, part), "sysctl", "-qw", "net.ipv4.ip_forward=0")  # it is inherited
 
     def _run_ip(self, part: str, *arguments: str) -> None:
         run_command("ip", "-netns", resource_name(self.name, part), *arguments)

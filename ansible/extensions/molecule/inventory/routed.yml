@@ -9,7 +9,6 @@ all:
       failover: true
       backends: [{group: "{{ rocinante_datacenter }}_app", port: "{{ routed_port | default(7000) }}"}]
     rocinante_secure: true
-    rocinante_agent_allow_outage: false
 rocinante:
   vars:
     rocinante_access:

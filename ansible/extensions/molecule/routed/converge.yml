@@ -12,9 +12,6 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Install the firewall
-      ansible.builtin.import_tasks: ../tasks/firewall.yml
-
     - name: Shorten the time for which a UDP flow counts for a drain
       ansible.builtin.command:
         cmd: sysctl net.netfilter.nf_conntrack_udp_timeout_stream=20 net.netfilter.nf_conntrack_udp_timeout=20

@@ -33,7 +33,6 @@
       vars:
         run_vars: {rocinante_agent_allow_outage: true, rocinante_tls_days: 90}
         run_prints:
-          - "dc1c: this change removes 10.82.0.1:7001/tcp of the service extra"
           - "- Replace the TLS files atomically"
           - "- Write the generated callers to the access file"
 

@@ -3,6 +3,25 @@
   hosts: localhost
   gather_facts: false
   tasks:
+    - name: Delete the filter of a gateway
+      ansible.builtin.command:
+        cmd: nft delete table inet rocinante_gateway
+      become: true
+      delegate_to: dc1c
+      changed_when: true
+
+    - name: Verify that it now forwards any flow
+      ansible.builtin.import_tasks: ../tasks/forwarding.yml
+      vars:
+        forwarding_is_open: true
+
+    - name: Let nftables.service flush the rules # noqa: command-instead-of-module
+      ansible.builtin.shell:
+        cmd: for action in start reload stop; do systemctl $action nftables && nft list table inet rocinante_gateway || exit; done
+      become: true
+      delegate_to: dc1c
+      changed_when: true
+
     - name: Connect the clients
       ansible.builtin.import_tasks: ../tasks/start_clients.yml
 
@@ -19,6 +38,9 @@
       loop: [dc2a, dc1b, dc1c]
       loop_control:
         loop_var: reboot_host
+
+    - name: Verify that a gateway forwards only its services after a boot
+      ansible.builtin.import_tasks: ../tasks/forwarding.yml
 
     - name: Wait for the routes
       ansible.builtin.import_tasks: ../tasks/route.yml

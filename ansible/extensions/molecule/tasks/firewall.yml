@@ -1,5 +1,5 @@
 ---
-- name: Write the firewall of the collection's README
+- name: Write the firewall of the manual
   ansible.builtin.copy:
     src: "{{ lab_source }}/ansible/examples/nftables.conf"
     dest: /etc/nftables.conf

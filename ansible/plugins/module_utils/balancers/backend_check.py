@@ -47,28 +47,24 @@ def check_backends(new: str, previous: str | None, *, is_kernel_balancer: bool) 
     return [service for service in services if service["reachable"]]
 
 
-def check_addresses(new: str | None, previous: str, *, is_kernel_balancer: bool, is_strict: bool) -> list[str]:
-    """Returns a warning if the change removes a `listen` address whose service has a reachable backend. With
-    `is_strict`, raises HostProblem instead."""
+def check_addresses(new: str | None, previous: str, *, is_kernel_balancer: bool) -> None:
+    """Raises HostProblem if the change removes a `listen` address whose service has a reachable backend."""
     earlier = [item for item in survey_services(previous) or () if item["reachable"]]
     if not (working := _index_addresses(earlier, is_kernel_balancer=is_kernel_balancer)):
-        return []
+        return
     if (services := survey_services(new) if new else []) is None:
-        return []
+        return
     kept = _index_addresses(services, is_kernel_balancer=is_kernel_balancer)
     removed = [
         f"{address}/{transport} of the service {name}"
         for (transport, address), name in working.items()
         if not any((transport, item) in kept for item in (address, _to_wildcard(address)))
     ]
-    if not removed:
-        return []
-    problem = f"this change removes {' and '.join(removed)}, where clients can connect now"
-    if is_strict:
+    if removed:
         raise HostProblem(
-            f"{problem}. Correct `listen`. If the removal is intended, pass -e rocinante_agent_allow_outage=true"
+            f"this change removes {' and '.join(removed)}, where clients can connect now. Correct `listen`. If the "
+            "removal is intended, pass -e rocinante_agent_allow_outage=true"
         )
-    return [problem]
 
 
 def _index_addresses(services: list[Json], *, is_kernel_balancer: bool) -> dict[tuple[str, str], str]:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
 from .files import Files, locate, write_files
+from .forwarding import ForwardingFilter
 from .host import Json
 
 
@@ -48,6 +49,10 @@ class Balancer(ABC):
     @property
     def journal_path(self) -> str:
         return f"/etc/rocinante/{self.name}.previous.json"
+
+    @property
+    def filter(self) -> ForwardingFilter:
+        return ForwardingFilter(self.name, self.sysctl_path)
 
     @property
     def is_interrupted(self) -> bool:

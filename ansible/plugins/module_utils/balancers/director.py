@@ -16,6 +16,7 @@ class Director(KernelBalancer):
     modules = ("ip_vs",)
 
     def complete_files(self, files: Files, settings: Json, /) -> Files:
+        files = files | self.filter.render(files.get(self.sysctl_path) or "", has_services=True)
         if not (services := files[self.services_path]):
             # The operator's configuration may still include the file.
             was_included = VIRTUAL_SERVERS_FILE in read_json(self.record_path).get("files", {})

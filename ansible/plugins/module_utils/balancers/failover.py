@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from typing import Final
 
 from . import host
 from .agent_options import list_option_values
@@ -11,36 +12,45 @@ from .files import read_file
 from .gateway import Gateway
 from .host import HostProblem, Json, wait_until
 
-RECOVERY_TIMEOUT_S = 15.0
+RECOVERY_TIMEOUT_S = 30.0
 """Long enough for the gateway that the run has changed before this one to report that it is ready."""
+_UNAVAILABLE: Final = "unavailable"
 
 
-def check_failover() -> Json:
-    """Returns a warning for each service that would lose connections if this host stopped forwarding."""
-    notices: list[str] = []
+def check_failover(*, allows_outage: bool) -> Json:
+    """Returns a warning for each service that would lose connections if this host stopped forwarding.
+
+    Raises HostProblem if a fault is the cause, unless the outage is allowed. A gateway that has no successor, or one in
+    an unknown state, must remain able to get a new token or release."""
+    risks: dict[str, str] = {}
 
     def is_settled() -> bool:
-        risks = _list_risks()
-        notices[:] = [text for text, _ in risks]
-        return all(is_lasting for _, is_lasting in risks)
+        risks.clear()
+        risks.update(_list_risks())
+        return all(outcome in ("unprotected", _UNAVAILABLE) for outcome in risks.values())
 
     wait_until(is_settled, RECOVERY_TIMEOUT_S)
-    return {"notices": notices}
+    if not allows_outage and (faults := [text for text, outcome in risks.items() if outcome == "unsafe"]):
+        raise HostProblem(
+            f"this gateway was not interrupted, because {'; '.join(faults)}. Repair the fault that `rocinante failover "
+            "status` names. To proceed anyway, pass -e rocinante_agent_allow_outage=true"
+        )
+    return {"notices": list(risks)}
 
 
-def _list_risks() -> list[tuple[str, bool]]:
-    """Returns each warning, and whether waiting cannot end it."""
+def _list_risks() -> dict[str, str]:
+    """Returns each warning with the outcome of its scenario."""
     try:
         services = _read_services()
     except (HostProblem, ValueError) as error:  # a damaged installation must not block its repair or its removal
-        return [(f"it is unknown whether its connections would survive: {error}", True)]
-    return [
-        (_describe_loss(service["name"], scenario), scenario["outcome"] == "unprotected")
+        return {f"it is unknown whether its connections would survive: {error}": _UNAVAILABLE}
+    return {
+        _describe_loss(service["name"], scenario): scenario["outcome"]
         for service in services
         for scenario in service["scenarios"]
         if scenario["place"] == socket.gethostname() and not scenario["is_datacenter"]
         if scenario["outcome"] != "safe" and scenario["lost"] != 0
-    ]
+    }
 
 
 def _read_services() -> list[Json]:

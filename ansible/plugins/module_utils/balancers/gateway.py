@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from .agent_options import list_option_values, parse_options
 from .balancer import Change
 from .files import Files, read_file, select_changed, temporary_file
+from .forwarding import IPV6_FORWARDING
 from .host import HostProblem, Json, run
 from .kernel_balancer import KernelBalancer
 from .kernel_settings import read_sysctl
-
-_IPV6_FORWARDING: Final = "net.ipv6.conf.all.forwarding"
 
 
 class Gateway(KernelBalancer):
@@ -28,13 +25,13 @@ class Gateway(KernelBalancer):
                 run("rocinante", "agent", "conntrack", *parse_options(files[self.options_path]), "check", path)
         sysctls = files[self.sysctl_path] or ""
         if any(":" in address for address in settings["listen"]):
-            if read_sysctl(_IPV6_FORWARDING) != "1":
+            if read_sysctl(IPV6_FORWARDING) != "1":
                 raise HostProblem(
-                    f"IPv6 services need {_IPV6_FORWARDING} = 1. Set it yourself, because the host then ignores router "
-                    "advertisements, and may need a static default route"
+                    f"IPv6 services need {IPV6_FORWARDING} = 1. Set it yourself with `sysctl -w`, because the host "
+                    "then ignores router advertisements, and may need a static default route"
                 )
-            sysctls += f"{_IPV6_FORWARDING} = 1\n"
-        return files | {self.sysctl_path: sysctls}
+            sysctls += f"{IPV6_FORWARDING} = 1\n"
+        return files | {self.sysctl_path: sysctls} | self.filter.render(sysctls, has_services=bool(services))
 
     def activate(self, change: Change, journal: Json, /) -> None:
         super().activate(change, journal)

@@ -45,15 +45,13 @@ def plan(balancer: Balancer, request: Json) -> Json:
         read_json(balancer.journal_path).get("files", {}).get(balancer.services_path, read_file(balancer.services_path))
     )
     reachable = None
-    if services and services != previous and "settings" in request and not request.get("allow_outage"):
+    is_checked = "settings" in request and not request.get("allow_outage")
+    if services and services != previous and is_checked:
         reachable = check_backends(services, previous, is_kernel_balancer=balancer.is_kernel_balancer)
         if reachable is None and previous:
             notices.append("the installed release cannot test the backends before they are activated")
-    if previous and services != previous and "settings" in request:
-        is_strict = bool(request.get("keep_addresses")) and not request.get("allow_outage")
-        notices += check_addresses(
-            services, previous, is_kernel_balancer=balancer.is_kernel_balancer, is_strict=is_strict
-        )
+    if previous and services != previous and is_checked:
+        check_addresses(services, previous, is_kernel_balancer=balancer.is_kernel_balancer)
     has_effect = _has_effect(balancer, change)
     return {
         "is_due": has_effect or change.record != read_json(balancer.record_path),
@@ -72,6 +70,8 @@ def apply(balancer: Balancer, request: Json) -> Json:
         restore(balancer, {})  # the recorded settings do not describe the files of an interrupted change
     change = _prepare(balancer, request | {"may_write": True})
     has_effect = _has_effect(balancer, change)
+    previous_files = read_files(change.files)
+    balancer.filter.install(change.files)  # before the host forwards anything
     sysctls = _configure_kernel(balancer, change)  # first, because `nginx -t` binds its addresses
     try:
         balancer.validate_in_place(change)
@@ -83,7 +83,7 @@ def apply(balancer: Balancer, request: Json) -> Json:
     notices = list(keep_copies(replaced, read_json(balancer.record_path).get("files", {})))
     units = [unit for unit in (*change.units, *change.reloads) if unit not in journal.get("units", ())]
     journal |= {
-        "files": read_files(change.files) | journal["files"],
+        "files": previous_files | journal["files"],
         "sysctls": sysctls | journal.get("sysctls", {}),
         "units": sorted({*journal.get("units", ()), *units}),
         "active": sorted({*journal.get("active", ()), *filter(is_active, units)}),
@@ -113,6 +113,7 @@ def restore(balancer: Balancer, _request: Json) -> Json:
         return {"changed": False}
     balancer.revert(journal)
     write_sysctls(journal.get("sysctls", {}))
+    balancer.filter.install(journal["files"])
     for unit in journal.get("units", ()):
         if is_enabled(unit) != (unit in journal["enabled"]):
             run("systemctl", "enable" if unit in journal["enabled"] else "disable", unit)
@@ -139,6 +140,7 @@ def _has_effect(balancer: Balancer, change: Change) -> bool:
         bool(select_changed(change.files) or change.restarts_agent or change.reloads)
         or any(read_sysctl(name) != value for name, value in sysctls.items())
         or not all(map(is_enabled, change.units))
+        or balancer.filter.is_missing(change.files)
     )
 
 

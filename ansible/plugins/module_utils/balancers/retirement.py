@@ -58,6 +58,8 @@ def withdraw() -> Json:
     if read_file(Gateway().options_path):
         retire_daemon(ANNOUNCE_UNIT)
     write_files(dict.fromkeys(files))
+    for balancer in (Gateway(), Director()):
+        balancer.filter.retire()
     return {"changed": bool(files), "notices": notices}
 
 

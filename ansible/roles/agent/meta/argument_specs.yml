@@ -31,8 +31,8 @@ argument_specs:
         type: bool
         default: false
         description: >-
-          Whether a change may leave a working service without a backend, for example one that starts later. If the
-          inventory sets it to false, a change that removes a working address is refused too. Otherwise that gets a warning.
+          Whether a change may leave a working service without a backend, remove a working address, or interrupt a gateway
+          whose failover is unsafe.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

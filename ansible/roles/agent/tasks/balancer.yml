@@ -6,8 +6,6 @@
     request: "{{ agent_request }}"
     replace: "{{ agent_replace_files }}"
     allow_outage: "{{ agent_allow_outage }}"
-    # Only an explicit `false`, because earlier releases removed a service without the option.
-    keep_addresses: "{{ 'agent_allow_outage' in agent_inventory_options }}"
   register: agent_plan
   failed_when: false
 

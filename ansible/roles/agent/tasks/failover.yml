@@ -3,6 +3,7 @@
 - name: Check whether other gateways could continue the connections
   rocinante.cluster.balancer_host:
     step: check_failover
+    allow_outage: "{{ agent_allow_outage }}"
   register: agent_failover
 
 - name: Print the warnings about the failover

@@ -3,8 +3,8 @@ argument_specs:
   main:
     short_description: Configures a host as a gateway with connection failover
     description:
-      - Configures the kernel, the conntrack agent, keepalived and BIRD. Does not manage the firewall rules; see
-        docs/conntrack.md for the requirements.
+      - Configures the kernel, the conntrack agent, keepalived and BIRD. If it enables forwarding for services,
+        the host forwards only their flows.
       - Refuses a change that leaves a working service without a backend, and restores a host that fails its checks.
     options:
       gateway_addresses:

@@ -5,4 +5,3 @@ rocinante_cluster: example
 rocinante_datacenter: dc1
 rocinante_package: "{{ inventory_dir }}/rocinante.deb"
 rocinante_secure: true
-rocinante_agent_allow_outage: false
