@@ -10,6 +10,7 @@
 - name: Select the hosts
   hosts: all
   gather_facts: false
+  vars_files: [../roles/facts/vars/main.yml]
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:

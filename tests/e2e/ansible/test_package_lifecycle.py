@@ -422,6 +422,28 @@ def test_uninstall_datacenter_deletes_data_idempotently(deployed: OverlayHost) -
         ]
 
 
+@pytest.mark.parametrize(
+    ("variables", "installed", "is_removed"),
+    [({"rocinante_datacenter": "dc2"}, "dc2", True), ({}, "dc2", True), ({}, "dc1", False)],
+)
+def test_uninstall_datacenter_includes_its_agents(
+    node: OverlayHost, variables: dict[str, str], installed: str, is_removed: bool
+) -> None:
+    nodes = {"a": {"rocinante_datacenter": "dc1"}, "b": {"rocinante_datacenter": "dc2"}}
+    inventory = {
+        "all": {"vars": {"rocinante_cluster": "shop", "ansible_connection": "local"}},
+        "rocinante": {"hosts": nodes},
+        "rocinante_rate_limits": {"hosts": {"limiter": variables, "other": nodes["a"]}},
+        "brokers": {"hosts": {"broker": nodes["b"]}},
+    }
+    node.write_file("/run/test/hosts.yml", json.dumps(inventory))
+    config = {"artifact": {"cluster": {"name": "shop", "datacenter": installed}}}
+    node.write_file("/etc/rocinante/rocinante.yaml", json.dumps(config))
+    status, output = node.run_playbook("uninstall.yml", "--check", uninstall_confirm="dc2", ansible_become=False)
+    assert status == 0, output
+    assert f"Take {'b, limiter' if is_removed else 'b'} out" in output
+
+
 def test_purge_keeps_data_and_backups(deployed: OverlayHost) -> None:
     assert "kept the node's data in /var/lib/rocinante" in deployed.sh("dpkg --purge rocinante")
     assert deployed.package_status() == ""

@@ -9,7 +9,7 @@ argument_specs:
       uninstall_confirm:
         type: raw
         default: ""
-        description: The hosts and datacenters to uninstall, by their exact names, as a list or separated by commas.
+        description: The hosts and datacenters to uninstall, by their exact names, as a list or separated by commas. A datacenter includes its agents.
       uninstall_data:
         type: bool
         default: false

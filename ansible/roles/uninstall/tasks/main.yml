@@ -1,4 +1,19 @@
 ---
+- name: Apply the prefixed inventory variables
+  ansible.builtin.import_role:
+    name: facts
+    tasks_from: prefixed
+
+- name: Read the datacenter of an agent's host that has none in the inventory
+  ansible.builtin.import_role:
+    name: agent
+    tasks_from: inspect
+  when: inventory_hostname in uninstall_unplaced
+
+- name: Skip that host if it uses another datacenter
+  ansible.builtin.meta: end_host
+  when: inventory_hostname in uninstall_unplaced and agent_datacenter not in uninstall_datacenters
+
 - name: Check that the host may be uninstalled
   ansible.builtin.import_tasks: check.yml
 
@@ -14,7 +29,7 @@
   when: uninstall_retirement.is_gateway and not ansible_check_mode
 
 # Before the agent stops, so that other hosts take over the connections.
-- name: Give up the virtual addresses and the routes
+- name: Give up the virtual addresses and the routes, and stop forwarding for the services
   rocinante.cluster.balancer_host:
     step: withdraw
   register: uninstall_withdrawn
@@ -103,7 +118,7 @@
     msg: >-
       {{ 'The data in /var/lib/rocinante is kept (uninstall_data=true deletes it).' if not uninstall_data | bool else '' }}
       {{ 'Scheduled backups are kept (uninstall_backups=true deletes them).' if not uninstall_backups | bool else '' }}
-      Take {{ ansible_play_hosts_all | join(', ') }} out of the inventory, and run site.yml if other nodes remain.
+      Take {{ ansible_play_hosts | sort | join(', ') }} out of the inventory, and run site.yml if other nodes remain.
       {{ 'They keep the flows of ' ~ uninstall_datacenters | join(', ') ~ ' until `rocinante link forget` (docs/links.md).'
          if uninstall_datacenters else '' }}
   run_once: true

@@ -8,9 +8,18 @@ uninstall_nodes: >-
           | zip(groups['rocinante'] | default([]) | map('extract', hostvars) | map(attribute='rocinante_datacenter', default='') | map('string'))) }}
 uninstall_datacenters: "{{ uninstall_names | select('in', uninstall_nodes.values() | list) | list }}"
 uninstall_unknown: "{{ uninstall_names | reject('in', uninstall_datacenters + groups['all']) | list }}"
+# The hosts of nodes and agents. Others, such as backends, may have rocinante_datacenter too.
+uninstall_placed: >-
+  {%- set places = {} -%}
+  {%- for host in (groups['rocinante'] | default([]) + facts_agent_groups | map('extract', groups) | flatten) if uninstall_datacenters -%}
+  {%- set _ = places.update({host: hostvars[host].rocinante_datacenter | default('') | string}) -%}
+  {%- endfor -%}
+  {{ places | dict2items }}
+# The hosts of agents whose datacenter only their own configuration can tell.
+uninstall_unplaced: "{{ uninstall_placed | rejectattr('value') | map(attribute='key') | reject('in', uninstall_names) | list }}"
 uninstall_hosts: >-
-  {{ (uninstall_names | select('in', groups['all']) | list
-      + uninstall_nodes | dict2items | selectattr('value', 'in', uninstall_datacenters) | map(attribute='key') | list) | unique | list }}
+  {{ (uninstall_names | select('in', groups['all']) | list + uninstall_unplaced
+      + uninstall_placed | selectattr('value', 'in', uninstall_datacenters) | map(attribute='key') | list) | unique | list }}
 
 uninstall_stored: "{{ uninstall_identity.stdout | from_json }}"
 # The datacenters that keep running and that this host may belong to, by the inventory or by its data.
