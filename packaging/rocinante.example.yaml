@@ -182,7 +182,7 @@ artifact:
     # datacenter's flows and stores them under its name. For replication in both directions, each side lists the other.
     # At most 63, each with a distinct name (same format as `datacenter`) and 1 to 64 controllers with only an address
     # and a gRPC port. For example:
-    # {name: dc2, controllers: [{address: 10.1.2.11, port: 35001}, {address: 10.1.2.12, port: 35001}]}
+    # {name: dc2, controllers: [{address: 10.1.2.11, port: 7400}, {address: 10.1.2.12, port: 7400}]}
     datacenters: []
 
     # This cluster's side of the links.

@@ -14,7 +14,7 @@ scrape_configs:
     #   rocinante access token prometheus --may metrics --save /etc/prometheus/rocinante/token >> access.yaml
     authorization: {credentials_file: /etc/prometheus/rocinante/token}
     static_configs:
-      - targets: ["10.1.0.11:8001", "10.1.0.12:8001", "10.1.0.13:8001"]
+      - targets: ["10.1.0.11:7401", "10.1.0.12:7401", "10.1.0.13:7401"]
         labels: {datacenter: dc1}
-      - targets: ["[2001:db8:2::11]:8001", "[2001:db8:2::12]:8001", "[2001:db8:2::13]:8001"]
+      - targets: ["[2001:db8:2::11]:7401", "[2001:db8:2::12]:7401", "[2001:db8:2::13]:7401"]
         labels: {datacenter: dc2}

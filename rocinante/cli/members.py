@@ -61,7 +61,7 @@ def list_members(ctx: typer.Context) -> None:
     app,
     "add",
     "rocinante members add 127.0.0.1:35004 --name node4 --rest 8004",
-    "rocinante members add node4.example.net:35001 --name node4 --rest 8001",
+    "rocinante members add node4.example.net:7400 --name node4 --rest 7401",
     "rocinante members promote node4",
 )
 def add_member(
@@ -102,7 +102,7 @@ def remove_member(ctx: typer.Context, node: NodeArgument, yes: YesOption = False
         print_members(ctx, client.cluster.remove(member.id))
 
 
-@subcommand(app, "move", "rocinante members move node3 node3.example.net:35001", "rocinante members promote node3")
+@subcommand(app, "move", "rocinante members move node3 node3.example.net:7400", "rocinante members promote node3")
 def move_member(
     ctx: typer.Context,
     node: NodeArgument,

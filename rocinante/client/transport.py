@@ -104,7 +104,7 @@ def describe_connect_error(error: OSError, *, has_certificate: bool, uses_tls: b
     """Returns a human-readable explanation of a failure to connect to a node."""
     text = "cannot connect" + (f" ({error.strerror or error})" if str(error) else "")
     if isinstance(error, NonGrpcServerError):
-        return "the server speaks HTTP, not gRPC: use the gRPC port (35001), not the REST port"
+        return "the server speaks HTTP, not gRPC: use the gRPC port, not the REST port"
     if isinstance(error, ssl.SSLCertVerificationError):
         return "the server's certificate is not signed by the configured CA (--cacert) or is not valid for this address"
     if isinstance(error, ssl.SSLError) and "wrong version number" in str(error).lower().replace("_", " "):

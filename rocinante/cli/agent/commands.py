@@ -134,7 +134,7 @@ IncludeOwnOption = Annotated[
     app,
     "sniff",
     "rocinante agent sniff -i eth0 -i lo",
-    "rocinante -c 192.0.2.1:35001 agent sniff --pcap trace.pcapng --filter 'tcp port 443'",
+    "rocinante -c 192.0.2.1:7400 agent sniff --pcap trace.pcapng --filter 'tcp port 443'",
     "ssh host tcpdump -U -w - | rocinante agent sniff --pcap -",
 )
 def run_sniffer(

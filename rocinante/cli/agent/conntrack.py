@@ -37,7 +37,7 @@ app = typer.Typer(
     help="Share this gateway's connections so that other gateways can take them over if it fails.",
     epilog=format_examples(
         "rocinante agent conntrack --virtual-address 192.0.2.1",
-        "rocinante -c 192.0.2.11:35001 agent conntrack --install always --exclude 10.9.0.0/16",
+        "rocinante -c 192.0.2.11:7400 agent conntrack --install always --exclude 10.9.0.0/16",
         "rocinante agent conntrack --virtual-address 192.0.2.1 --services services.yaml",
         "rocinante agent conntrack ready",
     ),

@@ -32,7 +32,7 @@ app = typer.Typer(
     help="Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.",
     epilog=format_examples(
         "rocinante agent haproxy",
-        "rocinante -c 192.0.2.11:35001 agent haproxy --sum per_lb=everywhere",
+        "rocinante -c 192.0.2.11:7400 agent haproxy --sum per_lb=everywhere",
         "rocinante agent haproxy status",
     ),
 )

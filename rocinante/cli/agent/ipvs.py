@@ -38,7 +38,7 @@ app = typer.Typer(
     help="Share this IPVS director's connections so that they survive the loss of any or all directors.",
     epilog=format_examples(
         "rocinante agent ipvs",
-        "rocinante -c 192.0.2.11:35001 agent ipvs --group web",
+        "rocinante -c 192.0.2.11:7400 agent ipvs --group web",
         "rocinante agent ipvs --services /etc/rocinante/services.yaml",
         "rocinante agent ipvs ready",
     ),

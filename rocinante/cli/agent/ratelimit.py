@@ -42,7 +42,7 @@ app = typer.Typer(
     cls=AgentCommandGroup,
     epilog=format_examples(
         "rocinante agent ratelimit --limits limits.yaml",
-        "rocinante -c 192.0.2.11:35001 agent ratelimit --listen 127.0.0.1:8081 --limits /etc/rocinante/limits",
+        "rocinante -c 192.0.2.11:7400 agent ratelimit --listen 127.0.0.1:8081 --limits /etc/rocinante/limits",
         "rocinante agent ratelimit check limits.yaml",
     ),
 )

@@ -54,7 +54,7 @@ def flows(
     Examples:
         rocinante bench flows
         rocinante bench flows --batch 1000,4096,16384 --in-flight 4,8 --plot flows.svg
-        rocinante bench flows --cluster 10.0.0.1:35001 --batch 1000 --rate 50000,100000,200000 -o json
+        rocinante bench flows --cluster 10.0.0.1:7400 --batch 1000 --rate 50000,100000,200000 -o json
         rocinante bench flows --table 1000000 --updates --kind ipv6
     """
     if plot is not None:

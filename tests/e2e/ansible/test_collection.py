@@ -247,11 +247,11 @@ def test_example_inventory_renders_valid_configurations(tmp_path: Path) -> None:
         assert warnings == []
         assert (config.name, config.datacenter) == ("example", datacenter)
         assert [(node.name, node.endpoint, node.rest) for node in config.controllers] == [
-            (host, f"{address}:35001", 8001) for host, address in zip(hosts, addresses[datacenter], strict=True)
+            (host, f"{address}:7400", 7401) for host, address in zip(hosts, addresses[datacenter], strict=True)
         ]
         remote_datacenter = f"dc{3 - number}"
         assert config.datacenters == (
-            DatacenterConfig(remote_datacenter, tuple(f"{address}:35001" for address in addresses[remote_datacenter])),
+            DatacenterConfig(remote_datacenter, tuple(f"{address}:7400" for address in addresses[remote_datacenter])),
         )
         assert "Example" not in texts.pop(), "the address must be normalized, since certificates are issued for it"
 

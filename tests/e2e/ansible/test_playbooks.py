@@ -176,7 +176,7 @@ FACTS_PLAYBOOK: Final = """\
         (
             {"rocinante_address": "fd00::{{ ansible_host.split('.')[2:] | join(':') }}"},
             False,
-            '"facts_endpoints": "[fd00::2:11]:35001,[fd00::2:12]:35001,[fd00::2:13]:35001"',
+            '"facts_endpoints": "[fd00::2:11]:7400,[fd00::2:12]:7400,[fd00::2:13]:7400"',
         ),
     ],
 )
@@ -305,7 +305,7 @@ def test_membership_check_rejects_new_host_of_running_cluster(
     limit: str, status: int, rejected: bool, tmp_path: Path
 ) -> None:
     """This also applies if the run is limited to the new host. If no cluster responds, the hosts bootstrap one."""
-    members = json.dumps({"members": [{"endpoint": "192.0.2.11:35001"}]})
+    members = json.dumps({"members": [{"endpoint": "192.0.2.11:7400"}]})
     programs = tmp_path / "programs"
     programs.mkdir()
     for name, script in {
@@ -423,4 +423,4 @@ def test_agent_configuration_lists_inventory_nodes_except_removed_one(tmp_path: 
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
     nodes = load_config(tmp_path / "rocinante.yaml")[0].controllers
-    assert [node.endpoint for node in nodes] == ["192.0.2.11:35001", "192.0.2.13:35001"]
+    assert [node.endpoint for node in nodes] == ["192.0.2.11:7400", "192.0.2.13:7400"]

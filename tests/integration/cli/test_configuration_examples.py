@@ -49,7 +49,7 @@ def test_nft_loads_firewall_of_the_nodes():
     with NamespaceNetwork() as network:
         host = network.add_host("node")
         host.run("nft", "-f", "-", text=read_example("cluster/firewall.nft"))
-        assert "tcp dport { 8001, 35001 }" in host.run("nft", "list", "ruleset")
+        assert "tcp dport { 7400, 7401 }" in host.run("nft", "list", "ruleset")
 
 
 @pytest.mark.root

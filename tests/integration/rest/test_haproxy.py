@@ -38,10 +38,10 @@ def build_config(cluster: Cluster, grpc: int, rest: int) -> str:
     for number in (1, 2, 3):
         grpc_address, rest_address = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
         check = f"check port {rest_address.rpartition(':')[2]}"
-        text = text.replace(f"10.1.0.1{number}:35001 check port 8001", f"{grpc_address} {check}")
-        text = text.replace(f"10.1.0.1{number}:8001", rest_address)
+        text = text.replace(f"10.1.0.1{number}:7400 check port 7401", f"{grpc_address} {check}")
+        text = text.replace(f"10.1.0.1{number}:7401", rest_address)
     assert "10.1." not in text
-    text = text.replace("bind :35001", f"bind 127.0.0.1:{grpc}").replace("bind :8001", f"bind 127.0.0.1:{rest}")
+    text = text.replace("bind :7400", f"bind 127.0.0.1:{grpc}").replace("bind :7401", f"bind 127.0.0.1:{rest}")
     return text.replace("defaults\n", "defaults\n    default-server inter 50ms\n")
 
 

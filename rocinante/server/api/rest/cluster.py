@@ -207,7 +207,7 @@ def applied(ctx: RestContext) -> JsonObject:
 
 
 MEMBER: Final = path_param("member", "The member's name, IP:PORT or ID")
-NEW_MEMBER_BODY: Final = JsonBody("NewMember", {"address": "192.0.2.14", "port": 35001, "name": "node4", "rest": 8001})
+NEW_MEMBER_BODY: Final = JsonBody("NewMember", {"address": "192.0.2.14", "port": 7400, "name": "node4", "rest": 7401})
 MEMBERS_RESPONSE: Final = response_spec("The updated member list", "Members")
 REMAINING_MEMBERS_RESPONSE: Final = response_spec("The remaining members", "Members")
 
