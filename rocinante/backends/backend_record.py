@@ -84,33 +84,39 @@ class Failure:
     """The end of `moveAfter`."""
     has_unknown_start: bool
     """Whether it was found by the first check, and so may have begun much earlier."""
+    busy_until_s: float = -math.inf
+    """The time until which a backend that `has_accepted` may merely be busy."""
+    has_accepted: bool = False
+    """Whether it has accepted the connection of a failed check. Later ones time out once its listen queue is full."""
     checks: int = 0
     dead_since_s: float = math.inf
     silent_since_s: float = math.inf
     """The time since which its host has not even refused a check."""
     is_common: bool = False
-    """Whether most backends failed at about the same time."""
+    """Whether all backends failed at about the same time."""
     recovery_until_s: float = -math.inf
     """The time until which it may recover from a common failure."""
     skips_rise: bool = False
     """Whether the address has been listed again since it began, so that one pass suffices, as for a new backend."""
 
-    def may_recover(self, now_s: float) -> bool:
-        """Returns whether a common failure may still end. A refusal shows that the process has lost its state."""
-        return now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
-
     @property
     def hold_end_s(self) -> float:
-        return (
-            self.held_until_s if self.outcome is CheckOutcome.REFUSED else max(self.held_until_s, self.recovery_until_s)
-        )
+        """A refusal shows that the process has lost its state, so only `moveAfter` applies then."""
+        if self.outcome is CheckOutcome.REFUSED:
+            return self.held_until_s
+        return max(self.held_until_s, self.recovery_until_s, self.busy_until_s if self.has_accepted else -math.inf)
 
     def holds_sessions(self, now_s: float) -> bool:
-        return self.may_recover(now_s) or now_s < self.held_until_s
+        return now_s < self.hold_end_s
 
     def is_late(self, now_s: float) -> bool:
-        """Returns whether only a `moveAfter` that may have started too late holds the sessions."""
-        return self.has_unknown_start and now_s < self.held_until_s and not self.may_recover(now_s)
+        """Returns whether the sessions stay only because this host may have begun to count too late."""
+        may_recover = now_s < self.recovery_until_s and self.outcome is not CheckOutcome.REFUSED
+        return self.has_unknown_start and self.holds_sessions(now_s) and not may_recover
+
+    def end_late_holds(self) -> None:
+        """Ends the holds that count from its beginning, because the other observers' have ended."""
+        self.held_until_s = self.busy_until_s = self.since_s
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ CHECK_TIMEOUT_S: Final = 1.0
 DEAD_AFTER_CHECKS: Final = 2
 """Default number of consecutive failed checks after which a backend loses its sessions."""
 RECOVERY_WAIT_S: Final = 60.0
-"""Time for which backends that have failed together keep their sessions, so that they can recover together."""
+"""Time for which a failed backend keeps its sessions if it accepts connections, or if all have failed together."""
 FLAPPING_FAILURES: Final = 3
 FLAPPING_WINDOW_S: Final = 120.0
 """A backend is flapping after `FLAPPING_FAILURES` separate failures within this time."""

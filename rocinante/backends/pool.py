@@ -84,7 +84,7 @@ class Decision(Enum):
     UNDECIDED = auto()
     """The backend is dead here, but the other observers have not agreed. The session stays unless they do."""
     SUBSTITUTE = auto()
-    """No other observer is reachable. The request goes to another backend, and the record stays as it is."""
+    """The observers that could tell are unreachable. The request goes to another backend, and the record stays."""
 
 
 class BackendPool:
@@ -104,6 +104,8 @@ class BackendPool:
         """The backends that drain themselves according to the current verdict."""
         self.is_connected = False
         """Whether the verdicts are current."""
+        self.is_partitioned = False
+        """Whether the last verdict says that another datacenter's observers cannot be heard."""
         self.ca_digest = ""
         """Identifies the CA with which the checks verify certificates, if they do."""
         self._is_alone = False
@@ -181,6 +183,13 @@ class BackendPool:
         if reaches_observers:
             return Decision.KEEP if record.verdict.is_down else Decision.UNDECIDED
         return Decision.SUBSTITUTE if now_s - failure.dead_since_s >= constants.SUBSTITUTE_AFTER_S else Decision.KEEP
+
+    def may_serve_elsewhere(self, backend: Backend | None) -> bool:
+        """Returns whether a backend that seems dead or unknown may still serve its users in another datacenter."""
+        if not self.is_partitioned or backend is None:
+            return self.is_partitioned
+        is_own = backend in self._records and not self._records[backend].is_guest
+        return not is_own and self.states.get(backend) is not BackendState.DISABLED
 
     def await_session(self, backend: Backend, until_s: float) -> None:
         """Keeps a drain from completing while a client that was sent to the backend can still store a session. That
@@ -360,7 +369,9 @@ class BackendPool:
             return []
         return [item.backend for item in self._list_enabled() if item.is_newly_enabled and item.health is Health.UP]
 
-    def apply_verdicts(self, verdicts: Mapping[Backend, BackendVerdict], *, is_alone: bool) -> list[Backend]:
+    def apply_verdicts(
+        self, verdicts: Mapping[Backend, BackendVerdict], *, is_alone: bool, is_partitioned: bool = False
+    ) -> list[Backend]:
         """Applies current verdicts. Returns the backends to check now, because another observer's result is new."""
         requested = []
         for backend, record in self._records.items():
@@ -371,10 +382,11 @@ class BackendPool:
                 requested.append(backend)
             record.verdict = verdict or NO_FAILURE
             if record.failure and record.failure.has_unknown_start and record.verdict.moves_sessions:
-                record.failure.held_until_s = record.failure.since_s  # `moveAfter` began before this host's first check
+                record.failure.end_late_holds()
         self.verdicts = verdicts
         self.is_connected = True
         self._is_alone = is_alone
+        self.is_partitioned = is_partitioned
         return requested
 
     def apply_self_drains(self, backends: Container[Backend]) -> list[Backend]:
@@ -459,6 +471,7 @@ class BackendPool:
         if record.membership is not Membership.LISTED and result.outcome is not CheckOutcome.UNHEALTHY:
             record.may_be_replaced = True
         failure.outcome = result.outcome
+        failure.has_accepted |= result.outcome is CheckOutcome.UNHEALTHY
         is_silent = result.outcome is CheckOutcome.UNREACHABLE
         failure.silent_since_s = min(failure.silent_since_s, now_s) if is_silent else math.inf
         failure.checks += kind is CheckKind.REGULAR
@@ -479,30 +492,19 @@ class BackendPool:
         if len(record.failures_s) == constants.FLAPPING_FAILURES and not record.is_flapping:
             record.is_flapping = True
             log.warning("backend %s of %s is flapping, so new sessions avoid it", record.backend, self.config.name)
-        # A host that meets the backend late does not start `moveAfter` again.
-        is_over = record.health is Health.UNCHECKED and record.verdict.moves_sessions
-        held_until_s = now_s if is_over else now_s + self.config.move_after_s
-        return Failure(
-            result.outcome, result.cause, now_s, now.wall_ms, held_until_s, record.health is Health.UNCHECKED
-        )
+        is_first = record.health is Health.UNCHECKED
+        failure = Failure(result.outcome, result.cause, now_s, now.wall_ms, now_s + self.config.move_after_s, is_first)
+        failure.busy_until_s = now_s + constants.RECOVERY_WAIT_S
+        if is_first and record.verdict.moves_sessions:
+            failure.end_late_holds()
+        return failure
 
     def _list_enabled(self, membership: Membership = Membership.LISTED) -> list[BackendRecord]:
         """Omits the backends that are drained or leaving, because they take no sessions however healthy they are."""
         return [record for record in self.list_records(membership) if record.state is BackendState.ENABLED]
 
     def _detect_common_failure(self, now_s: float) -> None:
-        """Marks the failures that probably share a cause, such as a database or this host's network.
-
-        If most running backends are unhealthy, the few that still pass are about to fail too, or cannot take all
-        users. The guests are judged apart, because another datacenter has its own database."""
-        for records in (self.list_own(), self.list_records(Membership.GUEST)):
-            unhealthy = [failure for failure in _list_failures(records) if failure.outcome is CheckOutcome.UNHEALTHY]
-            passing = sum(record.health is Health.UP for record in records)
-            if len(unhealthy) > max(1, passing):
-                for failure in _select_recent(unhealthy, now_s):
-                    failure.is_common = True
-                    if failure.recovery_until_s == -math.inf:
-                        failure.recovery_until_s = now_s + constants.RECOVERY_WAIT_S
+        """Marks the failures that probably share a cause, such as a database or this host's network."""
         enabled = self._list_enabled()
         if enabled and all(record.failure for record in enabled):
             for failure in _select_recent(_list_failures(self._records.values()), now_s):

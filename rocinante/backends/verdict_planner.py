@@ -22,7 +22,7 @@ from rocinante.backends.verdicts import (
     encode_verdict,
     verdict_flow,
 )
-from rocinante.backends.votes import VoteCounter
+from rocinante.backends.votes import BackendVerdict, Vote, VoteCounter
 from rocinante.flows import FlowRecord
 from rocinante.flows.value import times_ms, unpack_variable_fields
 from rocinante.limits import CLOCK_JUMP_MS
@@ -127,15 +127,16 @@ def _count_votes(
         address: tally.count_ballots(datacenter) for address, tally in service.backends.items() if tally.failures
     }
     local_groups = {group: members for (origin, group), members in service.check_groups.items() if origin == datacenter}
+    backends = counter.count(
+        ballots,
+        service.observer_count,
+        service.response_wait_ms,
+        now_s,
+        local_observers=sum(map(len, local_groups.values())),
+        find_age_ms=lambda address: now_ms - (service.backends[address].oldest_failures[0].since_ms or now_ms),
+    )
     return ServiceVerdict(
-        backends=counter.count(
-            ballots,
-            service.observer_count,
-            service.response_wait_ms,
-            now_s,
-            local_observers=sum(map(len, local_groups.values())),
-            find_age_ms=lambda address: now_ms - (service.backends[address].oldest_failures[0].since_ms or now_ms),
-        ),
+        backends=backends,
         groups=choose_checkers(local_groups),
         response_wait_ms=service.response_wait_ms,
         sole_observer=min(service.observers) if service.observer_count == 1 else 0,
@@ -146,7 +147,19 @@ def _count_votes(
         ),
         flapping=frozenset(address for address, tally in service.backends.items() if tally.is_flapping),
         cookie_scopes=frozenset(sorted(service.cookie_scopes)[:COOKIE_SCOPES_MAX]),
+        is_partitioned=_is_partitioned(service, datacenter, backends),
     )
+
+
+def _is_partitioned(service: ServiceIndex, datacenter: str, verdicts: Mapping[str, BackendVerdict]) -> bool:
+    """Returns whether another datacenter's observers cannot be heard. Their reports stay live for half a minute, but
+    a missing response shows the partition in the same verdict that calls their backends down."""
+    live = {origin for origin, _ in service.check_groups} | {datacenter}
+    if any(service.balancers[instance].datacenter not in live for instance in service.inactive & service.observers):
+        return True
+    down = (service.backends[address].statements for address, verdict in verdicts.items() if verdict.is_down)
+    responding = ({item.datacenter for item in items if item.has_vote and item.entry.vote > Vote.UP} for items in down)
+    return any(live - origins - {datacenter} for origins in responding)
 
 
 def read_verdict(service: ServiceIndex, datacenter: str) -> ServiceVerdict | None:

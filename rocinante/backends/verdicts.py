@@ -53,6 +53,8 @@ class ServiceVerdict(NamedTuple):
     """The backends that most observers have seen fail repeatedly, for the balancers that run no checks."""
     idle_sessions: Mapping[str, int] = MappingProxyType({})
     """The sum of `BackendEntry.idle_sessions` for each backend that has any."""
+    is_partitioned: bool = False
+    """Whether all observers of some other datacenter are silent, or have not responded to an agreed failure."""
 
 
 def choose_checkers(members: Mapping[int, Collection[int]]) -> dict[int, CheckGroup]:
@@ -76,6 +78,7 @@ def encode_verdict(service: str, datacenter: str, verdict: ServiceVerdict) -> li
     parts[0].parts = len(parts)
     parts[0].response_wait_ms = verdict.response_wait_ms
     parts[0].sole_observer = verdict.sole_observer
+    parts[0].is_partitioned = verdict.is_partitioned
     return [
         FlowRecord(verdict_flow(service, datacenter, number), application_data=part.SerializeToString())
         for number, part in enumerate(parts)
@@ -133,4 +136,5 @@ def decode_verdict(service: str, datacenter: str, find_data: Callable[[bytes], b
         cookie_scopes=frozenset(message.cookie_scopes),
         flapping=frozenset(message.flapping),
         idle_sessions={item.address: item.sessions for item in message.idle_sessions},
+        is_partitioned=message.is_partitioned,
     )

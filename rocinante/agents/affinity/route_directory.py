@@ -89,6 +89,8 @@ def plan_routes(pool: BackendPool, now_s: float, known: KnownBackends) -> Routes
     }
     usable = {*pool.records, *filter(pool.config.allows_guest, known.listed)}
     for backend in (*usable, *known.listed - usable, *known.list_removed(pool)):
+        if backend in ending and pool.may_serve_elsewhere(backend):
+            continue  # its cookies are then unknown, and so are kept
         tag = _get_tag(pool.config.name, backend)
         if targets:
             successor = targets[bisect_right(addresses, str(backend)) % len(targets)]

@@ -11,6 +11,8 @@ Of several issued or learned cookies with one name, the first one that leads to 
 An issued cookie outlives its record, so a session that has moved gets a new cookie, which names its new backend. That
 is a new key, stored when it returns. The old record stays until it expires, for the requests that are on their way.
 
+During a partition, no cookie is replaced whose backend may still serve the user in another datacenter.
+
 An unknown learned key is invalid, or its record is still on its way from another datacenter.
 
 Many applications start a session for each request without a cookie. The number of such *first visits* that are learned
@@ -156,6 +158,7 @@ class RequestRouter:
         backend = service.choose(seed)
         if verifies and not await service.monitor.checker.accepts_connections(backend):
             backend = await service.find_replacement(seed, backend)
+        is_certain &= not (held and service.pool.may_serve_elsewhere(None))
         return RoutingDecision(backend, self._start_session(request, held, None, backend) if is_certain else "")
 
     async def _replace_marker(
@@ -172,7 +175,7 @@ class RequestRouter:
             await service.monitor.checker.accepts_connections(named)
         backend = service.choose(seed) if named is None or await service.must_move(named) else named
         service.pool.record_use(backend)
-        if not is_certain:
+        if not is_certain or (backend != named and service.pool.may_serve_elsewhere(named)):
             return RoutingDecision(backend)
         key = create_key(service.config, request, backend)
         self._await_key(key, backend)
@@ -325,7 +328,7 @@ class RequestRouter:
         if service.config.is_learned:
             return None
         # The session has expired. The backend may still know the user, but a drain must come to an end.
-        if gets_new_sessions(service.pool, backend):
+        if gets_new_sessions(service.pool, backend) or service.pool.may_serve_elsewhere(backend):
             return backend
         return service.choose_for_new_session(int.from_bytes(flow.source[-8:]))
 

@@ -23,7 +23,7 @@ from rocinante.backends.policy import (
 from rocinante.backends.pool import Decision
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import InvalidArgument, Unavailable
-from rocinante.flows import Backend, FlowTuple
+from rocinante.flows import Backend, FlowTuple, session_flow
 from rocinante.flows.session import pack_session_id
 
 _STAYS: Final = (Decision.KEEP, Decision.UNDECIDED)
@@ -113,7 +113,7 @@ class SessionService(Service):
     async def replace_refused(self, flow: FlowTuple, failed: Backend) -> Backend:
         """Moves a session whose backend accepts no connection from this host, if the other observers agree. Raises
         Unavailable otherwise, because even one request to a substitute can end the login."""
-        match await self.monitor.status.decide(failed):
+        match await self._await_verdict(failed):
             case Decision.MOVE:
                 return await self.move(flow, failed)
             case Decision.SUBSTITUTE:
@@ -157,6 +157,9 @@ class SessionService(Service):
         with suppress(Unavailable):
             if (decision := await self._decide(backend)) in _STAYS:
                 return self._record_request(flow, backend)
+            if self.pool.may_serve_elsewhere(backend):
+                # A lost datacenter can stay away for days, so drains must count its users on their substitutes.
+                return await self.assign(session_flow(self.config.name, b"\0" + flow.source), self.choose(flow.source))
             choice = choose_replacement(self.pool, flow.source, (backend,))
             if is_disabled(self.pool, backend) or backend not in self.pool:
                 # Even if none is up. A substitute that is not stored would lose the user again at the first recovery.
@@ -177,3 +180,7 @@ class SessionService(Service):
         if not has_replacement(self.pool, (backend,)):  # so a request need not wait for the observers
             return Decision.KEEP
         return await self.monitor.status.decide(backend)
+
+    async def _await_verdict(self, backend: Backend) -> Decision:
+        decision = await self.monitor.status.decide(backend)
+        return Decision.SUBSTITUTE if decision is Decision.MOVE and self.pool.may_serve_elsewhere(backend) else decision

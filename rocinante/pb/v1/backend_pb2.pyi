@@ -465,7 +465,7 @@ class BalancerReport(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
-    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions")
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions", "is_partitioned")
     class Backend(_message.Message):
         __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -504,6 +504,7 @@ class ServiceVerdict(_message.Message):
     COOKIE_SCOPES_FIELD_NUMBER: _ClassVar[int]
     FLAPPING_FIELD_NUMBER: _ClassVar[int]
     IDLE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_PARTITIONED_FIELD_NUMBER: _ClassVar[int]
     parts: int
     backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
     groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
@@ -513,4 +514,5 @@ class ServiceVerdict(_message.Message):
     cookie_scopes: _containers.RepeatedScalarFieldContainer[int]
     flapping: _containers.RepeatedScalarFieldContainer[str]
     idle_sessions: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.IdleSessions]
-    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., flapping: _Optional[_Iterable[str]] = ..., idle_sessions: _Optional[_Iterable[_Union[ServiceVerdict.IdleSessions, _Mapping]]] = ...) -> None: ...
+    is_partitioned: bool
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., flapping: _Optional[_Iterable[str]] = ..., idle_sessions: _Optional[_Iterable[_Union[ServiceVerdict.IdleSessions, _Mapping]]] = ..., is_partitioned: _Optional[bool] = ...) -> None: ...

@@ -85,7 +85,7 @@ def test_nginx_fast_path_agrees_with_the_parser(site, client, tmp_path):
 
 
 @pytest.mark.parametrize("cause", ["status 204", "no response within 1 s"])
-def test_http_check_detects_broken_backend(site, client, tmp_path, caplog, cause):
+def test_backend_that_fails_its_http_check_gets_no_new_sessions(site, client, tmp_path, caplog, cause):
     broken, healthy = apps = site.start_apps(2)
     healthy.status = 402
     for app in apps:
@@ -97,8 +97,10 @@ def test_http_check_detects_broken_backend(site, client, tmp_path, caplog, cause
             broken.status = 204
         else:
             broken.may_continue.clear()
-        wait_until(lambda: route(port, "sid=ann")[0] == healthy.address, poll_s=0.05)
-        assert (list_choices(port), cause in caplog.text) == ({healthy.address}, True)
+        wait_until(lambda: list_choices(port) == {healthy.address}, poll_s=0.05)
+        wait_until(lambda: any(item.holds_sessions for item in client.backends.list("web")[0].backends))
+        assert cause in caplog.text
+        assert route(port, "sid=ann")[0] == broken.address
         broken.status = 200
         broken.may_continue.set()
         wait_until(lambda: len(list_choices(port)) == 2)

@@ -70,7 +70,9 @@ class Connectivity:
 
     def get_absent_since_s(self, host: ProxyHost, site: ServingSite) -> float:
         """Returns the time since which nothing that an agent reports can have been sent to a site, or infinity."""
-        link = () if host.site is site else (self._partitioned, self._leaderless[host.site])
+        link = [] if host.site is site else [self._leaderless[host.site]]
+        if link and self._world.fleet.wan.partitioned:  # reports can arrive before a sample shows the partition's end
+            link.append(self._partitioned)
         return min(host.running.end_s, host.cut.since_s, *(periods.since_s for periods in link))
 
     def get_disconnected_s(self, host: ProxyHost) -> float:

@@ -32,7 +32,9 @@ class Evidence:
         self._world = world
         self._connectivity = connectivity
         self.common_failure = {host: Periods() for host in world.hosts}
-        """While no backend of a host is up, or most that accept connections fail their HTTP check."""
+        """While no backend of a host is up."""
+        self.busy: dict[Server, Periods] = defaultdict(Periods)
+        """While a server accepts connections, but fails its HTTP check."""
         self.unwell: dict[tuple[ProxyHost, Server], Periods] = defaultdict(Periods)
         """While a host's check of a server would fail."""
         self._conditions: dict[tuple[ProxyHost, Server], tuple[Condition, float]] = {}
@@ -42,6 +44,8 @@ class Evidence:
     def sample(self) -> None:
         world = self._world
         now_s = world.scheduler.now
+        for server in world.servers:
+            self.busy[server].record(server.condition is Condition.UNHEALTHY, now_s)
         for host in world.hosts:
             host.update_listed()
             conditions = {server: world.get_condition(host, server) for server in world.servers}
@@ -50,8 +54,7 @@ class Evidence:
                 if self._conditions.get((host, server), (None,))[0] is not condition:
                     self._conditions[host, server] = condition, now_s
             listed = [condition for server, condition in conditions.items() if host.listed[server].is_true]
-            healthy, unhealthy = listed.count(Condition.HEALTHY), listed.count(Condition.UNHEALTHY)
-            self.common_failure[host].record(bool(listed) and (not healthy or unhealthy > max(1, healthy)), now_s)
+            self.common_failure[host].record(bool(listed) and Condition.HEALTHY not in listed, now_s)
             for server in world.servers:
                 self._withdrawn[host, server].record(self._is_withdrawn(host, server), now_s)
 
@@ -136,12 +139,16 @@ class Evidence:
         return observer.failing[server].find_start(min(view_s, known_s) - _MARGIN_S)
 
     def _is_protected(self, host: ProxyHost, server: Server) -> bool:
-        """Returns whether a server has failed its HTTP check since the start of a common failure, and either that or
-        the first recovery from a failure of all servers was less than a minute ago."""
+        """Returns whether a server has failed its HTTP check for less than a minute, or since the start of a failure
+        of all servers whose first recovery was less than a minute ago."""
         now_s = self._world.scheduler.now
         condition, since_s = self._conditions[host, server]
         if condition is not Condition.UNHEALTHY or not host.listed[server].is_true:
             return False
+        hold_s = COMMON_FAILURE_HOLD_S - 2 * _MARGIN_S
+        was_up = all(other.failing[server].find_start(since_s - ROUND_S) == math.inf for other in self._world.hosts)
+        if was_up and self.unwell[host, server].since_s == since_s and now_s < since_s + hold_s:
+            return True
         start_s = self.common_failure[host].find_start(since_s)
         if abs(start_s - since_s) > _MARGIN_S or self.unwell[host, server].since_s < since_s:
             return False
@@ -162,5 +169,4 @@ class Evidence:
         had_all_failed = all(
             self.unwell[host, other].find_start(recovered_s - _MARGIN_S) < recovered_s - 2 * ROUND_S for other in others
         )
-        hold_s = COMMON_FAILURE_HOLD_S - 2 * _MARGIN_S
-        return now_s < start_s + hold_s or (recovered_s <= now_s < recovered_s + hold_s and had_all_failed)
+        return recovered_s <= now_s < recovered_s + hold_s and had_all_failed

@@ -135,6 +135,11 @@ class Liveness:
     def _may_be_held(self, host: ProxyHost, server: Server, since_s: float) -> bool:
         if self._world.get_condition(host, server) is Condition.REFUSING:
             return False
+        hosts = self._world.hosts
+        began_s = max(max(other.running.since_s, other.failing[server].since_s) for other in hosts)
+        was_busy = self._evidence.busy[server].end_s >= min(other.failing[server].since_s for other in hosts) - ROUND_S
+        if was_busy and began_s > since_s - COMMON_FAILURE_HOLD_S:
+            return True
         common_s = max(periods.end_s for periods in self._evidence.common_failure.values())
         return common_s > since_s - COMMON_FAILURE_HOLD_S
 

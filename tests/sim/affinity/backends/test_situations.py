@@ -83,6 +83,38 @@ def test_sessions_stay_if_one_backend_recovers_first_and_leave_one_that_does_not
     Script(Plan(uses_http_check=True), script).run()
 
 
+def test_sessions_stay_on_a_busy_backend_for_a_minute() -> None:
+    async def script(run: Script) -> None:
+        busy = run.homes[run.users[0]]
+        run.set_condition(Condition.UNHEALTHY, busy)
+        await asyncio.sleep(58.0)
+        assert run.list_moved() == []
+        await asyncio.sleep(15.0)
+        assert run.list_moved() == run.list_users_of(busy)
+
+    Script(Plan(uses_http_check=True), script).run()
+
+
+@pytest.mark.parametrize(("kind", "wait_ttls"), [*((kind, 0) for kind in SessionKind), (SessionKind.ISSUED, 4)])
+def test_stray_request_in_a_partition_replaces_no_cookie_and_moves_no_session(kind, wait_ttls) -> None:
+    async def script(run: Script) -> None:
+        world = run.world
+        _, other = world.hosts
+        world.partition_blocks_servers = True
+        world.fleet.set_partitioned(True)
+        await asyncio.sleep(wait_ttls * run.plan.ttl_s)
+        for user in run.users:
+            for operation in "route", "retry", "route":
+                reply = await user.ask(other, operation, user.headers)
+                assert not reply.get("X-Affinity-Cookie")
+            assert other.listed[world.find_server(reply["X-Affinity-Backend"])].is_true
+        world.fleet.set_partitioned(False)
+        await asyncio.sleep(20.0)
+        assert run.list_moved() == []
+
+    Script(Plan(agents=(1, 1), has_separate_lists=True, kind=kind), script).run()
+
+
 def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
     async def script(run: Script) -> None:
         world = run.world

@@ -61,13 +61,13 @@ class User:
         self._rng = rng
         self._logs_in = True
         self.lease: Lease | None = None
-        self._headers: dict[bytes, bytes] = {}
+        self.headers: dict[bytes, bytes] = {}
         if world.plan.kind is SessionKind.KNOWN:
-            self._headers[KEY_NAME.encode()] = name.encode()
+            self.headers[KEY_NAME.encode()] = name.encode()
 
     @property
     def cookie(self) -> bytes:
-        return self._headers[b"cookie"]
+        return self.headers[b"cookie"]
 
     async def browse(self) -> None:
         """Sends requests until `leave_s`, or until the session is lost."""
@@ -91,7 +91,7 @@ class User:
 
     async def crawl(self) -> None:
         """Sends one request without a key, which starts no session."""
-        self._headers.clear()
+        self.headers.clear()
         self._logs_in = False
         await self.send_request(self._draw_hold_s())
 
@@ -103,7 +103,7 @@ class User:
         requested_s = world.scheduler.now
         is_new = not self.session.backends
         named = holding = None
-        request = {**self._headers, **(self._rng.choice(self.connection_headers) if hold_s else {})}
+        request = {**self.headers, **(self._rng.choice(self.connection_headers) if hold_s else {})}
         if world.plan.uses_leases and b"upgrade" not in request:
             if (lease := self._find_lease()) is not None:
                 self._oracle.check_leased_request(self.session, host, lease.server, lease.granted_s)
@@ -112,7 +112,7 @@ class User:
         if self.server is not None:
             self._oracle.liveness.count_due_move(host, self.server, requested_s)
         for operation in ("route", "retry"):
-            headers = await self._ask(host, operation, request)
+            headers = await self.ask(host, operation, request)
             if headers is None:
                 self._record_no_response(host, requested_s, is_new)
                 return None
@@ -193,15 +193,15 @@ class User:
     async def _receive_response(self, host: ProxyHost, server: Server, set_cookie: str) -> None:
         self.server = server
         if set_cookie:
-            self._headers[b"cookie"] = set_cookie.partition(";")[0].encode()
-        elif self._world.plan.kind is SessionKind.LEARNED and self._logs_in and not self._headers:
+            self.headers[b"cookie"] = set_cookie.partition(";")[0].encode()
+        elif self._world.plan.kind is SessionKind.LEARNED and self._logs_in and not self.headers:
             cookie = f"{KEY_NAME}={self.session.name}".encode()
             issued = {b"x-affinity-backend": server.address.encode(), b"x-affinity-issued": cookie}
             pid = host.pid
-            self.session.is_lost |= await self._ask(host, "observe", issued) != {"status": "200"} or host.pid != pid
-            self._headers[b"cookie"] = cookie
+            self.session.is_lost |= await self.ask(host, "observe", issued) != {"status": "200"} or host.pid != pid
+            self.headers[b"cookie"] = cookie
 
-    async def _ask(self, host: ProxyHost, operation: str, headers: Mapping[bytes, bytes]) -> dict[str, str] | None:
+    async def ask(self, host: ProxyHost, operation: str, headers: Mapping[bytes, bytes]) -> dict[str, str] | None:
         """Returns the status and the headers of the agent's response, or None. Waits for an agent that is starting."""
         try:
             async with asyncio.timeout(PROXY_WAIT_S):

@@ -169,21 +169,25 @@ def test_uneven_recovery_from_a_long_common_failure_moves_no_session(failure):
     assert host.list_moved() == [D], "a minute has passed since the first recovery"
 
 
-def test_sessions_stay_for_a_minute_while_most_backends_are_unhealthy():
-    host = Host(A, B, C, D)
-    host.check("++++")
-    host.check("+555", times=60)
+@pytest.mark.parametrize("later", ["5", "t"])
+def test_busy_backend_keeps_its_sessions_for_a_minute_and_gets_no_new_ones(later):
+    host = Host(A, B)
+    host.check("++")
+    host.check("+5")
+    assert host.list_choices() == [A]
+    host.check("+" + later, times=59)  # connections time out once its listen queue is full
     assert host.list_moved() == []
-    host.check("+555")
-    assert host.list_moved() == [B, C, D]
+    assert host.get_entry(B).holds_sessions
+    host.check("+" + later)
+    assert host.list_moved() == [B]
 
 
-@pytest.mark.parametrize("results", ["+rrr", "+ttt", "++55", "+rr5"])
-def test_dead_hosts_and_an_unhealthy_minority_lose_their_sessions_at_once(results):
+@pytest.mark.parametrize("results", ["+rrr", "+ttt"])
+def test_backends_that_accept_no_connection_lose_their_sessions_at_once(results):
     host = Host(A, B, C, D)
     host.check("++++")
     host.check(results, times=2)
-    assert len(host.list_moved()) == 4 - results.count("+")
+    assert host.list_moved() == [B, C, D]
 
 
 def test_backend_that_stops_during_a_common_failure_loses_its_sessions():
@@ -344,10 +348,12 @@ def test_only_hosts_with_the_same_backends_and_check_share_a_group():
     assert compute_check_group(Host(A, check=None).pool) == 0
 
 
-def test_host_that_meets_a_dead_backend_during_move_after_follows_the_verdict():
-    host = Host(A, B, move_after_s=60)
+@pytest.mark.parametrize(("failure", "move_after_s"), [("r", 60), ("5", 0)])
+def test_host_that_meets_a_dead_backend_during_a_hold_follows_the_verdict(failure, move_after_s):
+    host = Host(A, B, move_after_s=move_after_s)
     host.hear({A: DOWN._replace(holds_sessions=True)})
-    host.check("r+", times=5)
+    host.check(failure + "+", times=5)
+    assert host.get_entry(A).is_late
     assert host.list_moved() == []
     host.hear({A: DOWN})
     assert host.list_moved() == [A]

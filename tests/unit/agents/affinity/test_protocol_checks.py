@@ -198,8 +198,7 @@ async def test_checks_keep_verifying_after_the_ca_file_is_lost(ca, start):
     ca.path.unlink()
     await run_rounds(checker, host)
     assert "(no such file or directory), so the checks use its previous content" in checker.trust.problem
-    host.now_s = time.monotonic()
-    assert host.list_moved() == [bad]
+    assert host.list_choices() == [good]
 
 
 @on_event_loop
