@@ -13,10 +13,11 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.control import report_agent_error
 from rocinante.cli.common import ClusterCliGroup, OfflineCliCommand, get_settings, print_result, subcommand
-from rocinante.cli.help import argument, option
-from rocinante.cli.output import print_error
+from rocinante.cli.help import CliCommand, argument, option
+from rocinante.cli.output import OutputFormat, print_error
 from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, SERVICES_HELP, ServicesOption
 from rocinante.errors import ConfigError, InvalidArgument
+from rocinante.files import write_file_atomically
 
 if TYPE_CHECKING:
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
@@ -38,6 +39,14 @@ class StreamPart(StrEnum):
     SCRIPT = "script"
 
 
+_OutputOption = Annotated[
+    str | None,
+    option(
+        "--output -o FILE",
+        "Replace this file atomically, instead of printing the result. Only its owner may read nginx's file, which has "
+        "a signing key. The name of a format, such as json, prints in that format.",
+    ),
+]
 _ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
 _AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
 _RoutesOption = Annotated[
@@ -51,7 +60,8 @@ _RelayOption = Annotated[
     option(
         "--relay IP:PORT|PATH",
         "nginx: the address from which those of the internal listeners are derived. They use its port at other "
-        "loopback addresses, or its path with a suffix (default: the agent's address).",
+        f"loopback addresses, or its path with a suffix (default {constants.DEFAULT_RELAY_ADDRESS}, or --agent if "
+        "that is IP:PORT).",
     ),
 ]
 _HandoverOption = Annotated[
@@ -86,16 +96,17 @@ _BindOption = Annotated[
 @subcommand(
     app,
     "config",
-    "rocinante proxy config nginx > /etc/nginx/conf.d/rocinante.conf",
-    "rocinante proxy config caddy > /etc/caddy/rocinante.caddy",
-    "rocinante proxy config envoy > envoy.yaml",
-    "rocinante proxy config nginx --handover --upstream app > /etc/nginx/conf.d/rocinante.conf",
-    cls=OfflineCliCommand,
+    "rocinante proxy config nginx --output /etc/nginx/conf.d/rocinante.conf",
+    "rocinante proxy config caddy --output /etc/caddy/rocinante.caddy",
+    "rocinante proxy config envoy --output envoy.yaml",
+    "rocinante proxy config nginx --handover --upstream app --output /etc/nginx/conf.d/rocinante.conf",
+    cls=CliCommand,
 )
 def generate_config(
     ctx: typer.Context,
     proxy: Annotated[ProxyKind, argument("PROXY", "nginx, caddy or envoy.", case_sensitive=False)],
     services: ServicesOption = DEFAULT_SERVICES_FILE,
+    output: _OutputOption = None,
     service: _ServiceOption = "",
     handover: _HandoverOption = False,
     upstream: _UpstreamOption = None,
@@ -154,7 +165,28 @@ def generate_config(
     by_name = {config.name: config for config in named}
     for warning in warnings + list_login_warnings(by_name) + list_cookie_warnings(by_name):
         print_error(f"warning: {warning}")
+    _emit_config(ctx, proxy, text, output)
+
+
+def _emit_config(ctx: typer.Context, proxy: ProxyKind, text: str, output: str | None) -> None:
+    if output in tuple(OutputFormat):
+        get_settings(ctx).set_output_option(OutputFormat(output))
+    elif output is not None:
+        # nginx reads its files as root. The other proxies can run as any user, and their files have no secret.
+        _replace_file(output, text, 0o600 if proxy is ProxyKind.NGINX else 0o644)
+        return
     print_result(ctx, {"proxy": proxy.value, "config": text}, text.splitlines())
+
+
+def _replace_file(name: str, text: str, mode: int) -> None:
+    try:
+        path = Path(name).resolve()  # a link, as in nginx's sites-enabled, stays one
+        if path.exists() and not path.is_file():
+            raise InvalidArgument("--output", f"{name!r} is not a regular file")
+        write_file_atomically(path, text.encode(), mode=mode)
+        path.chmod(mode)  # whatever the umask
+    except OSError as error:
+        raise InvalidArgument("--output", f"cannot write {name}: {error.strerror}") from None
 
 
 _CHECK_HELP: Final = """\
@@ -309,8 +341,6 @@ def _render_nginx(
     if relay or isinstance(base, Path):
         base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
     if part is StreamPart.STREAM:
-        if isinstance(base, Path):
-            raise InvalidArgument("--relay", "must be IP:PORT with --part stream")
         return nginx_stream.render_stream_part(services, options, base, has_queue=has_queue)
     key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
     return nginx_router.render_upstreams_part(services, options, base, key)

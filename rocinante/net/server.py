@@ -359,6 +359,10 @@ class AsyncGrpcServer:
         bound_port: int = listener.getsockname()[1]
         return bound_port
 
+    def adopt(self, listener: socket.socket) -> None:
+        """Takes over a listening socket before `start`."""
+        self._sockets.append(listener)
+
     async def start(self) -> None:
         for listener in self._sockets:
             self._start_acceptor(listener)
@@ -374,7 +378,8 @@ class AsyncGrpcServer:
         )
 
     async def _on_accepted(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if connection.family != socket.AF_UNIX:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tls = self._tls
         detector = ProtocolDetector(self, "" if tls is None or is_tls or tls.allow_plaintext else TLS_REQUIRED_MESSAGE)
         options: dict[str, Any] = (

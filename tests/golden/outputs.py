@@ -23,7 +23,7 @@ DIRECTORY: Final = Path(__file__).parent
 SERVICES: Final = DIRECTORY / "services.yaml"
 _PROXY_ARGUMENTS: Final = {
     "nginx/web.conf": "--service=web",
-    "nginx/web-plain.conf": "--service=web --no-leases --agent=/run/agent",
+    "nginx/web-plain.conf": "--service=web --no-leases --agent=127.0.0.1:8082",
     "nginx/shop.conf": "--service=My-Shop --routes-dir=/routes",
     "nginx/rpc.conf": "--service=rpc",
     "nginx/tools.conf": "--service=tools",

@@ -54,6 +54,6 @@ static_resources:
       load_assignment:
         cluster_name: limits
         endpoints:
-          - lb_endpoints: [{endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 8081}}}}]
-          - priority: 1  # backup: another host's agent, which has the same counts
+          - lb_endpoints: [{endpoint: {address: {pipe: {path: /run/rocinante-proxy/ratelimit/http}}}}]
+          - priority: 1  # backup: another host's agent, with --listen 192.0.2.22:8081
             lb_endpoints: [{endpoint: {address: {socket_address: {address: 192.0.2.22, port_value: 8081}}}}]

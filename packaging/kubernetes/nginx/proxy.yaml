@@ -34,7 +34,7 @@ spec:
           command:
             - sh
             - -ec
-            - rocinante proxy config nginx --routes-dir /routes >/generated/rocinante.conf
+            - rocinante proxy config nginx --agent 127.0.0.1:8082 --routes-dir /routes >/generated/rocinante.conf
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -48,7 +48,7 @@ spec:
           imagePullPolicy: IfNotPresent
           restartPolicy: Always
           args: [agent, affinity, --quiet, --state-dir, /var/lib/rocinante, --use-last-valid, --routes-dir, /routes,
-                 --metrics, "0.0.0.0:9082"]
+                 --listen, "127.0.0.1:8082", --metrics, "0.0.0.0:9082"]
           # Restarts a frozen agent. Unlike /ready, this path also succeeds while the cluster is down.
           livenessProbe:
             httpGet: {path: /status, port: 9082}

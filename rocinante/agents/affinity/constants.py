@@ -8,7 +8,7 @@ from rocinante.backends.constants import BACKENDS_MAX
 
 PROGRAM: Final = "agent affinity"
 
-DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:8082"
+DEFAULT_LISTEN_ADDRESS: Final = "/run/rocinante-proxy/affinity/http"
 STARTUP_WAIT_S_MAX: Final = 60.0
 REPORT_INTERVAL_S: Final = 10.0
 STOP_DRAIN_S: Final = 0.02
@@ -41,7 +41,9 @@ FALLBACK_RESPONSE_S: Final = 0.5
 """Time after which the agent gives such a proxy the session's current backend, instead of waiting for a verdict."""
 DEFAULT_ROUTES_DIRECTORY: Final = "/var/cache/rocinante-routes"
 DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
-DEFAULT_RELAY_ADDRESS: Final = "127.0.0.1:8083"
+DEFAULT_RELAY_ADDRESS: Final = "/run/rocinante-proxy/nginx/relay"
+RESOLVER_PORT: Final = 8083
+"""The port of nginx's internal DNS servers, which cannot use a Unix socket."""
 UDP_IDLE_S_MAX: Final = 600
 """nginx ends a UDP session after one TTL without a datagram, or after this time, which is its own default."""
 WATCH_S_MAX: Final = 7 * 24 * 3600

@@ -17,7 +17,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.control_server import listen_tcp, listen_unix, parse_address_option
+from rocinante.agents.control_server import listen_for_proxy, listen_tcp, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.errors import EXIT_USAGE
 
@@ -57,12 +57,10 @@ def open_listeners(addresses: Sequence[str], cleanup: ExitStack) -> list[socket.
 
 
 def _open_listener(address: LocalAddress, text: str, cleanup: ExitStack) -> socket.socket:
-    listener = listen_unix(address, "--listen") if isinstance(address, Path) else listen_tcp(text, "--listen")
+    listener = listen_for_proxy(address) if isinstance(address, Path) else listen_tcp(text, "--listen")
     is_stored = _notify_systemd(f"FDSTORE=1\nFDNAME={sha256(os.fsencode(text)).hexdigest()}", listener.fileno())
-    if isinstance(address, Path):
-        address.chmod(0o666)  # the proxy runs as another user; the directory's permissions control access
-        if not is_stored:
-            cleanup.callback(address.unlink, missing_ok=True)
+    if isinstance(address, Path) and not is_stored:
+        cleanup.callback(address.unlink, missing_ok=True)
     return listener
 
 

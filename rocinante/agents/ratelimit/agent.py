@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rocinante.agents.config_watcher import ConfigWatcher
-from rocinante.agents.control_server import parse_address_option
+from rocinante.agents.control_server import listen_for_proxy, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.last_valid import LastValidFiles
 from rocinante.agents.ratelimit import constants
@@ -45,7 +45,7 @@ class RatelimitAgentOptions:
     limits: tuple[Path, ...]
     """Limit files, and directories that contain them."""
     listen: tuple[str, ...] = (constants.DEFAULT_LISTEN_ADDRESS,)
-    """Addresses (IP:PORT) to listen on. Each address serves all protocols."""
+    """Addresses (IP:PORT) and paths of Unix sockets to listen on. Each serves all protocols."""
     name: str = ""
     """Display name of this front end. If empty, the host name is used."""
     tls: TlsFiles | None = None
@@ -72,7 +72,8 @@ class RatelimitAgent(Agent[Client]):
         self._client = client
         self._options = options
         self._report = report
-        self._addresses = [parse_address_option(address, "--listen") for address in options.listen]
+        self._addresses = [parse_address_option(text, "--listen") for text in options.listen if "/" not in text]
+        self._paths = {Path(text) for text in options.listen if "/" in text}
         self._counters = RatelimitCounters()
         self._watcher = ConfigWatcher(lambda: list_limit_files(options.limits), WriteMonitor())
         self._copy = LastValidFiles(options.copy_directory, lambda: list_limit_files(options.limits))
@@ -92,7 +93,7 @@ class RatelimitAgent(Agent[Client]):
         self._reload_task: asyncio.Task[None] | None = None
         self._server: RatelimitServer | None = None
         self.port = 0
-        """Port number of the first listen address, or 0 until the agent is listening."""
+        """Port number of the first TCP address, or 0 while the agent listens on none."""
 
     def request_reload(self) -> None:
         """Requests a reload of the limit files, even if they appear unchanged. Intended for signal handlers."""
@@ -158,9 +159,12 @@ class RatelimitAgent(Agent[Client]):
         )
         await loop.run_in_executor(None, self._wait_for_counters)  # proxies use another agent until this one listens
         try:
-            self.port, *_ = [server.listen(host, port_number) for host, port_number in self._addresses]
+            for path in self._paths:
+                server.adopt(listen_for_proxy(path))
+            ports = [server.listen(host, port_number) for host, port_number in self._addresses]
         except OSError as error:
             raise AgentError(f"--listen: {error.strerror or error}") from None
+        self.port = ports[0] if ports else 0
         await server.start()
         self._server = server
 

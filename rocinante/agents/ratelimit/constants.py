@@ -6,8 +6,7 @@ from typing import Final
 
 from rocinante.limits import KIB, MIB
 
-DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:8081"
-"""Default listen address. The port is the one that envoyproxy/ratelimit uses."""
+DEFAULT_LISTEN_ADDRESS: Final = "/run/rocinante-proxy/ratelimit/http"
 STARTUP_WAIT_S: Final = 5.0
 """Time for which the agent waits at startup for the counters of the other front ends before it serves requests without
 them."""

@@ -33,7 +33,7 @@ app = typer.Typer(
     cls=AgentCommandGroup,
     epilog=format_examples(
         "rocinante agent affinity --services services.yaml",
-        "rocinante -c 192.0.2.11:7400 agent affinity --listen /run/rocinante-affinity/http",
+        "rocinante -c 192.0.2.11:7400 agent affinity --listen 127.0.0.1:8082",
     ),
 )
 

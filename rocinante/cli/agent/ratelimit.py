@@ -60,8 +60,8 @@ LimitsOption = Annotated[
 ListenOption = Annotated[
     list[str] | None,
     option(
-        "--listen IP:PORT",
-        "Address to listen on for Envoy (gRPC) and other front ends (HTTP). "
+        "--listen IP:PORT|PATH",
+        "Address or Unix socket to listen on for Envoy (gRPC) and other front ends (HTTP). "
         f"May be repeated (default {DEFAULT_LISTEN_ADDRESS}).",
     ),
 ]
@@ -111,7 +111,7 @@ def ratelimit(
 ) -> None:
     """Enforce global rate limits across Envoy, nginx and other front ends.
 
-    The agent serves Envoy's rate limit service and HTTP on the same port. It reloads changed files once they are
+    The agent serves Envoy's rate limit service and HTTP at the same address. It reloads changed files once they are
     complete, and keeps the previous limits if a file is invalid. SIGINT and SIGTERM stop the agent after it has
     written its final counts. SIGHUP reloads the limits, the access token and the cluster configuration.
 
@@ -132,7 +132,7 @@ def ratelimit(
     from rocinante.cli.agent.run import AgentRunner
 
     files = tuple(limits or [DEFAULT_LIMITS_FILE])
-    addresses = tuple(listen or [DEFAULT_LISTEN_ADDRESS])
+    addresses = tuple(dict.fromkeys(listen or [DEFAULT_LISTEN_ADDRESS]))
     cli_settings = get_settings(ctx)
     tls = _build_tls_files(tls_cert, tls_key, tls_ca)
     state_dir = ctx.with_resource(claim_state_directory(None, addresses)) if use_last_valid else None

@@ -28,7 +28,7 @@ from tests.differential.proxies.scenarios import crash
 from tests.integration.agents.affinity.generated import find_current, generate, generate_with_release
 from tests.integration.agents.affinity.harness import Proxy, Site, load_recipe
 from tests.integration.agents.affinity.own_stickiness import remove_caddy_handover
-from tests.integration.agents.ratelimit.harness import load_limited_site, run_agent
+from tests.integration.agents.ratelimit.harness import load_limited_site, replace_sockets, run_agent
 from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -205,10 +205,9 @@ class FormLab:
         short = f"proxy_read_timeout {_SHORT_TIMEOUT};"
         if form.mode in LIMITED:
             # The template is the source of the manual's file, and mutants can change it.
-            text = load_limited_site().partition("# The rate limiter")[0]
+            text = load_limited_site(self._limits, directory).partition("# The rate limiter")[0]
             limiter = render_template("nginx/limiter.conf.j2").replace("100ms", "60s")
-            limiter = limiter.replace("127.0.0.1:8079", re.findall(r"server (\S+);", text)[0])
-            limiter = limiter.replace(":8081;", f":{self._limits.port};").replace("server 127.0.0.1:8000;", servers)
+            limiter = replace_sockets(limiter, self._limits, directory).replace("server 127.0.0.1:8000;", servers)
             target = "backends" if form.mode is Mode.LIMITER else "rocinante_web"
             limiter = limiter.replace(
                 "location / {", f"location /short {{ {short} proxy_pass http://backends; }}\nlocation / {{"
@@ -273,7 +272,9 @@ class FormLab:
     def _add_envoy_limiter(self, resources: Any, host: Any) -> list[Any]:
         """Copies the cluster and the actions of the manual's example, and returns its filters."""
         text = read_example("limits/envoy.yaml")
-        example = yaml.safe_load(text.replace("8081", str(self._limits.port)))["static_resources"]
+        example = yaml.safe_load(replace_sockets(text, self._limits, Path()).replace("8081", str(self._limits.port)))[
+            "static_resources"
+        ]
         cluster = example["clusters"][-1]
         del cluster["health_checks"], cluster["load_assignment"]["endpoints"][1:]  # those lead to another host
         resources["clusters"].append(cluster)

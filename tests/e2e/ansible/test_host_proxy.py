@@ -196,7 +196,7 @@ def test_unmanaged_proxy_gets_commands_if_it_needs_new_files(shared_host, web, c
     command = f"rocinante proxy config nginx --agent {listener}"
     for cause, warning in zip(causes, plan["notices"], strict=True):
         assert f"changes the agent's {cause}." in warning
-        assert f": {command} > /etc/nginx/conf.d/rocinante.conf && systemctl {RELOAD}." in warning
+        assert f": {command} --output /etc/nginx/conf.d/rocinante.conf && systemctl {RELOAD}." in warning
 
 
 def test_site_works_after_each_step_of_listener_change_and_its_interruption(host, web):

@@ -67,13 +67,14 @@ def start_proxy(example: ExampleServices, number: int) -> Gateway:
     proxy.host.run("nft", "flush", "ruleset")
     host, directory = proxy.host, proxy.directory
     command = ["-m", "rocinante", "-c", proxy.node.endpoint, "agent", "affinity", "--timeout=20", "--wait=60"]
-    command += [f"--services={proxy.services_file}", f"--control={proxy.control}"]
+    command += [f"--services={proxy.services_file}", f"--control={proxy.control}", f"--listen={directory}/http"]
     host.start_python(*command, log=directory / "agent.log")
+    sockets = f"--agent={directory}/http", f"--relay={directory}/relay"
     for line in read_commands("on each proxy", "tcp-udp-proxies.md").splitlines():
         words = shlex.split(line.replace(SERVICES_PATH, str(proxy.services_file)).replace("/etc/nginx", str(directory)))
         if words[0] == "rocinante":
             assert words[1:3] == ["proxy", "config"]
-            Path(words[-1]).write_text(generate(proxy.services_file, *words[3:-2], wait_s=PATIENT_S))
+            Path(words[-1]).write_text(generate(proxy.services_file, *words[3:-2], *sockets, wait_s=PATIENT_S))
         else:
             host.run(*words)
     modules = "".join(f"load_module {NGINX_MODULES}/ngx_{name}_module.so;\n" for name in ("stream", "stream_js"))

@@ -178,8 +178,11 @@ def test_haproxy_agent_runs_without_capabilities(host: SystemdHost) -> None:
 
 def test_ratelimit_agent_runs_without_capabilities(host: SystemdHost) -> None:
     unit = "rocinante-ratelimit"
-    request_command = 'python3 -c \'import http.client as c; h = c.HTTPConnection("127.0.0.1", 8081); '
-    request_command += 'h.request("GET", "/limit/shop?user=ann"); print(h.getresponse().status)\''
+    request_command = (
+        "python3 -c 'import socket; s = socket.socket(socket.AF_UNIX); "
+        's.connect("/run/rocinante-proxy/ratelimit/http"); '
+        's.send(b"GET /limit/shop?user=ann HTTP/1.0\\r\\n\\r\\n"); print(s.recv(99).split()[1].decode())\''
+    )
     limits = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: year, requests_per_unit: %d}}]\n"
     host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 1)
     host.sh(f"systemctl start {unit}")
@@ -433,7 +436,7 @@ def test_affinity_role_deploys_unprivileged_agent(host: SystemdHost, lab: Lab, t
     host.sh(f"echo AFFINITY_OPTIONS= >/etc/default/{unit} && systemctl restart {unit}")
     assert (list_socket_inodes(), host.unit_property("NFileDescriptorStore", unit)) == ("", "1")
     host.sh(f"systemctl stop {unit}")
-    assert host.sh("ss -Hlt sport 8082") == ""
+    assert host.sh("ss -Hlx src /run/rocinante-proxy/affinity/http") == ""
 
 
 def test_uninstall_rejects_single_member_but_accepts_whole_datacenter(

@@ -261,7 +261,7 @@ static_resources:
     circuit_breakers: {thresholds: [{max_pending_requests: 65536, max_requests: 65536, max_retries: 65536}]}
     load_assignment:
       cluster_name: agent
-      endpoints: [{lb_endpoints: [{endpoint: {address: {socket_address: {address: "127.0.0.1", port_value: 8082}}}}]}]
+      endpoints: [{lb_endpoints: [{endpoint: {address: {pipe: {path: "/run/rocinante-proxy/affinity/http"}}}}]}]
   - name: fallback
     type: STRICT_DNS
     lb_policy: RING_HASH

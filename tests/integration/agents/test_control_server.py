@@ -11,7 +11,7 @@ import uvloop
 from typer.testing import CliRunner
 
 from rocinante.agents.control_client import default_socket_path, send_control_request
-from rocinante.agents.control_server import ControlServer, listen_unix, parse_address_option
+from rocinante.agents.control_server import ControlServer, listen_for_proxy, listen_unix, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.commands import app
 from rocinante.errors import EXIT_USAGE
@@ -79,3 +79,9 @@ def test_control_option_may_precede_subcommand(
     assert f"cannot reach an agent at {first}" in run_cli("--control", first, subcommand)
     assert f"cannot reach an agent at {second}" in run_cli("--control", first, subcommand, "--control", second)
     assert f"cannot reach an agent at {tmp_path / agent}" in run_cli(subcommand)
+
+
+def test_socket_for_a_proxy_needs_the_directory_that_protects_it(tmp_path: Path) -> None:
+    with pytest.raises(AgentError, match="the directory does not exist"):
+        listen_for_proxy(tmp_path / "missing" / "http")
+    assert not (tmp_path / "missing").exists()

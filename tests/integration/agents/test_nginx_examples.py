@@ -67,7 +67,7 @@ class Lab:
         options = [self._agent.directory / "services.yaml", "nginx", f"--agent={self._agent.address}"]
         options += [f"--relay={directory}/relay"]
         if file == LIMITED_SITE:
-            text = load_limited_site(p8081=str(self._limiter.port), p8000=str(self._app))
+            text = load_limited_site(self._limiter, directory, p8000=str(self._app))
             text = text.replace("100ms", "60s")
         else:
             http += generate(*options, wait_s=PATIENT_S)

@@ -6,12 +6,11 @@
     run_playbook: sticky_sessions.yml
     run_play_vars:
       rocinante_package: "{{ lab_packages }}/rocinante_now.deb"
-      rocinante_affinity_listen: /run/rocinante-affinity/http
   tasks:
     - name: Log users in
       ansible.builtin.import_tasks: ../tasks/start_shoppers.yml
 
-    - name: Generate the default files
+    - name: Generate the files for the agent's port
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_vars: {rocinante_affinity_listen: "127.0.0.1:8082"}
@@ -21,7 +20,7 @@
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_options: [--check, --diff, --limit=dc1a]
-        run_prints: ["+ server unix:/run/rocinante-affinity/http"]
+        run_prints: ["+ server unix:/run/rocinante-proxy/affinity/http"]
         run_changes: true
         run_hooked: []
 
@@ -56,7 +55,6 @@
     run_playbook: sticky_sessions.yml
     run_play_vars:
       rocinante_package: "{{ lab_packages }}/rocinante_now.deb"
-      rocinante_affinity_listen: /run/rocinante-affinity/http
   tasks:
     - name: Log users in
       ansible.builtin.import_tasks: ../tasks/start_shoppers.yml

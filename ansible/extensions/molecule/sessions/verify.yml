@@ -7,6 +7,7 @@
     run_play_vars:
       rocinante_affinity_services: "{{ sessions_services }}"
       rocinante_affinity_proxy: ""
+      rocinante_affinity_listen: 127.0.0.1:8082
       rocinante_package: "{{ lab_packages }}/rocinante_next.deb"
   tasks:
     - name: Deploy the services, and leave the proxy to the operator
@@ -16,7 +17,7 @@
         # The next task starts the new backends of the service blog.
         run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb", rocinante_agent_allow_outage: true}
         run_options: [--limit=dc1a]
-        run_prints: ["config nginx --agent 127.0.0.1:8082 > /etc/nginx/conf.d/rocinante.conf"]
+        run_prints: ["config nginx --agent 127.0.0.1:8082 --output /etc/nginx/conf.d/rocinante.conf"]
 
     - name: Start the applications, proxies and users in the host's network
       ansible.builtin.command:

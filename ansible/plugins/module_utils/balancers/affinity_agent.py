@@ -21,7 +21,7 @@ from .sockets import connect, send_get, split_address
 UNIT: Final = "rocinante-affinity"
 SERVICES: Final = "/etc/rocinante/services.yaml"
 OPTIONS: Final = "/etc/default/rocinante-affinity"
-DEFAULT_LISTENER = "127.0.0.1:8082"
+DEFAULT_LISTENER = "/run/rocinante-proxy/affinity/http"
 
 
 def list_listeners(options: str | None) -> list[str]:

@@ -30,7 +30,6 @@ from .proxy_probes import check_probes, is_local, list_probes, parse_probe_url, 
 from .proxy_process import list_nginx_workers, reload_proxy, validate
 from .sockets import accepts_connections
 
-DEFAULT_RELAY: Final = "127.0.0.1:8083"
 OLD_WORKERS_WAIT_S: Final = 10.0
 """How long nginx's previous workers may use the old listener. With a WebSocket they would never exit."""
 
@@ -49,9 +48,9 @@ class ManagedProxy(Balancer):
         proxy = settings["proxy"]
         services = request.get("services", read_file(SERVICES) or "")
         options = request.get("options", read_file(OPTIONS))
-        # nginx's internal listeners never move, because requests in progress would find them closed.
-        first = list_listeners(read_file(OPTIONS) if read_file(SERVICES) else options)[0]
-        relay = old.get("relay") or (DEFAULT_RELAY if "/" in first else first)
+        # nginx's internal listeners move only between sockets and ports, because requests in progress find them closed.
+        listener = list_listeners(options)[0]
+        relay = "" if "/" in listener else old.get("relay") or listener
         package = get_package_version()
         record = {"settings": settings, "relay": relay, "package": package, "input": digest(f"{services}\0{options}")}
         files, warnings = _update_files(old, record, services, options, may_write=bool(request.get("may_write")))

@@ -44,7 +44,7 @@ def generate(part: str, services: str, *arguments: str) -> str:
 def generate_files(settings: Json, services: str, listener: str, relay: str) -> Files:
     files: Files = {}
     for part, path in select_paths(settings).items():
-        arguments = [f"--relay={relay}"] * (part in ("upstreams", "stream"))
+        arguments = [f"--relay={relay}"] * (bool(relay) and part in ("upstreams", "stream"))
         arguments += [word for word in shlex.split(settings["options"]) if part in _PARTS_BY_OPTION.get(word, (part,))]
         files[path] = generate(part, services, *arguments, f"--agent={listener}")
     return files

@@ -85,8 +85,8 @@ def list_manual_commands(listener: str) -> list[str]:
     commands = []
     for proxy in PROXIES:
         found = [
-            f"rocinante proxy config {arguments} --agent {listener} > {shlex.quote(path)}"
+            f"rocinante proxy config {arguments} --agent {listener} --output {shlex.quote(path)}"
             for path, arguments in find_generated_files(proxy).items()
         ]
         commands += [*found, f"systemctl reload-or-restart {proxy}"] if found else []
-    return commands or [f"rocinante proxy config PROXY --agent {listener} > FILE", "systemctl reload PROXY"]
+    return commands or [f"rocinante proxy config PROXY --agent {listener} --output FILE", "systemctl reload PROXY"]

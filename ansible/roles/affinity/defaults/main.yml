@@ -1,6 +1,6 @@
 ---
 affinity_services: services.yaml
-affinity_listen: 127.0.0.1:8082
+affinity_listen: ""
 affinity_options: ""
 affinity_proxy: ""
 affinity_proxy_files: {}

@@ -13,8 +13,10 @@ argument_specs:
         description: The services file on the control machine, or a mapping of the services. Invalid ones are rejected.
       affinity_listen:
         type: str
-        default: 127.0.0.1:8082
-        description: The loopback address or Unix socket on which the agent listens for the proxy.
+        default: ""
+        description: >-
+          The loopback address or Unix socket on which the agent listens for the proxy. If empty, it is
+          /run/rocinante-proxy/affinity/http. Without affinity_proxy, an agent that already listens on 127.0.0.1:8082 stays there.
       affinity_options:
         type: str
         default: ""

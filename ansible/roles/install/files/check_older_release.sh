@@ -15,16 +15,16 @@ check() {
     file=/etc/rocinante/$1
     shift
     # A file that the installed release rejects too is no reason to prevent a rollback.
-    if [ -e "$file" ] && rocinante "$@" check "$file" >/dev/null 2>&1; then
-        "$tree/opt/rocinante/bin/python3" -I "$tree/usr/bin/rocinante" "$@" check "$file" >/dev/null || status=1
+    if [ -e "$file" ] && rocinante "$@" "$file" >/dev/null 2>&1; then
+        "$tree/opt/rocinante/bin/python3" -I "$tree/usr/bin/rocinante" "$@" "$file" >/dev/null || status=1
     fi
 }
 
-check rocinante.yaml config
-check access.yaml access
-check services.yaml agent affinity
+check rocinante.yaml config check
+check access.yaml access check
+check services.yaml proxy check --services
 # shellcheck disable=SC2046  # the options are split as by systemd, because an older agent lacks --return-address
-check gateway-services.yaml agent conntrack $(sed -n 's/^CONNTRACK_OPTIONS=//p' /etc/default/rocinante-conntrack 2>/dev/null)
-check director-services.yaml agent affinity
-check limits.yaml agent ratelimit
+check gateway-services.yaml agent conntrack $(sed -n 's/^CONNTRACK_OPTIONS=//p' /etc/default/rocinante-conntrack 2>/dev/null) check
+check director-services.yaml proxy check --services
+check limits.yaml agent ratelimit check
 exit $status

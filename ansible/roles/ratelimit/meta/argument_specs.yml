@@ -12,8 +12,10 @@ argument_specs:
         description: The limits file on the control machine. An invalid file is rejected.
       ratelimit_listen:
         type: str
-        default: 127.0.0.1:8081
-        description: The address on which the agent listens for the proxy.
+        default: ""
+        description: >-
+          The address or Unix socket on which the agent listens for the proxy. If empty, it is
+          /run/rocinante-proxy/ratelimit/http, but an agent that already listens on 127.0.0.1:8081 stays there.
       ratelimit_options:
         type: str
         default: ""

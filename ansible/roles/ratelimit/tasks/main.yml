@@ -31,6 +31,14 @@
     mode: "0644"
     validate: rocinante agent ratelimit check %s
 
+- name: Find out whether the proxy may still use the agent's port
+  ansible.builtin.command:
+    argv: [grep, --only-matching, --max-count=1, --perl-regexp, '^\w+=--listen \K127\.0\.0\.1:8081\b', /etc/default/rocinante-ratelimit]
+  register: ratelimit_port
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
 - name: Write the agent's options
   ansible.builtin.template:
     src: agent.default.j2

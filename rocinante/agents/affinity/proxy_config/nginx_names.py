@@ -11,6 +11,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from rocinante.agents.affinity.constants import RESOLVER_PORT
 from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.options import format_local_address
 from rocinante.errors import InvalidArgument
@@ -35,16 +36,15 @@ def format_public_name(service_name: str) -> str:
     return "_".join(["rocinante", *words, sha256(service_name.encode()).hexdigest()[:_HASH_DIGITS]])
 
 
-def derive_listener(service_name: str, role: str, base: LocalAddress) -> str:
+def derive_listener(service_name: str, role: str, base: LocalAddress, *, needs_ip: bool = False) -> str:
     """Returns the address of an internal listener: one in 127.0.0.0/8 with the port of `base`, or a Unix socket next to
-    `base` if that is a path. Raises InvalidArgument.
-
-    An address needs no writable directory, and leaves no file that would keep nginx from starting after a crash."""
+    `base` if that is a path, unless the listener `needs_ip`. Raises InvalidArgument."""
     digest = sha256(f"{format_local_address(base, '')} {role} {service_name}".encode()).digest()
-    if isinstance(base, Path):
+    if isinstance(base, Path) and not needs_ip:
         return f"unix:{base}.{digest[:4].hex()}"
+    port = RESOLVER_PORT if isinstance(base, Path) else base[1]
     # Other programs use addresses in 127.0.0.0/16, and the last address is for broadcasts.
-    return f"127.{1 + digest[0] % 254}.{digest[1]}.{digest[2]}:{base[1]}"
+    return f"127.{1 + digest[0] % 254}.{digest[1]}.{digest[2]}:{port}"
 
 
 class RouterListeners(NamedTuple):

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.listeners import LocalAddress
 from rocinante.agents.affinity.proxy_config.nginx_blocks import render_nginx_template
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name, require_distinct
 from rocinante.agents.affinity.proxy_config.options import (
@@ -25,7 +26,6 @@ from rocinante.limits import KIB
 
 QUEUE_BYTES: Final = 64 * KIB
 """Size of the datagrams that nginx queues for a new client. It is also the limit on the size of one."""
-_ROLES: Final = ("stream retry", "stream lookup", "stream resolver", "stream queries")
 
 
 class _Stream(NamedTuple):
@@ -40,12 +40,12 @@ class _Stream(NamedTuple):
 
 
 def render_stream_part(
-    services: Sequence[ServiceConfig], options: ProxyOptions, base: tuple[str, int], *, has_queue: bool = True
+    services: Sequence[ServiceConfig], options: ProxyOptions, base: LocalAddress, *, has_queue: bool = True
 ) -> str:
     """Returns the servers and upstreams. The internal listeners are derived from `base`. Raises InvalidArgument."""
     require_distinct(
         (service.name for service in services),
-        lambda name: [format_public_name(name), *(derive_listener(name, role, base) for role in _ROLES)],
+        lambda name: [format_public_name(name), *_derive_listeners(name, base)],
     )
     return render_nginx_template(
         "stream.conf.j2",
@@ -62,16 +62,20 @@ def render_script() -> str:
     return read_script("stream.js")
 
 
-def _describe_stream(
-    service: ServiceConfig, options: ProxyOptions, base: tuple[str, int], *, has_queue: bool
-) -> _Stream:
+def _derive_listeners(name: str, base: LocalAddress) -> list[str]:
+    needs_ip = {"retry": False, "lookup": False, "resolver": True, "queries": True}
+    return [derive_listener(name, f"stream {role}", base, needs_ip=value) for role, value in needs_ip.items()]
+
+
+def _describe_stream(service: ServiceConfig, options: ProxyOptions, base: LocalAddress, *, has_queue: bool) -> _Stream:
     name = format_public_name(service.name)
-    retry, lookup, resolver, queries = (derive_listener(service.name, role, base) for role in _ROLES)
+    retry, lookup, resolver, queries = _derive_listeners(service.name, base)
     queue = find_queue_target(service) if has_queue else None
+    agent_url = _format_url(format_local_address(options.agent, "unix:"))
     settings: dict[str, object] = {
         "name": service.name,
         "fingerprint": compute_fingerprint(service, queue),
-        "lookupUrl": _format_agent_url(options),
+        "lookupUrl": agent_url,
         "extraPorts": service.extra_ports,
         "proxyProtocol": service.has_proxy_protocol,
     }
@@ -79,12 +83,12 @@ def _describe_stream(
         settings |= {"retryAddress": retry, "upstreamVariable": f"{name}__pool"}
     else:
         settings |= {
-            "agentUrl": _format_agent_url(options),
+            "agentUrl": agent_url,
             "bufferBytes": QUEUE_BYTES,
             "idleS": compute_udp_idle_s(service),
             "watchS": constants.WATCH_S_MAX,
         }
-        settings |= {"port": queue.port} if queue else {"lookupUrl": f"http://{lookup}"}
+        settings |= {"port": queue.port} if queue else {"lookupUrl": _format_url(lookup)}
     return _Stream(service, queue, settings, retry, lookup, resolver, queries)
 
 
@@ -94,6 +98,5 @@ def format_server(item: BackendConfig, extra_port: int) -> str:
     return f"{host}:{extra_port or address.port}"
 
 
-def _format_agent_url(options: ProxyOptions) -> str:
-    address = format_local_address(options.agent, "unix:")
+def _format_url(address: str) -> str:
     return f"http://{address}:" if address.startswith("unix:") else f"http://{address}"

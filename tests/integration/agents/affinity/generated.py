@@ -91,7 +91,7 @@ def start_generated(
         address = f"https://:{port} {{\ntls {tls}.crt {tls}.key" if tls else f"http://:{port} {{"
         text = text.replace("www.example.com {", address)
         return site.start_caddy(directory, port, text, find_current(name) if "intercept" in snippets else program)
-    arguments += [f"--service={service}", f"--relay=127.0.0.1:{free_port()}"]
+    arguments = [f"--service={service}", f"--relay=127.0.0.1:{free_port()}", *arguments]
     secure = f" ssl http2; ssl_certificate {tls}.crt; ssl_certificate_key {tls}.key" if tls else ""
     text = re.sub("listen (80|50051 http2);", f"listen 127.0.0.1:{port}{secure}; client_max_body_size 0;", text)
     text = generate(services, *arguments, wait_s=wait_s) + text

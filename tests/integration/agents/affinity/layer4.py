@@ -136,7 +136,11 @@ def keep_active(flows: Sequence[socket.socket]) -> Iterator[None]:
 def start_stream(site: Site, agent: Agent, *options: str, access: str = "", workers: int = 0) -> Proxy:
     """Starts nginx with the manual's `stream` block, for all TCP and UDP services of the agent."""
     directory, port = site.allocate()
-    arguments = [f"--agent=127.0.0.1:{agent.port}", f"--relay=127.0.0.1:{port}", *options]
+    # Workers run as another user, who cannot enter the test's directory.
+    address, relay = (
+        (agent.address, f"127.0.0.1:{port}") if workers else (agent.directory / "http", directory / "relay")
+    )
+    arguments = [f"--agent={address}", f"--relay={relay}", *options]
     for part, suffix in (("stream", "conf"), ("script", "js")):
         text = generate(
             agent.directory / "services.yaml",

@@ -78,7 +78,7 @@ def test_streams_uploads_and_http2_pass_through(site, client, tmp_path, kind, se
 
     authority = create_ca(tmp_path, "test")
     issue_certificate(tmp_path, "site", ["127.0.0.1"])
-    options = [f"--agent={agent.directory}/http"]
+    options = [f"--agent={agent.directory}/http", *[f"--relay={tmp_path}/relay"] * kind.endswith("nginx")]
     url = f"https://127.0.0.1:{start_generated(site, kind, agent, options=options, tls=tmp_path / 'site').port}"
     context = ssl.create_default_context(cafile=authority)
     with httpx.Client(http2=True, verify=context, trust_env=False, timeout=TIMEOUT_S) as browser:

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
+from rocinante.agents.ratelimit.constants import DEFAULT_LISTEN_ADDRESS
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
-from tests.support.ports import free_port
 
 NGINX_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 LIMITS_TEMPLATE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: %s}}]"
@@ -28,7 +28,8 @@ LIMITS_TEMPLATE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: da
 class RunningAgent:
     """A handle to a rate limit agent that runs in a thread."""
 
-    def __init__(self, agent: RatelimitAgent) -> None:
+    def __init__(self, agent: RatelimitAgent, path: Path) -> None:
+        self.path = path
         self.driver = AgentDriver(agent, ProgressPrinter(StringIO(), interval_s=float("inf")))
         self.stop, self.collect_metrics, self._agent = self.driver.stop, agent.collect_metrics, agent
 
@@ -40,8 +41,9 @@ class RunningAgent:
 @contextmanager
 def run_agent(cluster: InProcessCluster, limits: Path, name: str) -> Iterator[RunningAgent]:
     client = Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S)
-    options = RatelimitAgentOptions((limits,), ("127.0.0.1:0", "127.0.0.1:0"), name, wait_s=WAIT_TIMEOUT_S)
-    agent = RunningAgent(RatelimitAgent(client, options, str))
+    path = limits.with_name(f"{name}.socket")
+    options = RatelimitAgentOptions((limits,), ("127.0.0.1:0", "127.0.0.1:0", str(path)), name, wait_s=WAIT_TIMEOUT_S)
+    agent = RunningAgent(RatelimitAgent(client, options, str), path)
     thread = threading.Thread(target=lambda: asyncio.run(agent.driver.serve()), name="test-agent")
     thread.start()
     try:
@@ -63,14 +65,18 @@ def get_status(port: int, path: str, **headers: str) -> int:
         connection.close()
 
 
-def load_limited_site(**ports: str) -> str:
+def load_limited_site(agent: RunningAgent, directory: Path, **ports: str) -> str:
     """Returns the manual's nginx site with its limiter."""
     text = read_example("limits/limited-site.conf") + read_example("limiter.conf")
-    return replace_ports(text, p8079=str(free_port()), **ports)
+    return replace_ports(replace_sockets(text, agent, directory), **ports)
+
+
+def replace_sockets(text: str, agent: RunningAgent, directory: Path) -> str:
+    return text.replace(DEFAULT_LISTEN_ADDRESS, str(agent.path)).replace("/run/rocinante-proxy/nginx", str(directory))
 
 
 def replace_ports(text: str, **ports: str) -> str:
-    """Replaces the ports of an example. Each keyword names one, such as `p8081`."""
+    """Replaces the ports of an example. Each keyword names one, such as `p8080`."""
     for old, new in ports.items():
         text, count = re.subn(rf"\b{old[1:]}\b", new, text)
         assert count

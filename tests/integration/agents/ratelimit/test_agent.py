@@ -21,6 +21,7 @@ import yaml
 from rocinante.agents.errors import AgentError
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
+from rocinante.agents.ratelimit.constants import DEFAULT_LISTEN_ADDRESS
 from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
 from rocinante.errors import EXIT_FAILED, ConfigError
@@ -143,10 +144,10 @@ def test_documented_envoy_config_enforces_limits(cluster: InProcessCluster, tmp_
         run_agent(cluster, limits, "lb2") as backup,
     ):
         text = replace_ports(read_example("limits/envoy.yaml"), p8080=str(port), p8000=str(app.server_port))
-        local_endpoint, remote_endpoint = "127.0.0.1, port_value: 8081", "192.0.2.22, port_value: 8081"
+        local_endpoint, remote_endpoint = DEFAULT_LISTEN_ADDRESS, "192.0.2.22, port_value: 8081"
         assert local_endpoint in text
         assert remote_endpoint in text
-        text = text.replace(local_endpoint, f"127.0.0.1, port_value: {agent.port}")
+        text = text.replace(local_endpoint, str(agent.path))
         text = text.replace(remote_endpoint, f"127.0.0.1, port_value: {backup.port}")
         # On a busy host, a response may take longer than the 20 ms after which Envoy allows the request.
         text, replacements = re.subn(r"^( *)(domain: shop)$", r"\1\2\n\1timeout: 60s", text, flags=re.M)
@@ -221,7 +222,7 @@ def test_documented_nginx_config_enforces_limits(cluster: InProcessCluster, tmp_
     limits.write_text(LIMITS_TEMPLATE % 3)
     port, app = free_ports(2)
     with run_agent(cluster, limits, "lb1") as agent:
-        text = load_limited_site(p8081=str(agent.port), p8080=str(port), p8000=str(app))
+        text = load_limited_site(agent, tmp_path, p8080=str(port), p8000=str(app))
         assert "100ms" in text
         text = text.replace("100ms", "60s")  # a busy host may exceed the documented timeout
         backend = f"server {{ listen 127.0.0.1:{app}; return 200 hello; }}"

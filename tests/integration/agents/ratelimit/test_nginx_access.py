@@ -61,7 +61,7 @@ def test_nginx_recipe_enforces_access_rules_and_limit(tmp_path: Path, rules: str
     (tmp_path / "passwords").write_text("staff:{PLAIN}secret\n")
     port, app = free_ports(2)
     with in_process_cluster() as cluster, run_agent(cluster, tmp_path / "limits.yaml", "lb1") as agent:
-        text = load_limited_site(p8081=str(agent.port), p8080=str(port), p8000=str(app)).replace("100ms", "60s")
+        text = load_limited_site(agent, tmp_path, p8080=str(port), p8000=str(app)).replace("100ms", "60s")
         assert BLOCKS[block] in text
         text = text.replace(BLOCKS[block], f"{BLOCKS[block]}{directives}\n", 1)
         text = text.replace("location / {", f"{LOGIN_LOCATION}\nlocation / {{", 1)

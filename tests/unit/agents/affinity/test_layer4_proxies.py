@@ -82,7 +82,6 @@ def test_stream_output_has_only_layer4_services(generate):
         ("envoy --service=game", "Envoy cannot"),
         ("envoy --service=mqtt --bind=127.0.0.1:80", "uses its listen addresses"),
         ("nginx --service=web --part=stream", "without --part"),
-        ("nginx --service=mqtt --relay=/run/relay", "must be IP:PORT"),
         ("nginx --no-queue", "only to nginx with --part stream"),
     ],
 )

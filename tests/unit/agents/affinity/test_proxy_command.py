@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+
 import pytest
 
 from rocinante.cli.main import run
@@ -44,3 +47,38 @@ def test_check_rejects_other_input_for_caddy(run_with, tmp_path, text, cause):
     status, output = run_with(WEB, f"proxy check --caddy {tmp_path}/adapted")
     assert status == 2
     assert cause in output.err
+
+
+@pytest.mark.parametrize(("proxy", "mode"), [("nginx", 0o600), ("caddy", 0o644)])
+def test_output_replaces_the_file_and_hides_only_a_key(run_with, tmp_path, proxy, mode):
+    (file := tmp_path / "file").write_text("previous")
+    file.chmod(0o666)
+    (link := tmp_path / "link").symlink_to(file)
+    with file.open() as reader:
+        assert run_with(WEB, f"proxy config {proxy} --output {link}") == (0, ("", ""))
+        assert reader.read() == "previous"
+    assert file.read_text() == run_with(WEB, f"proxy config {proxy}")[1].out
+    assert file.stat().st_mode & 0o777 == mode
+
+
+@pytest.mark.parametrize(
+    ("settings", "name", "cause"),
+    [("tll: 1h", "file", "tll"), (WEB, "missing/file", "cannot write"), (WEB, "", "not a regular file")],
+)
+def test_output_is_kept_after_an_error(run_with, tmp_path, settings, name, cause):
+    (tmp_path / "file").write_text("previous")
+    status, output = run_with(settings, f"proxy config nginx --output {tmp_path / name}")
+    assert status == 2
+    assert cause in output.err
+    assert (tmp_path / "file").read_text() == "previous"
+
+
+def test_output_still_selects_a_format(run_with):
+    assert json.loads(run_with(WEB, "proxy config caddy --output json")[1].out)["proxy"] == "caddy"
+
+
+@pytest.mark.parametrize("settings", [WEB, "cookie: sid, learned: true", "protocol: tcp, listen: '192.0.2.1:80'"])
+def test_nginx_has_no_internal_port_by_default(run_with, settings):
+    text = run_with(settings, "proxy config nginx")[1].out
+    assert "listen unix:/run/rocinante-proxy/nginx/" in text
+    assert not re.search(r"\b127\.\d", text)
