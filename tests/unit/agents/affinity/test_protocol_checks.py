@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import time
 from contextlib import ExitStack
 from dataclasses import replace
 from unittest import mock
