@@ -151,14 +151,18 @@ artifact:
       threads: 32
 
     auth:
+      # The cluster secret on each host, from `rocinante secret create`. It provides the node token and the TLS
+      # certificates, and its content is reread on reload. A node that listens beyond loopback needs it, tokenFile or
+      # accessFile. Empty: the path of this file with the suffix .secret, if that exists.
+      secretFile: ""
       # A file on each host with the access tokens that its node accepts, one per line. The node presents the first one
       # to its peers. The value `anonymous` admits clients without a token. The file must not be accessible to users
-      # other than its owner and group. It is reread on reload; see docs/access.md for token rotation. Empty: no
-      # authentication.
+      # other than its owner and group. It is reread on reload; see docs/access.md for token rotation. Empty: the
+      # tokens of the secret.
       tokenFile: ""
       # A file on each host that lists callers, identified by token or certificate, and their permissions. Other clients
-      # are then admitted only through tokenFile, whose tokens have all permissions. It is reread on reload. Empty:
-      # none.
+      # are then admitted only with the node's tokens, which have all permissions. It is reread on reload. Empty:
+      # access.yaml in the directory of the secret, if both exist.
       accessFile: ""
       # log (write the audit log to the node's log, and thus the journal) or off. The audit log has one JSON line per
       # change, with the caller and the permission used, but never a value or a token.
@@ -168,20 +172,25 @@ artifact:
 
     tls:
       # The PEM file of the CA that verifies peers and clients. Together with certificate and key, it enables TLS on
-      # every port. The files are on each host, and are reloaded when they change. `rocinante certificate` generates
-      # them. Empty: plaintext.
+      # every port. The files are on each host, and are reloaded when they change. Empty: each node issues its own
+      # certificate from the secret, or uses plaintext if there is none.
       authority: ""
       # The PEM file of this node's certificate.
       certificate: ""
       # The PEM file of this node's private key.
       key: ""
+      # More host names and IP addresses for the certificates from the secret, such as a load balancer's. They always
+      # cover the nodes' names and addresses, localhost and rest.allowedHosts. *.DOMAIN is a wildcard. The other names
+      # are also allowed in the Host header.
+      names: []
       # Whether plaintext is also accepted and used, while a cluster migrates to TLS. true or false.
       plain: false
 
     # The remote datacenters, each a separate cluster. This cluster has a link to each, over which it replicates that
     # datacenter's flows and stores them under its name. For replication in both directions, each side lists the other.
     # At most 63, each with a distinct name (same format as `datacenter`) and 1 to 64 controllers with only an address
-    # and a gRPC port. For example:
+    # and a gRPC port. If it has another secret, tokenFile names a file with the token that it has issued to this
+    # datacenter. For example:
     # {name: dc2, controllers: [{address: 10.1.2.11, port: 7400}, {address: 10.1.2.12, port: 7400}]}
     datacenters: []
 

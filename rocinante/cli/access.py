@@ -6,12 +6,12 @@ certificates for clusters that have no CA of their own."""
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from rocinante.cli import credentials
 from rocinante.cli.common import OfflineCliCommand, get_settings, print_result, subcommand
 from rocinante.cli.help import CliGroup, argument, option
 from rocinante.cli.output import OutputTable, escape_unprintable, print_error, print_json, print_lines
@@ -53,15 +53,20 @@ def create_token(
 ) -> None:
     """Generate a token and print its entry for the access file.
 
-    The entry contains only a hash of the token. The token itself is printed once, to standard error."""
-    from rocinante.server.auth.policy import generate_token, hash_token
+    The entry contains only a hash of the token. The token itself is printed once, to standard error.
+
+    On a node's host, or with `rocinante --config FILE`, the token also carries the CA of the cluster's secret, so
+    that its owner needs nothing else. `--of` with `--save` adds the current CA to an existing token."""
+    from rocinante.net.tokens import attach_authorities, generate_token
+    from rocinante.server.auth.policy import hash_token
 
     permissions = _normalize_permissions(may or [])
     if not is_valid_name(name):
         raise InvalidArgument("NAME", f"expected {NAME_FORMAT}")
     secret = generate_token() if existing_file is None else _read_first_token(existing_file)
+    secret = attach_authorities(secret, _read_secret_authorities(get_settings(ctx).config))
     if save is not None:
-        _write_token_file(save, secret)
+        credentials.write_private_file(save, f"{secret}\n", "--save")
     entry = {"name": name, "token": hash_token(secret), "may": permissions}
     if get_settings(ctx).is_json_or_yaml:
         print_json(entry | ({} if save or existing_file else {"secret": secret}))
@@ -112,13 +117,10 @@ def _read_first_token(file: Path) -> str:
     return first_token
 
 
-def _write_token_file(file: Path, secret: str) -> None:
-    """Writes a token to a new file that only its owner can read. Raises InvalidArgument if the file exists."""
-    try:
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as output:
-            output.write(f"{secret}\n")
-    except OSError as error:
-        raise InvalidArgument("--save", f"{file}: {error.strerror}") from None
+def _read_secret_authorities(config_file: Path | None) -> tuple[bytes, ...]:
+    """Returns the CAs of the cluster's secret, or none if its nodes do not get TLS from one. Raises ConfigError."""
+    config = credentials.load_node_config(config_file)
+    return credentials.read_cluster_authorities(config) if config and config.tls.files is None else ()
 
 
 DEFAULT_CERTIFICATE_DIR: Final = Path("certificates")
@@ -131,10 +133,12 @@ DirectoryOption = Annotated[
     Path, option("--dir DIR", f"Directory for the CA and the certificates (default ./{DEFAULT_CERTIFICATE_DIR}).")
 ]
 RenewOption = Annotated[bool, option("--renew", "Replace existing certificates.")]
-
-
-def _validity_days_option(default: int) -> Any:
-    return option("--days", f"Validity period of the certificate in days (default {default}).", min=1, max=36_500)
+_VALIDITY_DAYS: Final = 10_958
+"""Duplicated from net/ca.py, which is slow to import."""
+DaysOption = Annotated[
+    int,
+    option("--days", "Validity in days (default: 30 years). Safari accepts at most 459 for a node.", min=1, max=36_500),
+]
 
 
 def _print_created_files(ctx: typer.Context, paths: list[Path]) -> None:
@@ -152,7 +156,7 @@ def create_authority(
     ctx: typer.Context,
     name: Annotated[str, option("--name NAME", "Name of the CA.")] = "Rocinante",
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _validity_days_option(3_650)] = 3_650,
+    days: DaysOption = _VALIDITY_DAYS,
 ) -> None:
     """Create a certificate authority (CA) to sign node and client certificates.
 
@@ -174,7 +178,7 @@ def issue_node_certificates(
     ctx: typer.Context,
     file: Annotated[Path, argument("FILE", "Cluster configuration file.")],
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _validity_days_option(397)] = 397,
+    days: DaysOption = _VALIDITY_DAYS,
     renew: RenewOption = False,
     also: Annotated[
         list[str] | None,
@@ -217,7 +221,7 @@ def issue_client_certificate(
     ctx: typer.Context,
     name: Annotated[str, argument("NAME", "Name of the client, such as its host name.")],
     directory: DirectoryOption = DEFAULT_CERTIFICATE_DIR,
-    days: Annotated[int, _validity_days_option(397)] = 397,
+    days: DaysOption = _VALIDITY_DAYS,
     renew: RenewOption = False,
 ) -> None:
     """Issue a client certificate."""

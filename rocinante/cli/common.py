@@ -21,6 +21,8 @@ import typer
 from typer.core import TyperCommand
 
 from rocinante import errors
+from rocinante.cli import credentials
+from rocinante.cli.credentials import CACERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, CliGroup, option
 from rocinante.cli.output import (
     OutputFormat,
@@ -40,24 +42,11 @@ from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import Client
-    from rocinante.config import ClusterConfig
 
 
 CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
-CACERT_ENV_VAR: Final = "ROCINANTE_CACERT"
-CERT_ENV_VAR: Final = "ROCINANTE_CERT"
-KEY_ENV_VAR: Final = "ROCINANTE_KEY"
-"""Names of the TLS environment variables. They are duplicated from net/tls.py, which is slow to import."""
 DEFAULT_ENDPOINTS_HELP: Final = "127.0.0.1, ports 35001 to 35003"
 """The default endpoints as shown in --help. They are duplicated from client/endpoints.py, which is slow to import."""
-LOCAL_CONFIG_FILE: Final = Path("/etc/rocinante/rocinante.yaml")
-"""Path of the cluster configuration file of the local node."""
-LOCAL_TOKEN_FILE: Final = Path("/etc/rocinante/tokens")
-"""Path where Ansible installs the local node's access tokens."""
-LOCAL_AGENTS_FILE: Final = Path("/etc/rocinante/agents.env")
-"""Path of the environment file with the token of this host's agents. Only root can read it."""
-LOCAL_CA_FILE: Final = Path("/etc/rocinante/authority.crt")
-"""Path where Ansible installs the CA certificate used to verify nodes, if all nodes use TLS."""
 LOCAL_LIMITS_FILE: Final = Path("/etc/rocinante/limits.yaml")
 """Default rules file of `agent ratelimit`."""
 _WRITE_COMMANDS: Final = frozenset(
@@ -82,8 +71,8 @@ class CliSettings:
     node."""
     command_name: str = ""
     """Name of the running subcommand."""
-    uses_node_token: bool = False
-    """Whether `resolve_endpoints` exported the local node's token to the environment."""
+    found_variables: tuple[str, ...] = ()
+    """The environment variables in which `resolve_endpoints` exported the credentials that it found on this host."""
 
     @property
     def is_json_or_yaml(self) -> bool:
@@ -106,31 +95,26 @@ class CliSettings:
         finally the three default ports on localhost. Raises InvalidArgument or ConfigError."""
         from rocinante.client.endpoints import parse_endpoints
 
-        config_file = self.config
-        if config_file is None and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR)):
-            config_file = LOCAL_CONFIG_FILE if os.access(LOCAL_CONFIG_FILE, os.R_OK) else None
-        if self.config is None:
-            self._load_node_token(LOCAL_TOKEN_FILE)
-        if config_file in (None, LOCAL_CONFIG_FILE) and LOCAL_CA_FILE.is_file():
-            # This copy is world-readable, while the file named in the configuration may be readable only by the node.
-            os.environ.setdefault(CACERT_ENV_VAR, str(LOCAL_CA_FILE))
-        if self.cluster is not None:
-            if self.config is not None:
-                raise errors.InvalidArgument(
-                    "--config", "cannot be combined with --cluster: use only one of them to specify the nodes"
-                )
-            return parse_endpoints(self.cluster)
-        if config_file is not None:
-            from rocinante.config import load_config
-            from rocinante.identity import format_endpoint
+        if self.cluster is not None and self.config is not None:
+            raise errors.InvalidArgument(
+                "--config", "cannot be combined with --cluster: use only one of them to specify the nodes"
+            )
+        config = None
+        if self.config is None and (self.cluster is not None or os.environ.get(CLUSTER_ENV_VAR)):
+            endpoints = parse_endpoints(self.cluster)
+            with suppress(errors.ConfigError):  # the command may be meant for another cluster
+                config = credentials.load_node_config(None)
+        else:
+            config = credentials.load_node_config(self.config)
+            endpoints = tuple(node.endpoint for node in config.controllers) if config else parse_endpoints(None)
+        found = credentials.find_credentials(config, endpoints, is_local=self._uses_local_config)
+        os.environ.update(found)
+        self.found_variables += tuple(found)
+        return endpoints
 
-            config, _ = load_config(config_file)
-            self._load_node_token(config.auth.token_file)
-            if config.tls.files is not None and not config.tls.plain:
-                os.environ.setdefault(CACERT_ENV_VAR, str(config.tls.authority))
-                _use_node_certificate_if_required(config)
-            return tuple(format_endpoint(node.address, node.port) for node in config.controllers)
-        return parse_endpoints(None)
+    @property
+    def _uses_local_config(self) -> bool:
+        return self.config in (None, credentials.LOCAL_CONFIG_FILE)
 
     @property
     def effective_timeout_s(self) -> float:
@@ -171,8 +155,9 @@ class CliSettings:
 
         if self.token_file is not None:
             os.environ[TOKEN_ENV_VAR] = read_client_token(self.token_file)
-        elif self.uses_node_token:
-            os.environ.pop(TOKEN_ENV_VAR, None)
+        for name in self.found_variables:
+            os.environ.pop(name, None)
+        self.found_variables = ()
         return self.resolve_endpoints()
 
     def set_output_option(self, output: OutputFormat) -> None:
@@ -190,24 +175,15 @@ class CliSettings:
             raise typer.BadParameter("; ".join(error.problems)) from None
         self.token_file = file
 
-    def _load_node_token(self, file: Path) -> None:
-        """Exports the first token in the node's token file, if the user provided no token and the file is readable.
-        Raises ConfigError."""
-        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
-
-        if TOKEN_ENV_VAR not in os.environ and file.is_file() and os.access(file, os.R_OK):
-            os.environ[TOKEN_ENV_VAR] = read_client_token(file)
-            self.uses_node_token = True
-
     def _load_agents_token_if_needed(self, endpoints: tuple[str, ...]) -> None:
         """Exports the token of this host's agents, if their cluster refuses a caller without credentials. If it admits
         one, that caller may have more permissions than the agents."""
         from rocinante.client import Client
         from rocinante.net.tokens import TOKEN_ENV_VAR, read_environment_token
 
-        is_local = self.config in (None, LOCAL_CONFIG_FILE) and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR))
+        is_local = self._uses_local_config and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR))
         has_credentials = TOKEN_ENV_VAR in os.environ or os.environ.get(CERT_ENV_VAR)
-        if not is_local or has_credentials or not (token := read_environment_token(LOCAL_AGENTS_FILE)):
+        if not is_local or has_credentials or not (token := read_environment_token(credentials.LOCAL_AGENTS_FILE)):
             return
         # The command's own request reports any other error.
         with Client(endpoints, timeout_s=self.effective_timeout_s) as client, suppress(errors.RocinanteError):
@@ -271,7 +247,7 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--cluster -c HOST:PORT[,HOST:PORT]",
             f"gRPC endpoints of one or more nodes (environment: {CLUSTER_ENV_VAR}; default: "
-            f"the nodes in {LOCAL_CONFIG_FILE}, or {DEFAULT_ENDPOINTS_HELP}).",
+            f"the nodes in {credentials.LOCAL_CONFIG_FILE}, or {DEFAULT_ENDPOINTS_HELP}).",
             _make_settings_field_setter("cluster"),
         ),
     ] = None,
@@ -288,8 +264,8 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--token-file FILE",
             "Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, "
-            f"then the token file of --config, then {LOCAL_TOKEN_FILE} if readable, "
-            f"then {LOCAL_AGENTS_FILE} if the cluster requires a token).",
+            f"then the node token of the cluster configuration or {credentials.LOCAL_TOKEN_FILE}, which is sent only "
+            f"to that cluster, then {credentials.LOCAL_AGENTS_FILE} if the cluster requires a token).",
             lambda run, value: run.load_token_file(value),
         ),
     ] = None,
@@ -298,7 +274,7 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--cacert FILE",
             f"Use TLS and verify node certificates against this CA (environment: {CACERT_ENV_VAR}; default: "
-            f"the CA of --config, or {LOCAL_CA_FILE}).",
+            f"the CA in the token, that of the cluster configuration, or {credentials.LOCAL_CA_FILE}).",
             _make_env_var_setter(CACERT_ENV_VAR),
         ),
     ] = None,
@@ -520,11 +496,3 @@ def error_hint(error: errors.RocinanteError) -> str:
     if type(error) is errors.AlreadyExists:  # a duplicate member; the subclass for files has its own hint
         return "see `rocinante members`"
     return ""
-
-
-def _use_node_certificate_if_required(config: ClusterConfig) -> None:
-    """Lets commands on a node's host present its certificate, if the cluster requires one and the user gave none."""
-    files = {CERT_ENV_VAR: str(config.tls.certificate), KEY_ENV_VAR: str(config.tls.key)}
-    is_available = all(not os.environ.get(name) and os.access(path, os.R_OK) for name, path in files.items())
-    if config.requires_client_certificates and is_available:
-        os.environ.update(files)

@@ -63,6 +63,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "dev": Subcommand("Run a local development cluster in one terminal.", _NODE_SECTION),
     "pod": Subcommand("Run a node as a pod of a Kubernetes StatefulSet.", _NODE_SECTION),
     "config": Subcommand("Validate a cluster configuration file.", _NODE_SECTION, "node:config_app"),
+    "secret": Subcommand("Create the cluster secret, and print its token or CA.", _NODE_SECTION),
     "access": Subcommand("Generate access tokens and validate the access file.", _NODE_SECTION),
     "status": Subcommand("Show cluster health and the status of each node.", _CLUSTER_SECTION),
     "events": Subcommand("Show cluster events: elections, restarts, alarms.", _CLUSTER_SECTION, "status:app"),

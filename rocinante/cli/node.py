@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from rocinante import native
-from rocinante.cli import common
+from rocinante.cli import credentials
 from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
 from rocinante.cli.help import CliCommand, CliGroup, argument, option
 from rocinante.cli.output import print_error, print_json
@@ -136,12 +136,12 @@ def show_version(
 
 def _read_transport(config_file: Path | None) -> str | None:
     """Returns the gRPC transport of the given or the local configuration, or None if that file cannot be loaded."""
-    if config_file is None and not os.access(common.LOCAL_CONFIG_FILE, os.F_OK):
+    if config_file is None and not os.access(credentials.LOCAL_CONFIG_FILE, os.F_OK):
         return "lean"
     from rocinante.config import load_config
 
     try:
-        return load_config(config_file or common.LOCAL_CONFIG_FILE)[0].grpc.transport.value
+        return load_config(config_file or credentials.LOCAL_CONFIG_FILE)[0].grpc.transport.value
     except ConfigError:
         return None
 
@@ -164,13 +164,13 @@ def config() -> None:
 def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Cluster configuration file.")]) -> None:
     """Validate a cluster configuration file. Print each error with its line number and key.
 
-    The exit status is 2 if there are errors. On a cluster host, the access files and certificates are also checked.
-    Host names are resolved, and a name that does not resolve produces a warning.
+    The exit status is 2 if there are errors. On a cluster host, the secret, access files and certificates are also
+    checked. Host names are resolved, and a name that does not resolve produces a warning.
 
     JSON output: `{valid, problems, warnings}`, and for a valid file `{cluster, datacenter, controllers}`."""
     from rocinante.config import load_config
     from rocinante.config.external_checks import check_tls_files, resolve_host_names
-    from rocinante.server.auth.access_file import check_access_config
+    from rocinante.server.auth.config_checks import check_access_config
 
     try:
         cluster_config, warnings = load_config(file)

@@ -6,7 +6,6 @@ displays the result. JSON output uses the field names of the REST API."""
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from rocinante.cli.backend import fetch_services, notable_backends_to_json, print_notable_backends
-from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
+from rocinante.cli.common import CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.failover import fetch_summary
 from rocinante.cli.help import option
@@ -339,7 +338,9 @@ def print_health_summary(status: Status) -> None:
 
 
 def _build_docs_url(status: Status, page: str) -> str:
-    scheme = "https" if os.environ.get(CACERT_ENV_VAR) else "http"
+    from rocinante.net.tls import resolve_client_tls_files
+
+    scheme = "https" if resolve_client_tls_files() else "http"
     return f"{scheme}://{status.endpoint}/docs/{page}"
 
 

@@ -117,7 +117,8 @@ class Client(CommonClient):
     - `try_timeout_s`: the timeout of one attempt, after which another node is tried.
     - `discover`: whether to use the member addresses that the cluster advertises. Disable it behind a proxy or NAT, so
       that only `endpoints` are used.
-    - `token`: the access token. Defaults to ROCINANTE_TOKEN.
+    - `token`: the access token. Defaults to ROCINANTE_TOKEN. A token from `rocinante access token` carries the
+      cluster's CA, so that all connections use TLS without `cacert`.
     - `cacert`: the certificate file of the CA that signed the nodes' certificates. If it is set, all connections use
       TLS. Defaults to ROCINANTE_CACERT.
     - `cert`, `key`: the client's certificate and private key files. They default to ROCINANTE_CERT and

@@ -114,7 +114,7 @@ class Connection:
 
         self._seeds, self._discover = self._parse_endpoints(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
-        self._token, self._tls = resolve_client_token(token), resolve_client_tls_files(cacert, cert, key)
+        self._token, self._tls = resolve_client_token(token), resolve_client_tls_files(cacert, cert, key, token=token)
         self.reader = token_hex(8)
         """Random ID that identifies this client's watches, so that they receive the client's own writes only once,
         after the commit."""

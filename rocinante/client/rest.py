@@ -48,6 +48,7 @@ from rocinante.client.retry import Deadline, Timeout
 from rocinante.client.types import CutFlowsResult, FlowEntry, Member, Members
 from rocinante.errors import InvalidArgument, NotFound, ResourceExhausted
 from rocinante.formats.agents import AgentView, agent_from_json
+from rocinante.net.tokens import split_token
 from rocinante.pb.v1 import cluster_pb2
 
 
@@ -74,6 +75,8 @@ class RestConnection(Connection):
         self._urls: dict[str, str] = {}
         """The base URL of each member, by gRPC address. Responses identify the leader by its gRPC address."""
         super().__init__(base_urls, **options)
+        if split_token(self._token).authorities and any(url.startswith("http://") for url in self._seeds):
+            raise InvalidArgument("base_urls", "the token belongs to a cluster with TLS, expected https:// URLs")
         self.transport.http()  # fail early if the certificates are invalid
 
     def _create_transport(self) -> Any:

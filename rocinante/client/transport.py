@@ -106,9 +106,11 @@ def describe_connect_error(error: OSError, *, has_certificate: bool, uses_tls: b
     if isinstance(error, NonGrpcServerError):
         return "the server speaks HTTP, not gRPC: use the gRPC port, not the REST port"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "the server's certificate is not signed by the configured CA (--cacert) or is not valid for this address"
+        from rocinante.net.tls import describe_verification_error
+
+        return describe_verification_error(error)
     if isinstance(error, ssl.SSLError) and "wrong version number" in str(error).lower().replace("_", " "):
-        return "the server uses plaintext, not TLS: omit the CA certificate (--cacert)"
+        return "the server uses plaintext, not TLS: set ROCINANTE_CACERT to an empty value, and use no token with a CA"
     if isinstance(error, ConnectionRefusedError):
         return "connection refused: is the node running?"
     if isinstance(error, socket.gaierror):

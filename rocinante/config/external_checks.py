@@ -18,7 +18,7 @@ from typing import Final
 
 from rocinante.config import constants
 from rocinante.config.load import option_location
-from rocinante.config.model import NO_FILE, ClusterConfig, NodeConfig
+from rocinante.config.model import ClusterConfig, NodeConfig
 from rocinante.config.node_lock import is_local_address, local_node_addresses
 from rocinante.errors import ConfigError
 from rocinante.identity import format_endpoint, is_ip, is_loopback, split_endpoint
@@ -28,22 +28,24 @@ from rocinante.net.tokens import read_tokens
 
 SERVICE_USER: Final = "rocinante"
 """The user that the systemd unit runs as."""
+_FILES_PREPARED_BY_UNIT: Final = (Path("/etc/rocinante/rocinante.secret"), Path("/etc/rocinante/access.yaml"))
+"""The files that the systemd unit makes readable for that user before a start or a reload."""
 
 
 def check_token_file(path: Path, config: ClusterConfig) -> list[str]:
-    """Checks the configured token file, if any, with `check_referenced_file`. Returns warnings."""
-    if config.auth.token_file == NO_FILE:
+    """Checks the secret or the token file, if any, with `check_referenced_file`. Returns warnings."""
+    if (file := config.auth.node_token_file) is None:
         return []
-    return check_referenced_file(path, config, "tokenFile", config.auth.token_file, read_tokens)
+    key = "tokenFile" if file == config.auth.token_file else "secretFile"
+    return check_referenced_file(option_location(path, "auth", key), config, file, read_tokens)
 
 
 def check_referenced_file(
-    path: Path, config: ClusterConfig, key: str, file: Path, read: Callable[[Path], object]
+    location: str, config: ClusterConfig, file: Path, read: Callable[[Path], object]
 ) -> list[str]:
-    """Checks a file that an `auth` option refers to, and returns warnings.
+    """Checks a file that the option at `location` refers to, and returns warnings.
 
     Raises ConfigError if a node on this host would fail to start."""
-    location = option_location(path, "auth", key)
     error = _try_open(file)
     if isinstance(error, PermissionError):
         return [f"{location}: {file} is not readable by the current user, so it was not checked"]
@@ -64,13 +66,14 @@ def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
 
     Raises ConfigError if a node on this host would fail to start. Each host has its own certificate at the same
     path."""
-    files = config.tls.files
+    files = config.tls_files
     if files is None:
         return _check_unencrypted_traffic(path, config)
     location = option_location(path, "tls")
     local_addresses = local_node_addresses(config)
-    for file in (files.authority, files.certificate, files.key):
-        if file is not None and isinstance(_try_open(file), PermissionError):
+    paths = dict.fromkeys(file for file in (files.authority, files.certificate, files.key) if isinstance(file, Path))
+    for file in paths:
+        if isinstance(_try_open(file), PermissionError):
             return [f"{location}: {file} is not readable by the current user, so it was not checked"]
     try:
         tls = TlsManager(files, address=local_addresses[0] if local_addresses else "")
@@ -83,11 +86,11 @@ def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
     for address in local_addresses[1:]:
         tls.address = address
         alarms |= dict.fromkeys(tls.alarms)
-    access_warnings = _check_service_user_access(location, files.authority, files.certificate, files.key)
+    access_warnings = _check_service_user_access(location, *paths)
     return [f"{location}: {alarm}" for alarm in alarms] + access_warnings
 
 
-def _check_service_user_access(location: str, *files: Path | None) -> list[str]:
+def _check_service_user_access(location: str, *files: Path) -> list[str]:
     """Returns a warning about files that the service user cannot read. Applies only to root, who can read every
     file."""
     if os.geteuid() != 0:
@@ -96,7 +99,9 @@ def _check_service_user_access(location: str, *files: Path | None) -> list[str]:
         user = pwd.getpwnam(SERVICE_USER)
     except KeyError:
         return []  # the package is not installed on this host
-    unreadable = " ".join(str(file) for file in files if file is not None and not _is_readable_by(file, user))
+    unreadable = " ".join(
+        str(file) for file in files if file not in _FILES_PREPARED_BY_UNIT and not _is_readable_by(file, user)
+    )
     if not unreadable:
         return []
     return [
@@ -131,7 +136,7 @@ def _check_unencrypted_traffic(path: Path, config: ClusterConfig) -> list[str]:
     if not external_addresses:
         return []
     location = option_location(path, "controllers")
-    return [f"{location}: traffic to and from {external_addresses[0]} is not encrypted: configure certificates (tls)"]
+    return [f"{location}: traffic to and from {external_addresses[0]} is not encrypted: see `rocinante secret`"]
 
 
 def resolve_host_names(path: Path, config: ClusterConfig) -> tuple[dict[str, IpAddresses], list[str]]:

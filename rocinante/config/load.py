@@ -10,6 +10,7 @@ depth are limited, and YAML tags never construct objects. Strings are taken lite
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 import unicodedata
 from pathlib import Path
@@ -28,6 +29,7 @@ from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigDiagnostics, Con
 from rocinante.errors import ConfigError
 from rocinante.formats.encoding import decode_text
 from rocinante.identity import format_endpoint
+from rocinante.net.secret import SECRET_SUFFIX
 
 _SECTIONS: Final[dict[str, type]] = {
     "timers": model.TimerOptions,
@@ -44,7 +46,8 @@ _SECTIONS: Final[dict[str, type]] = {
 }
 _CLUSTER_KEYS: Final = ("name", "datacenter", "controllers", *_SECTIONS, "datacenters")
 _NODE_KEYS: Final = ("name", "address", "port", "rest", "wwwroot", "listen")
-_DATACENTER_KEYS: Final = ("name", "controllers")
+_DATACENTER_KEYS: Final = ("name", "controllers", "tokenFile")
+_DEFAULT_ACCESS_FILE: Final = "access.yaml"
 _ENDPOINT_KEYS: Final = ("address", "port")
 UNQUOTED_IPV6_HINT: Final = 'put an IPv6 address and its port in quotes, such as "[2001:db8::5]:8000"'
 _UNQUOTED_IPV6_PATTERN: Final = re.compile(r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d")
@@ -59,7 +62,7 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
     problems = ConfigDiagnostics(str(path))
     root = compose_yaml_file(Path(path), problems)
     problems.raise_if_errors()
-    config = _parse_cluster_config(ConfigSection(root, "", problems)) if root is not None else None
+    config = _parse_cluster_config(ConfigSection(root, "", problems), Path(path)) if root is not None else None
     problems.raise_if_errors()
     if config is None:
         raise ConfigError([f"{path}:1: artifact: the file is empty, expected artifact: {{cluster: …}}"])
@@ -208,7 +211,7 @@ def _ipv6_hint(text: str, line: int) -> str:
 def option_location(path: Path, *keys: str) -> str:
     """Returns the location of a cluster option for use in messages, as `FILE:LINE: artifact.cluster.KEY…`.
 
-    The file must already have been loaded successfully. The line is 0 if the option is absent."""
+    The file must already have been loaded successfully. The line is omitted if the option is absent."""
     node = compose_yaml_file(path, ConfigDiagnostics(str(path)))
     line = 0
     keys = ("artifact", "cluster", *keys)
@@ -216,10 +219,25 @@ def option_location(path: Path, *keys: str) -> str:
         pairs = node.value if isinstance(node, yaml.MappingNode) else ()
         name, node = next((pair for pair in pairs if pair[0].value == key), (None, None))
         line = 0 if name is None else name.start_mark.line + 1
-    return f"{path}:{line}: {'.'.join(keys)}"
+    return f"{path}{f':{line}' if line else ''}: {'.'.join(keys)}"
 
 
-def _parse_cluster_config(root: ConfigSection) -> model.ClusterConfig | None:
+def default_secret_file(path: Path) -> Path:
+    """Returns the path at which the nodes look for the secret of the cluster YAML at `path`."""
+    return path.absolute().with_suffix(SECRET_SUFFIX)
+
+
+def _add_default_files(auth: model.AuthOptions, path: Path) -> model.AuthOptions:
+    """Adds the secret beside the YAML, and the access file beside the secret, if they exist."""
+    if auth.secret_file == model.NO_FILE and os.path.lexists(secret := default_secret_file(path)):
+        auth = dataclasses.replace(auth, secret_file=secret)
+    if auth.secret_file != model.NO_FILE and auth.access_file == model.NO_FILE:
+        access_file = auth.secret_file.with_name(_DEFAULT_ACCESS_FILE)
+        return dataclasses.replace(auth, access_file=access_file) if os.path.lexists(access_file) else auth
+    return auth
+
+
+def _parse_cluster_config(root: ConfigSection, path: Path) -> model.ClusterConfig | None:
     root.reject_unknown_keys(("artifact",))
     artifact = root.get_section("artifact", required=True)
     if artifact is None:
@@ -236,6 +254,7 @@ def _parse_cluster_config(root: ConfigSection) -> model.ClusterConfig | None:
     controllers = _parse_nodes(cluster, uniqueness)
     datacenters = _parse_datacenters(cluster, datacenter, uniqueness)
     sections = {key: _parse_options_section(cluster, key, options_class) for key, options_class in _SECTIONS.items()}
+    sections["auth"] = _add_default_files(sections["auth"], path)
     validation.check_timers(cluster, sections["timers"], sections["rotation"])
     validation.check_tls(cluster, sections["tls"], sections["grpc"])
     validation.check_datacenter_links(cluster, sections["links"], datacenter, [remote.name for remote in datacenters])
@@ -371,8 +390,9 @@ def _parse_datacenters(
             _parse_remote_endpoint(node_section, uniqueness)
             for node_section in item.get_items("controllers", maximum=constants.CONFIG_MEMBERS_MAX)
         ]
+        token_file = item.get_path("tokenFile", "an absolute path")
         if name is not None:
-            datacenters.append(model.DatacenterConfig(name, tuple(filter(None, endpoints))))
+            datacenters.append(model.DatacenterConfig(name, tuple(filter(None, endpoints)), token_file))
     return tuple(datacenters)
 
 

@@ -14,7 +14,9 @@ from typing import Any, Final
 from rocinante import limits
 from rocinante.config.parsers import option
 from rocinante.identity import cluster_id, format_endpoint, server_id
+from rocinante.net.secret import SecretTlsFiles
 from rocinante.net.tls import TlsFiles
+from rocinante.net.tokens import TokenSet
 
 _TEN_YEARS_S: Final = 315_360_000
 NO_FILE: Final = Path()
@@ -209,8 +211,10 @@ class RestOptions:
 
 @dataclass(frozen=True, slots=True)
 class AuthOptions:
+    secret_file: Path = option("secretFile", NO_FILE)
+    """Path of the cluster secret (net/secret.py) on each host. `load_config` sets it if the default file exists."""
     token_file: Path = option("tokenFile", NO_FILE)
-    """Path of the access token file (net/tokens.py) on each host. Without it, all callers are admitted."""
+    """Path of an access token file (net/tokens.py) on each host, whose tokens replace those of the secret."""
     access_file: Path = option("accessFile", NO_FILE)
     """Path of the file with the callers' permissions on each host. The tokens in `token_file` have all permissions."""
     audit: AuditTarget = option("audit", AuditTarget.OFF)
@@ -218,15 +222,27 @@ class AuthOptions:
     audit_file: Path = option("auditFile", NO_FILE)
     """Path of the audit log file on each host."""
 
+    @property
+    def node_token_file(self) -> Path | None:
+        """The file with the tokens that have all permissions, if there is one."""
+        return next((file for file in (self.token_file, self.secret_file) if file != NO_FILE), None)
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether a file determines who has access. Otherwise, all callers are admitted."""
+        return self.node_token_file is not None or self.access_file != NO_FILE
+
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """Paths of the TLS files. If all three are set, all ports and all connections to other nodes use TLS
-    (net/tls.py)."""
+    """Options for TLS on all ports and all connections to other nodes. The three files replace the certificates from
+    the secret."""
 
     authority: Path = option("authority", NO_FILE)
     certificate: Path = option("certificate", NO_FILE)
     key: Path = option("key", NO_FILE)
+    names: tuple[str, ...] = option("names", (), wildcards=True)
+    """Additional host names and IP addresses for the certificates from the secret."""
     plain: bool = option("plain", False)
     """Also accept plaintext, and use it with nodes that have no TLS yet. Intended for migrating a cluster to or from
     TLS."""
@@ -293,6 +309,8 @@ class DatacenterConfig:
     name: str
     endpoints: tuple[str, ...]
     """The gRPC endpoints of its nodes, as `ADDRESS:PORT`."""
+    token_file: Path | None = None
+    """The file with this cluster's token for it. Without one, the nodes present their own token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,6 +340,28 @@ class ClusterConfig:
     def has_peers(self) -> bool:
         """Whether a node exchanges data with other nodes, in this datacenter or in a linked one."""
         return len(self.controllers) > 1 or bool(self.datacenters)
+
+    @property
+    def allowed_hosts(self) -> tuple[str, ...]:
+        return *self.rest.allowed_hosts, *self.tls.names
+
+    @property
+    def tls_files(self) -> TlsFiles | None:
+        """The source of a node's certificates, or None without TLS.
+
+        A certificate from the secret is valid for all nodes. Each node could issue any certificate anyway, and needs
+        one before it knows which node it is."""
+        if self.tls.files is not None or self.auth.secret_file == NO_FILE:
+            return self.tls.files
+        own_names = (name for node in self.controllers for name in (node.name.lower(), node.address, *node.listen))
+        names = dict.fromkeys((*own_names, *self.allowed_hosts, "localhost", "127.0.0.1", "::1"))
+        return SecretTlsFiles.from_secret(self.auth.secret_file, tuple(names))
+
+    def is_being_secured(self, tokens: TokenSet) -> bool:
+        """Returns whether the secret provides TLS and the nodes' `tokens`, but still admits anonymous callers. The
+        nodes then accept plaintext too."""
+        uses_secret = self.auth.node_token_file == self.auth.secret_file and self.tls.files is None
+        return uses_secret and tokens.anonymous
 
     @property
     def requires_client_certificates(self) -> bool:

@@ -25,7 +25,7 @@ T = TypeVar("T")
 _HOST_PATTERN: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
 _INTEGER_PATTERN: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
 _QUOTED_CHARACTERS_MAX: Final = 60
-_SECRET_PATH_PATTERN: Final = re.compile(r"artifact\.cluster\.(auth|tls\.key)(\.|$)")
+_SECRET_PATH_PATTERN: Final = re.compile(r"artifact\.cluster\.(auth|tls\.key|datacenters.*\.tokenFile)(\.|$)")
 """The options where a token or a private key may be pasted in place of a path. Errors never quote their values."""
 _SECRET_CHARACTERS_MIN: Final = 16
 """The length of the shortest token. A shorter unknown key is a misspelling, and can be quoted."""
@@ -391,7 +391,8 @@ class ConfigSection:
             return self.get_name(key, default) or default
         if isinstance(default, tuple):
             expected = "a host name or address without a port"
-            return self.get_values(key, expected, _parse_host, min_count=0, max_count=constants.CONFIG_MEMBERS_MAX)
+            parse = _parse_host_or_wildcard if declared.wildcards else _parse_host
+            return self.get_values(key, expected, parse, min_count=0, max_count=constants.CONFIG_MEMBERS_MAX)
         assert declared.minimum is not None
         assert declared.maximum is not None
         expected = f"a number of {_UNIT_NAMES.get(declared.unit, declared.unit)}"
@@ -427,6 +428,10 @@ def _parse_host(text: str) -> str:
     return text.lower()
 
 
+def _parse_host_or_wildcard(text: str) -> str:
+    return f"*.{_parse_host(text[2:])}" if text.startswith("*.") else _parse_host(text)
+
+
 def _parse_prefix(text: str) -> str:
     """Validates a key prefix and strips a trailing `*`. Raises ValueError."""
     if len(text.encode(errors="replace")) > limits.KEY_BYTES_MAX:
@@ -449,6 +454,8 @@ class ConfigOptionSpec:
     unit: str = ""
     prefixes: bool = False
     """Whether the value is a key prefix or a list of key prefixes."""
+    wildcards: bool = False
+    """Whether the host names in a list may begin with `*.`."""
 
 
 def option(
@@ -459,11 +466,11 @@ def option(
     unit: str = "",
     *,
     prefixes: bool = False,
+    wildcards: bool = False,
 ) -> Any:
     """Declares a dataclass field as a configuration option. `default` applies if the key is absent."""
-    return field(
-        default=default, metadata={OPTION_METADATA_KEY: ConfigOptionSpec(key, minimum, maximum, unit, prefixes)}
-    )
+    spec = ConfigOptionSpec(key, minimum, maximum, unit, prefixes, wildcards)
+    return field(default=default, metadata={OPTION_METADATA_KEY: spec})
 
 
 LISTEN_FORMAT: Final = (

@@ -97,10 +97,12 @@ def check_tls(cluster: ConfigSection, options: model.TlsOptions, grpc: model.Grp
     if section is None:
         return
     missing = [key for key in ("authority", "certificate", "key") if getattr(options, key) == model.NO_FILE]
-    if 0 < len(missing) < 3 or (missing and options.plain):
+    if 0 < len(missing) < 3:
         section.report_error(
             missing[0], "is missing: TLS requires a CA certificate (authority), a certificate and its key"
         )
+    if options.names and not missing:
+        section.report_error("names", "applies only to certificates from the secret: add them to your own certificate")
     if options.plain and grpc.transport is model.GrpcTransport.GRPCIO:
         section.report_error(
             "plain",

@@ -43,7 +43,7 @@ class NodeClient:
         return Client(
             endpoints,
             token=self._read_token(),
-            cacert=files.authority if files else "",
+            cacert=self._config.tls.authority if files else "",
             cert=files.certificate if files else "",
             key=files.key if files else "",
         )

@@ -1,18 +1,20 @@
 """Creates a certificate authority (CA) and issues node and client certificates.
 
-All keys use the P-256 curve. Files are written atomically, and private keys are readable only by their owner."""
+Generated keys use the P-256 curve. Files are written atomically, and private keys are readable only by their owner."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rocinante.errors import AlreadyExists, InvalidArgument
@@ -20,11 +22,11 @@ from rocinante.files import write_file_atomically
 from rocinante.identity import is_ip
 
 CA_FILE_STEM: Final = "authority"
-CA_VALIDITY_DAYS: Final = 3_650
-CERTIFICATE_VALIDITY_DAYS: Final = 397
-"""Default validity of a certificate. Browsers reject longer periods."""
-_BACKDATE: Final = timedelta(hours=1)
-"""Certificates are backdated by this amount to tolerate clock skew between hosts."""
+VALIDITY_DAYS: Final = 10_958
+"""Default validity of a certificate that nothing renews: 30 years."""
+_BACKDATE: Final = timedelta(days=365)
+"""Certificates are backdated by this amount, so that hosts accept them even if the issuer's clock is ahead."""
+_PEM_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]*-----END [A-Z ]*PRIVATE KEY-----")
 
 
 class CertificateExists(AlreadyExists):
@@ -35,10 +37,43 @@ class CertificateKeyPair(NamedTuple):
     """An X.509 certificate and its private key."""
 
     certificate: x509.Certificate
-    key: ec.EllipticCurvePrivateKey
+    key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+
+    @property
+    def certificate_pem(self) -> bytes:
+        return self.certificate.public_bytes(serialization.Encoding.PEM)
+
+    @property
+    def key_pem(self) -> bytes:
+        return self.key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
 
 
-def create_ca(directory: Path, name: str, days: int = CA_VALIDITY_DAYS) -> Path:
+def generate_ca(name: str, days: int = VALIDITY_DAYS) -> CertificateKeyPair:
+    """Generates a self-signed CA. Raises InvalidArgument."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = _build_subject_name(name)
+    builder = _new_certificate_builder(subject, subject, key, days, is_ca=True)
+    return CertificateKeyPair(builder.sign(key, hashes.SHA256()), key)
+
+
+def find_key_pair(certificates: Sequence[x509.Certificate], content: bytes) -> CertificateKeyPair:
+    """Returns the first private key in a PEM text with its certificate. Raises ValueError with the reason."""
+    block = _PEM_KEY.search(content)
+    try:
+        key = serialization.load_pem_private_key(block[0] if block else b"", None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        key = None
+    if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise ValueError("has no unencrypted EC or RSA key of a CA")  # noqa: TRY004  (the content is wrong)
+    for certificate in certificates:
+        if certificate.public_key() == key.public_key():
+            return CertificateKeyPair(certificate, key)
+    raise ValueError("has no CA certificate for its first key")
+
+
+def create_ca(directory: Path, name: str, days: int = VALIDITY_DAYS) -> Path:
     """Creates a CA in `authority.crt` and `authority.key`, and returns the certificate's path.
 
     Raises OSError, or AlreadyExists if a CA exists, since replacing it would invalidate the certificates that it
@@ -48,10 +83,7 @@ def create_ca(directory: Path, name: str, days: int = CA_VALIDITY_DAYS) -> Path:
         raise CertificateExists(
             f"{path} already exists: hosts that trust this CA would reject certificates from a new one"
         )
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = _build_subject_name(name)
-    builder = _new_certificate_builder(subject, subject, key, days, is_ca=True)
-    _write_key_pair(directory, CA_FILE_STEM, CertificateKeyPair(builder.sign(key, hashes.SHA256()), key))
+    _write_key_pair(directory, CA_FILE_STEM, generate_ca(name, days))
     return path
 
 
@@ -59,21 +91,16 @@ def read_ca(directory: Path) -> CertificateKeyPair:
     """Reads the CA's certificate and private key. Raises OSError or InvalidArgument."""
     certificate, key = ((directory / f"{CA_FILE_STEM}.{suffix}").read_bytes() for suffix in ("crt", "key"))
     try:
-        private_key = serialization.load_pem_private_key(key, None)
-        # Checked below.
-        pair = CertificateKeyPair(x509.load_pem_x509_certificate(certificate), private_key)  # type: ignore[arg-type]
-    except (ValueError, TypeError) as error:
+        return find_key_pair(x509.load_pem_x509_certificates(certificate), key)
+    except ValueError as error:
         raise InvalidArgument("authority", f"{directory}: cannot load the CA: {error}") from None
-    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
-        raise InvalidArgument("authority", f"{directory}: the CA key is not an elliptic curve key")
-    return pair
 
 
 def issue_certificate(
     directory: Path,
     name: str,
     addresses: Iterable[str] = (),
-    days: int = CERTIFICATE_VALIDITY_DAYS,
+    days: int = VALIDITY_DAYS,
     *,
     renew: bool = False,
 ) -> Path:
@@ -84,7 +111,12 @@ def issue_certificate(
     path = directory / f"{name}.crt"
     if path.exists() and not renew:
         raise CertificateExists(f"{path} already exists: use --renew to replace it")
-    ca = read_ca(directory)
+    _write_key_pair(directory, name, generate_certificate(read_ca(directory), name, addresses, days))
+    return path
+
+
+def generate_certificate(ca: CertificateKeyPair, name: str, addresses: Iterable[str], days: int) -> CertificateKeyPair:
+    """Generates a key and a certificate for a node with these addresses, or for a client if there are none."""
     key = ec.generate_private_key(ec.SECP256R1())
     addresses = tuple(addresses)
     alt_names: list[Any] = [x509.DNSName(name)]
@@ -101,8 +133,7 @@ def issue_certificate(
     builder = builder.add_extension(x509.SubjectAlternativeName(alt_names), critical=False)
     ca_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca.key.public_key())
     builder = builder.add_extension(ca_key_id, critical=False)
-    _write_key_pair(directory, name, CertificateKeyPair(builder.sign(ca.key, hashes.SHA256()), key))
-    return path
+    return CertificateKeyPair(builder.sign(ca.key, hashes.SHA256()), key)
 
 
 def _build_subject_name(name: str) -> x509.Name:
@@ -137,9 +168,5 @@ def _new_certificate_builder(
 def _write_key_pair(directory: Path, name: str, pair: CertificateKeyPair) -> None:
     """Writes a key and then its certificate, so that a certificate never exists without its key."""
     directory.mkdir(parents=True, exist_ok=True)
-    key = pair.key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    certificate = pair.certificate.public_bytes(serialization.Encoding.PEM)
-    write_file_atomically(directory / f"{name}.key", key, sync="none", mode=0o600)
-    write_file_atomically(directory / f"{name}.crt", certificate, sync="none", mode=0o644)
+    write_file_atomically(directory / f"{name}.key", pair.key_pem, sync="none", mode=0o600)
+    write_file_atomically(directory / f"{name}.crt", pair.certificate_pem, sync="none", mode=0o644)

@@ -25,6 +25,7 @@ from rocinante.net.metadata import (
     encode_metadata,
     encode_timeout,
 )
+from rocinante.net.tokens import AUTHORIZATION_KEY
 from rocinante.version import __version__
 
 _COMMON_HEADERS: Final = (
@@ -53,10 +54,12 @@ class ClientConnection(GrpcConnection):
         keepalive: KeepaliveOptions | None = None,
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_direct_frames: bool = False,
+        sends_token: bool = True,
     ) -> None:
         """Creates a connection to `authority`, the server's `HOST:PORT` as sent in requests.
 
-        Set `has_direct_frames` if the owner of the transport may send direct frames (`http2_extension_frames.py`)."""
+        Set `has_direct_frames` if the owner of the transport may send direct frames (`http2_extension_frames.py`).
+        Without `sends_token`, the access token is removed from the metadata of all calls."""
         super().__init__(
             is_client=True,
             now_s=now_s,
@@ -70,6 +73,7 @@ class ClientConnection(GrpcConnection):
             (b":scheme", scheme.encode()),
             (b":authority", authority.encode()),
         )
+        self._sends_token = sends_token
         self.is_draining = False
         """Whether the server has stopped accepting new calls on this connection."""
 
@@ -83,6 +87,8 @@ class ClientConnection(GrpcConnection):
         headers = (*self._pseudo_headers, (b":path", path.encode()), *_COMMON_HEADERS)
         if timeout_s is not None:
             headers += ((b"grpc-timeout", encode_timeout(timeout_s)),)
+        if not self._sends_token:
+            metadata = [(key, value) for key, value in metadata if key != AUTHORIZATION_KEY]
         stream_id = self._http2.send_request(headers + encode_metadata(metadata))
         stream = self._streams[stream_id] = GrpcStreamState()
         stream.is_active = stream.headers_sent = True

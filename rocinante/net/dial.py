@@ -64,7 +64,7 @@ async def _connect_to_address(
     """Connects to one IP address of the endpoint."""
     loop = asyncio.get_running_loop()
 
-    async def open_connection(scheme: str, **options: Any) -> GrpcClientProtocol:
+    async def open_connection(scheme: str, *, sends_token: bool = True, **options: Any) -> GrpcClientProtocol:
         connection = ClientConnection(
             loop.time(),
             endpoint,
@@ -72,6 +72,7 @@ async def _connect_to_address(
             keepalive=keepalive,
             message_bytes_max=message_bytes_max,
             has_direct_frames=True,
+            sends_token=sends_token,
         )
         channel = GrpcClientProtocol(loop, connection)
         try:
@@ -89,7 +90,8 @@ async def _connect_to_address(
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError) as error:
         if not tls.allow_plaintext or isinstance(error, ssl.SSLCertVerificationError):
             raise
-    return await open_connection("http")  # the peer has not enabled TLS yet
+    # The peer has not enabled TLS yet.
+    return await open_connection("http", sends_token=not tls.withholds_token_in_plaintext)
 
 
 def peer_address(channel: GrpcClientProtocol) -> str:

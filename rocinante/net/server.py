@@ -42,7 +42,9 @@ Http1Handler = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], 
 a plaintext connection)."""
 
 TLS_REQUIRED_MESSAGE: Final = (
-    f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({error_fragments.CACERT_OPTION})"
+    f"this port speaks TLS, but the call used plaintext: "
+    f"run the command as root on a node's host, or give it a token from `rocinante access token` (ROCINANTE_TOKEN) "
+    f"or the CA certificate ({error_fragments.CACERT_OPTION})"
 )
 _TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n"

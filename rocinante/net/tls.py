@@ -1,8 +1,9 @@
 """The TLS configuration of a process: its own certificate and the CAs that it trusts.
 
-The configuration comes from three PEM files: the CA certificate (several during a CA rotation), a certificate, and its
-key. The process reloads them when they change. Existing connections keep the old certificates, and new connections use
-the new ones. A renewal tool (certbot, cert-manager, Ansible) therefore only has to replace the files.
+The configuration comes from the cluster secret (`secret.py`), from a caller's token, or from three PEM files: the CA
+certificate (several during a CA rotation), a certificate, and its key. The process reloads the files when they change.
+Existing connections keep the old certificates, and new connections use the new ones. A renewal tool (certbot,
+cert-manager) therefore only has to replace the files.
 
 New files are validated before use. If a certificate is not valid yet or does not match the node's address, the old one
 stays in use and an alarm reports the reason.
@@ -12,57 +13,64 @@ node that supports it (`allow_plaintext`)."""
 
 from __future__ import annotations
 
+import math
 import os
-import re
 import ssl
 import stat
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, ClassVar, Final
 
 from rocinante.error_fragments import Alarm
 from rocinante.errors import ConfigError, InvalidArgument
-
-if TYPE_CHECKING:
-    from cryptography.x509 import Certificate
-
+from rocinante.net.certificates import (
+    ca_expiry_time,
+    check_certificate_validity,
+    check_pem_complete,
+    format_utc_time,
+    parse_authorities,
+    read_certificates,
+)
+from rocinante.net.tokens import resolve_client_token, split_token
 
 CA_CERT_ENV_VAR: Final = "ROCINANTE_CACERT"
 CERT_ENV_VAR: Final = "ROCINANTE_CERT"
 KEY_ENV_VAR: Final = "ROCINANTE_KEY"
 """Environment variables that hold the paths of a client's TLS files."""
 EXPIRY_WARNING_DAYS: Final = 14
-_PEM_BEGIN: Final = b"-----BEGIN CERTIFICATE-----"
-_PEM_CERTIFICATE: Final = re.compile(_PEM_BEGIN + rb"[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
 _HANDSHAKE_ROUNDS_MAX: Final = 10
 """Maximum round trips of the in-memory handshake, which normally needs three."""
 _DAY_S: Final = 86_400.0
 _FILE_BYTES_MAX: Final = 1 << 20
+_DAMAGED_TOKEN: Final = "the CA certificate in the token is damaged: copy the token again"
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
     """The paths of the CA certificate, the process's own certificate, and its private key."""
 
-    authority: Path
+    authority: Path | tuple[bytes, ...]
+    """A file, or the DER certificates from a caller's token."""
     certificate: Path | None = None
     """Optional for a client."""
     key: Path | None = None
+    renewal_interval_s: ClassVar[float] = math.inf
+    """The time after which unchanged files are loaded again."""
+    requires_peer_certificates: ClassVar[bool] = True
+    """Whether nodes must present a certificate to each other. With the secret, they always have tokens."""
 
     def read_contents(self) -> TlsFileContents:
         """Reads the TLS files. Raises ConfigError with the problems of each file."""
-        contents: dict[str, bytes] = {}
+        contents: dict[object, bytes] = {}
         problems = []
         for path in (self.authority, self.certificate, self.key):
-            if path is None:
+            if not isinstance(path, Path):
                 continue
             try:
                 with path.open("rb") as file:
                     mode = os.fstat(file.fileno()).st_mode
-                    contents[str(path)] = file.read(_FILE_BYTES_MAX)
+                    contents[path] = file.read(_FILE_BYTES_MAX)
             except OSError as error:
                 problems.append(f"{path}: cannot be read: {error.strerror}")
             else:
@@ -71,17 +79,30 @@ class TlsFiles:
         if problems:
             raise ConfigError(problems)
         for pem_path in (self.authority, self.certificate):
-            if pem_path is not None:
-                check_pem_complete(contents[str(pem_path)], pem_path)
-        return TlsFileContents(
-            contents[str(self.authority)],
-            contents[str(self.certificate)] if self.certificate else b"",
-            contents[str(self.key)] if self.key else b"",
-        )
+            if isinstance(pem_path, Path):
+                check_pem_complete(contents[pem_path], pem_path)
+        return TlsFileContents(*(contents.get(path, b"") for path in (self.authority, self.certificate, self.key)))
 
     def stat_files(self) -> tuple[object, ...]:
         """Returns the inode, size and modification time of each file, for change detection."""
         return tuple(map(_get_file_fingerprint, (self.authority, self.certificate, self.key)))
+
+    def load_into(self, context: ssl.SSLContext, contents: TlsFileContents) -> None:  # noqa: ARG002  (for subclasses)
+        """Loads the CAs, the certificate and its key into a context. Raises ConfigError."""
+        try:
+            if isinstance(self.authority, Path):
+                context.load_verify_locations(self.authority)
+            else:
+                context.load_verify_locations(cadata=b"".join(self.authority))
+        except ssl.SSLError:
+            is_file = isinstance(self.authority, Path)
+            problem = f"{self.authority}: contains no CA certificate in PEM format" if is_file else _DAMAGED_TOKEN
+            raise ConfigError([problem]) from None
+        if self.certificate is not None:
+            try:
+                context.load_cert_chain(self.certificate, self.key, password=bytes)  # prevents a password prompt
+            except ssl.SSLError as error:
+                raise ConfigError([f"{self.certificate}: {_describe_key_error(error, self)}"]) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +114,9 @@ class TlsFileContents:
     key: bytes
 
 
-def _get_file_fingerprint(path: Path | None) -> object:
+def _get_file_fingerprint(path: object) -> object:
     try:
-        file_stat = path.stat() if path else None
+        file_stat = path.stat() if isinstance(path, Path) else None
     except OSError:
         return None
     return (file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns) if file_stat else None
@@ -106,6 +127,8 @@ class _TlsContexts:
     """The TLS contexts built from one version of the certificate files."""
 
     stamps: tuple[object, ...]
+    loaded_s: float
+    """The time of their creation, in Unix time."""
     parts: TlsFileContents
     client: ssl.SSLContext
     web_client: ssl.SSLContext
@@ -120,19 +143,22 @@ def _load_contexts(files: TlsFiles) -> _TlsContexts:
     """Builds the TLS contexts from the current files. Raises ConfigError."""
     stamps, parts = files.stat_files(), files.read_contents()
     client, web_client = (
-        _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, [alpn_protocol]) for alpn_protocol in ("h2", "http/1.1")
+        _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, parts, alpn_protocol)
+        for alpn_protocol in ("h2", "http/1.1")
     )
     if files.certificate is None:
-        return _TlsContexts(stamps, parts, client, web_client)
+        return _TlsContexts(stamps, time.time(), parts, client, web_client)
     server, web = (
-        _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, files, [alpn_protocol]) for alpn_protocol in ("h2", "http/1.1")
+        _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, files, parts, alpn_protocol)
+        for alpn_protocol in ("h2", "http/1.1")
     )
     chain = read_certificates(parts.certificate, files.certificate)
     trusted = read_certificates(parts.authority, files.authority)
     ends_s = chain[0].not_valid_after_utc.timestamp()
     if files.stat_files() != stamps:
         raise ConfigError([f"{files.certificate}: changed while it was being read"])
-    return _TlsContexts(stamps, parts, client, web_client, server, web, ends_s, ca_expiry_time(chain, trusted))
+    authority_ends_s = ca_expiry_time(chain, trusted)
+    return _TlsContexts(stamps, time.time(), parts, client, web_client, server, web, ends_s, authority_ends_s)
 
 
 class TlsManager:
@@ -156,6 +182,8 @@ class TlsManager:
         own address, for which the certificate must be valid; "" skips that check."""
         self.files = files
         self.allow_plaintext = allow_plaintext
+        self.withholds_token_in_plaintext = False
+        """Whether calls to a node without TLS carry no token, because such a node admits anonymous callers."""
         self._current = _load_contexts(files)
         self._reload_error = ""
         self._verification_error = ""
@@ -186,7 +214,8 @@ class TlsManager:
         Raises ConfigError if the new files are invalid and the old ones are still valid. The old ones then stay in use,
         an alarm reports the reason, and the next call tries again."""
         self._verification_error = self._describe_tls_error(self._current)
-        if self.files.stat_files() == self._current.stamps:
+        is_due = abs(time.time() - self._current.loaded_s) >= self.files.renewal_interval_s
+        if self.files.stat_files() == self._current.stamps and not is_due:
             self._reload_error = ""
             return False
         try:
@@ -238,29 +267,21 @@ class TlsManager:
         )
 
 
-def _format_expiry_alarm(expired: Alarm, expiring: Alarm, path: Path | None, ends_s: float, now_s: float) -> str:
+def _format_expiry_alarm(expired: Alarm, expiring: Alarm, path: object, ends_s: float, now_s: float) -> str:
     remaining_s = ends_s - now_s
     if remaining_s <= 0:
         return f"{expired}: {path} was valid until {format_utc_time(ends_s)}"
     return f"{expiring} {int(remaining_s / _DAY_S)} days: {path} is valid until {format_utc_time(ends_s)}"
 
 
-def _create_ssl_context(protocol: int, files: TlsFiles, alpn_protocols: list[str]) -> ssl.SSLContext:
+def _create_ssl_context(protocol: int, files: TlsFiles, parts: TlsFileContents, alpn_protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may contain only an intermediate CA
-    context.set_alpn_protocols(alpn_protocols)
-    try:
-        context.load_verify_locations(files.authority)
-    except ssl.SSLError:
-        raise ConfigError([f"{files.authority}: contains no CA certificate in PEM format"]) from None
+    context.set_alpn_protocols([alpn_protocol])
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.verify_mode = ssl.CERT_OPTIONAL  # a client may present a token instead
-    if files.certificate is not None:
-        try:
-            context.load_cert_chain(files.certificate, files.key, password=bytes)  # prevents OpenSSL's password prompt
-        except ssl.SSLError as error:
-            raise ConfigError([f"{files.certificate}: {_describe_key_error(error, files)}"]) from None
+    files.load_into(context, parts)
     return context
 
 
@@ -269,7 +290,7 @@ def create_client_context(files: TlsFiles) -> ssl.SSLContext:
     parts = files.read_contents()
     if files.certificate is not None:
         check_certificate_validity(parts.certificate, files.certificate)
-    return _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, ["http/1.1"])
+    return _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, parts, "http/1.1")
 
 
 def _describe_key_error(error: ssl.SSLError, files: TlsFiles) -> str:
@@ -287,6 +308,21 @@ def names_from_certificate(certificate: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*common_names, *alt_names)))
 
 
+def describe_verification_error(error: ssl.SSLCertVerificationError) -> str:
+    """Returns why a client has rejected a node's certificate, and what to do."""
+    match error.verify_code:
+        case 9:  # X509_V_ERR_CERT_NOT_YET_VALID
+            return "the server's certificate is not valid yet: check the clocks of both hosts"
+        case 10:  # X509_V_ERR_CERT_HAS_EXPIRED
+            return "the server's certificate or its CA has expired: renew it, or correct this host's clock"
+        case 62 | 64:  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
+            return (
+                "the server's certificate is not valid for this address: use the node's own address, or add this one "
+                "to tls.names or to your own certificate"
+            )
+    return "the server's certificate is not signed by the configured CA (in the token, or --cacert)"
+
+
 def describe_tls_error(error: BaseException) -> str:
     """Returns a human-readable reason why a TLS connection failed, or "" if the error is not a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -299,101 +335,33 @@ def describe_tls_error(error: BaseException) -> str:
     return ""
 
 
-def resolve_client_tls_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
+def resolve_client_tls_files(
+    authority: Any = None, certificate: Any = None, key: Any = None, *, token: str | None = None
+) -> TlsFiles | None:
     """Returns a client's TLS files from the arguments or else the environment, or None for plaintext.
 
-    The certificate and its key always come from the same source. Raises InvalidArgument."""
-    if authority is None:
+    Without a CA file, the CAs that the token carries are trusted, so such a token is never sent in plaintext. The
+    certificate and its key always come from the same source. Raises InvalidArgument."""
+    carried = split_token(resolve_client_token(token)).authorities
+    if authority is None and not (carried and token):
         authority = os.environ.get(CA_CERT_ENV_VAR)
     if certificate is None and key is None:
         certificate, key = os.environ.get(CERT_ENV_VAR), os.environ.get(KEY_ENV_VAR)
     ca_path, cert_path, key_path = (Path(value) if value else None for value in (authority, certificate, key))
-    if not any((ca_path, cert_path, key_path)):
+    if not any((ca_path, carried, cert_path, key_path)):
         return None
-    if ca_path is None:
+    if not (ca_path or carried):
         raise InvalidArgument(
             "cacert", "a CA certificate is required to verify the nodes when a client certificate is set"
         )
     if (cert_path is None) != (key_path is None):
         raise InvalidArgument("cert", "the certificate and its key must be specified together")
-    return TlsFiles(ca_path, cert_path, key_path)
+    return TlsFiles(ca_path or carried, cert_path, key_path)
 
 
-# --- certificate validation before use: truncated files, expiry, and mutual trust between two processes
-
-
-def check_pem_complete(content: bytes, path: Path) -> None:
-    """Raises ConfigError if a PEM file ends in the middle of a certificate. OpenSSL would silently use the preceding
-    ones."""
-    begin_count, complete_count = content.count(_PEM_BEGIN), len(_PEM_CERTIFICATE.findall(content))
-    if begin_count != complete_count:
-        raise ConfigError(
-            [f"{path}: is truncated or corrupt: only {complete_count} of {begin_count} certificates are complete"]
-        )
-
-
-def read_certificates(content: bytes, path: Path | None) -> list[Certificate]:
-    """Parses the certificates of a PEM file in order. A node's own certificate is the first. Raises ConfigError."""
-    from cryptography import x509
-
-    try:
-        return x509.load_pem_x509_certificates(content)
-    except ValueError:
-        raise ConfigError([f"{path}: contains no certificate in PEM format"]) from None
-
-
-def check_certificate_validity(content: bytes, path: Path) -> None:
-    """Raises ConfigError if the first certificate has expired or is not valid yet.
-
-    A client-only installation lacks `cryptography` and leaves this check to the node."""
-    try:
-        import cryptography  # noqa: F401
-    except ImportError:
-        return
-    leaf = read_certificates(content, path)[0]
-    if reason := _describe_validity_error(leaf):
-        raise ConfigError([f"{path}: {reason}"])
-
-
-def _describe_validity_error(certificate: Certificate) -> str:
-    now = datetime.now(UTC)
-    if certificate.not_valid_before_utc > now:
-        return f"is not valid before {format_utc_time(certificate.not_valid_before_utc.timestamp())}"
-    if certificate.not_valid_after_utc < now:
-        return f"has expired: it was valid until {format_utc_time(certificate.not_valid_after_utc.timestamp())}"
-    return ""
-
-
-def format_utc_time(at_s: float) -> str:
-    return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
-
-
-def ca_expiry_time(chain: Sequence[Certificate], trusted: Sequence[Certificate]) -> float:
-    """Returns the Unix time at which `chain[0]` stops being trusted because a CA expires, or 0 if it is not trusted.
-
-    This is the earliest CA expiry on the path to one of the `trusted` certificates. If there are several paths, the one
-    that is valid longest counts."""
-    leaf, intermediates = chain[0], list(chain[1:])
-    latest_s = max((_certificate_expiry_time(issuer) for issuer in trusted if _is_issued_by(leaf, issuer)), default=0.0)
-    for index, issuer in enumerate(intermediates):
-        if _is_issued_by(leaf, issuer):
-            issuer_expiry_s = ca_expiry_time([issuer, *intermediates[:index], *intermediates[index + 1 :]], trusted)
-            latest_s = max(latest_s, min(_certificate_expiry_time(issuer), issuer_expiry_s))
-    return latest_s
-
-
-def _certificate_expiry_time(certificate: Certificate) -> float:
-    return certificate.not_valid_after_utc.timestamp()
-
-
-def _is_issued_by(certificate: Certificate, issuer: Certificate) -> bool:
-    from cryptography.exceptions import InvalidSignature
-
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except (InvalidSignature, TypeError, ValueError):
-        return False
-    return True
+def read_authorities(path: Path) -> tuple[bytes, ...]:
+    """Reads the certificates of a PEM file in DER format. Raises ConfigError."""
+    return parse_authorities(TlsFiles(path).read_contents().authority, path)
 
 
 def handshake_error(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str:

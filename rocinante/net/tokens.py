@@ -6,8 +6,10 @@ A token file has one token per line. The node accepts all of them and presents t
 To rotate a token without downtime, deploy these files to every node in sequence, each followed by a SIGHUP: `old, new`,
 then `new, old`, then `new`. Use `anonymous` for "no token" in the first or last file.
 
-Tokens are bearer tokens (RFC 6750) and are sent unencrypted unless TLS is enabled. They protect against attackers who
-can reach a port, but not against those who can capture traffic."""
+A caller's token can carry the cluster's CA certificates, so that it needs nothing else for TLS: `TOKEN.CA[.CA]`, with
+each certificate in DER format and unpadded URL-safe base64. Only the first part authenticates, and only it is sent.
+
+Tokens are bearer tokens (RFC 6750). Without TLS, they do not protect against attackers who can capture traffic."""
 
 from __future__ import annotations
 
@@ -15,14 +17,17 @@ import base64
 import binascii
 import os
 import re
+import secrets
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.errors import ConfigError, InvalidArgument
 from rocinante.formats.encoding import decode_text
+from rocinante.net.certificates import parse_authorities
 
 ANONYMOUS: Final = "anonymous"
 TOKEN_ENV_VAR: Final = "ROCINANTE_TOKEN"
@@ -35,12 +40,56 @@ _TOKEN_LENGTH_MIN: Final = 16
 _TOKEN_LENGTH_MAX: Final = 128
 _TOKENS_MAX: Final = 8
 """Maximum tokens per file. Allows several clients to have their own token, and two each during a rotation."""
-_FILE_BYTES_MAX: Final = 16 * 1024
+_TOKEN_BYTES: Final = 32
+_FILE_BYTES_MAX: Final = 64 * 1024
 _TOKEN_PATTERN: Final = re.compile(rf"[A-Za-z0-9._~+/-]{{{_TOKEN_LENGTH_MIN},{_TOKEN_LENGTH_MAX}}}=*")
 """The b64token syntax of RFC 6750, with a minimum length that prevents guessing."""
 _TOKEN_FORMAT: Final = (
     f"{_TOKEN_LENGTH_MIN} to {_TOKEN_LENGTH_MAX} letters, digits and -._~+/ (generate one with openssl rand -base64 32)"
 )
+_FIRST_AUTHORITY: Final = re.compile(rf"\.(?=MII[A-Za-z0-9_-]{{{_TOKEN_LENGTH_MAX}}})")
+"""The dot before a token's CAs. A DER certificate begins with `MII` in base64, and is longer than any token."""
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]+-----[^-]*-----END [A-Z ]+-----")
+_DER_HEADER_BYTES: Final = 4
+
+
+class TokenParts(NamedTuple):
+    """A token, and the CA certificates that it carries in DER format."""
+
+    token: str
+    authorities: tuple[bytes, ...] = ()
+
+
+def generate_token() -> str:
+    """Generates a random access token. Its prefix lets secret scanners recognize it in published files."""
+    return f"roc_{secrets.token_urlsafe(_TOKEN_BYTES)}"
+
+
+def strip_authorities(token: str) -> str:
+    """Returns the part of a token that authenticates."""
+    return _FIRST_AUTHORITY.split(token, maxsplit=1)[0] if len(token) > _TOKEN_LENGTH_MAX else token
+
+
+def attach_authorities(token: str, authorities: Sequence[bytes]) -> str:
+    """Returns a token that carries these CA certificates instead of its previous ones, if there are any."""
+    encoded = [base64.urlsafe_b64encode(certificate).decode().rstrip("=") for certificate in authorities]
+    return ".".join([strip_authorities(token), *encoded]) if encoded else token
+
+
+def split_token(text: str) -> TokenParts:
+    """Validates a token, which may be empty, and splits it. Raises InvalidArgument, which does not include it."""
+    token = strip_authorities(text)
+    if token and not _TOKEN_PATTERN.fullmatch(token):
+        raise InvalidArgument("token", f"expected {_TOKEN_FORMAT}")
+    return TokenParts(token, tuple(map(_decode_authority, text[len(token) :].split(".")[1:])))
+
+
+def _decode_authority(text: str) -> bytes:
+    with suppress(ValueError):
+        certificate = base64.b64decode(text + "=" * (-len(text) % 4), altchars="-_", validate=True)
+        if len(certificate) == _DER_HEADER_BYTES + int.from_bytes(certificate[2:_DER_HEADER_BYTES]):
+            return certificate
+    raise InvalidArgument("token", "its CA certificate is truncated or damaged: copy the whole token as one line")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,45 +113,61 @@ class TokenSet:
         )
 
 
-def read_tokens(path: Path) -> TokenSet:
-    """Reads a token file.
-
-    Raises ConfigError if it is invalid or accessible to users other than its owner and group. The error never includes
-    a token."""
+def read_private_file(path: Path) -> str:
+    """Returns the text of a token file or a secret. Raises ConfigError if it is unreadable, too large, or accessible to
+    users other than its owner and group."""
     try:
         with path.open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             content = file.read(_FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
-    problems = []
     if mode & stat.S_IRWXO:
-        problems.append(f"{path}: is accessible to all users on this host: run chmod o= {path}")
+        raise ConfigError([f"{path}: is accessible to all users on this host: run chmod o= {path}"])
     if len(content) > _FILE_BYTES_MAX:
-        raise ConfigError([*problems, f"{path}: is larger than {_FILE_BYTES_MAX} bytes"])
-    entries: list[str] = []
-    for line_number, line in enumerate(decode_text(content, "replace").splitlines(), 1):
-        entry = line.strip()
-        if not entry or entry.startswith("#"):
+        raise ConfigError([f"{path}: is larger than {_FILE_BYTES_MAX} bytes"])
+    return decode_text(content, "replace")
+
+
+def _parse_token_file(path: Path, text: str) -> list[TokenParts]:
+    """Returns the entries of a token file, and skips the PEM blocks of a secret. Raises ConfigError."""
+    entries: dict[str, TokenParts] = {}
+    problems = []
+    lines = _PEM_BLOCK.sub(lambda block: "\n" * block[0].count("\n"), text).splitlines()
+    for line_number, line in enumerate(map(str.strip, lines), 1):
+        if not line or line.startswith("#"):
             continue
-        if entry != ANONYMOUS and not _TOKEN_PATTERN.fullmatch(entry):
-            problems.append(f"{path}:{line_number}: invalid token: expected {_TOKEN_FORMAT}, or {ANONYMOUS}")
-        elif entry in entries:
+        if line.startswith("-----BEGIN "):
+            raise ConfigError([f"{path}:{line_number}: is truncated or corrupt: copy the whole file again"])
+        try:
+            entry = TokenParts(ANONYMOUS) if line == ANONYMOUS else split_token(line)
+        except InvalidArgument as error:
+            problems.append(f"{path}:{line_number}: invalid {error.message}")
+            continue
+        if entry.token in entries:
             problems.append(f"{path}:{line_number}: duplicate token")
-        else:
-            entries.append(entry)
+        entries[entry.token] = entry
     if not problems and not 1 <= len(entries) <= _TOKENS_MAX:
         problems.append(f"{path}: has {len(entries)} tokens, expected 1 to {_TOKENS_MAX}")
     if problems:
         raise ConfigError(problems)
+    return list(entries.values())
+
+
+def read_tokens(path: Path) -> TokenSet:
+    """Reads a node's token file or secret. Raises ConfigError, which never includes a token."""
+    entries = [entry.token for entry in _parse_token_file(path, read_private_file(path))]
     accepted = tuple(token for token in entries if token != ANONYMOUS)
     return TokenSet("" if entries[0] == ANONYMOUS else entries[0], accepted, anonymous=ANONYMOUS in entries)
 
 
 def read_client_token(path: Path) -> str:
-    """Returns the first token in a node's token file, or "", for use by a client on the same host. Raises
-    ConfigError."""
-    return next(iter(read_tokens(path).accepted), "")
+    """Returns the first token in a token file or secret with its CAs, or "". Raises ConfigError."""
+    text = read_private_file(path)
+    for token, authorities in _parse_token_file(path, text):
+        if token != ANONYMOUS:
+            return attach_authorities(token, authorities or parse_authorities(text.encode(), path))
+    return ""
 
 
 def read_environment_token(path: Path) -> str:
@@ -113,13 +178,14 @@ def read_environment_token(path: Path) -> str:
         return ""
     values = re.findall(rf"(?m)^[ \t]*{TOKEN_ENV_VAR}[ \t]*=(.*)", text)
     token = values[-1].strip().strip("\"'") if values else ""
-    return token if _TOKEN_PATTERN.fullmatch(token) else ""
+    with suppress(InvalidArgument):
+        return check_token(token)
+    return ""
 
 
 def check_token(token: str) -> str:
     """Validates a token's format and returns the token. Raises InvalidArgument, which does not include the token."""
-    if token and not _TOKEN_PATTERN.fullmatch(token):
-        raise InvalidArgument("token", f"expected {_TOKEN_FORMAT}")
+    split_token(token)
     return token
 
 
@@ -130,7 +196,7 @@ def resolve_client_token(token: str | None) -> str:
 
 def bearer_header(token: str) -> dict[str, str]:
     """Returns the authorization header or metadata for a token, or an empty dict if the token is empty."""
-    return {AUTHORIZATION_KEY: f"Bearer {token}"} if token else {}
+    return {AUTHORIZATION_KEY: f"Bearer {strip_authorities(token)}"} if token else {}
 
 
 def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
@@ -175,5 +241,7 @@ class TokenStore:
 
     def __init__(self, tokens: TokenSet | None = None) -> None:
         self.tokens = tokens or TokenSet()
+        self.link_tokens: Mapping[str, str] = {}
+        """The tokens for datacenters that do not accept this node's token, by the endpoints of their nodes."""
         self.rejected_count = 0
         """Number of rejected gRPC and REST requests."""

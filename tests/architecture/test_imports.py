@@ -20,7 +20,8 @@ pytestmark = pytest.mark.slow
 
 COMMON = {
     "backoff", "enums", "errors", "files", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver",
-    "net.tls", "net.tokens", "pb", "error_fragments", "runtime_env", "version",
+    "net.ca", "net.certificates", "net.secret", "net.tls", "net.tokens", "pb", "error_fragments", "runtime_env",
+    "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 
@@ -41,7 +42,6 @@ ALLOWED = {
     "flows": "enums errors native",
     "native": "",
     "net": "native",
-    "net.ca": "",
     "raft": "",
     "ratelimit": "stick_tables",
     "state": "flows native stick_tables tables",
@@ -80,7 +80,7 @@ ALLOWED = {
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents agents.affinity agents.gateway backends client config flows kubernetes native net net.ca ratelimit "
+        "agents agents.affinity agents.gateway backends client config flows kubernetes native net ratelimit "
         "server.auth server.daemon server.node stick_tables tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",

@@ -23,10 +23,10 @@ from rocinante.errors import Reason, ResourceExhausted, RocinanteError
 from rocinante.flows import FlowRecord
 from rocinante.formats.datacenter_links import LinkView
 from rocinante.formats.dataclass_convert import message_to_dataclass
-from rocinante.net.tokens import bearer_header, bearer_metadata
+from rocinante.net.tokens import bearer_header, bearer_metadata, generate_token
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import link_pb2
-from rocinante.server.auth.policy import generate_token, hash_token
+from rocinante.server.auth.policy import hash_token
 from rocinante.server.monitoring.health_checks import check_datacenter_links
 from rocinante.state.command import decode_outcome, encode_outcome
 from rocinante.state.stick_tables.constants import TABLES_MAX

@@ -31,6 +31,7 @@ import yaml
 from google.protobuf.message import Message
 
 from rocinante.error_fragments import Alarm
+from rocinante.identity import is_loopback
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2
 from tests.support import forkserver
@@ -146,6 +147,15 @@ def _start_process(
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, env=environment)
 
 
+def allow_anonymous(directory: Path) -> dict[str, str]:
+    """Returns the `auth` section that lets a node listen beyond loopback without a secret."""
+    file = directory / "anonymous.tokens"
+    if not file.exists():
+        file.touch(mode=0o600)
+        file.write_text("anonymous\n")
+    return {"tokenFile": str(file)}
+
+
 class Cluster:
     """A test cluster of real node processes.
 
@@ -179,7 +189,11 @@ class Cluster:
     def write_config(self, path: Path) -> None:
         """Writes a configuration file with the current nodes and `options`."""
         controllers = [self.node_config(node) for node in self.nodes.values()]
-        document = {"artifact": {"cleanupOnFailure": True, "cluster": {**self.options, "controllers": controllers}}}
+        cluster = {**self.options, "controllers": controllers}
+        is_exposed = any("listen" in node or not is_loopback(str(node["address"])) for node in controllers)
+        if is_exposed and "auth" not in cluster and not path.with_suffix(".secret").exists():
+            cluster["auth"] = allow_anonymous(self.directory)
+        document = {"artifact": {"cleanupOnFailure": True, "cluster": cluster}}
         path.write_text(yaml.safe_dump(document, sort_keys=False))
 
     def node_config(self, node: NodeProcess) -> dict[str, object]:

@@ -23,14 +23,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 import yaml
 
-from rocinante.config import check_referenced_file, check_token_file
-from rocinante.config.load import compose_yaml_file, option_location
-from rocinante.config.model import NO_FILE, AuthOptions, ClusterConfig
+from rocinante.config.load import compose_yaml_file
+from rocinante.config.model import NO_FILE, AuthOptions
 from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, quote_value
-from rocinante.identity import is_loopback
 from rocinante.net.tokens import ANONYMOUS, TokenSet, read_tokens
 from rocinante.server.auth import constants
-from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
+from rocinante.server.auth.permissions import GrantedPermission, parse_permission
 from rocinante.server.auth.policy import AccessFileEntry
 
 _Owners: TypeAlias = dict[tuple[str, str], str]
@@ -51,13 +49,12 @@ class AccessConfig(NamedTuple):
 
 
 def read_access_config(options: AuthOptions) -> AccessConfig:
-    """Reads the token file, whose tokens grant all permissions, and the access file. If neither is configured, every
-    caller is allowed. Raises ConfigError."""
+    """Reads the tokens that grant all permissions, and the access file. Without either, every caller is allowed. Raises
+    ConfigError."""
     has_callers = options.access_file != NO_FILE
     callers = read_caller_entries(options.access_file) if has_callers else ()
-    if options.token_file != NO_FILE:
-        return AccessConfig(read_tokens(options.token_file), callers)
-    return AccessConfig(TokenSet(anonymous=not has_callers), callers)
+    file = options.node_token_file
+    return AccessConfig(read_tokens(file) if file else TokenSet(anonymous=not has_callers), callers)
 
 
 class _PermissionExpiry(NamedTuple):
@@ -171,51 +168,3 @@ def _parse_expiry(item: ConfigSection) -> _PermissionExpiry:
     if _DATE.fullmatch(text):
         expires_at += timedelta(days=1)
     return _PermissionExpiry(text, expires_at.timestamp())
-
-
-# --- checks
-
-
-def check_access_config(path: Path, config: ClusterConfig) -> list[str]:
-    """Validates the files in the `auth` section and returns warnings, including one if the nodes require no
-    credentials. Raises ConfigError if a node would fail to start on this host."""
-    auth = config.auth
-    warnings = check_token_file(path, config)
-    if auth.access_file != NO_FILE:
-        warnings += check_referenced_file(path, config, "accessFile", auth.access_file, read_caller_entries)
-    if warnings:
-        return warnings  # a file that is unreadable on this host cannot be checked further
-    return [*_check_open_access(path, config), *_check_peer_credentials(path, config)]
-
-
-def _check_open_access(path: Path, config: ClusterConfig) -> list[str]:
-    """Returns a warning if other hosts can reach a node that requires no credentials, because they would have full
-    access."""
-    auth = config.auth
-    allows_anonymous = auth.token_file == NO_FILE or read_tokens(auth.token_file).anonymous
-    reachable_addresses = [node.address for node in config.controllers if not is_loopback(node.address)]
-    if not reachable_addresses or not allows_anonymous or auth.access_file != NO_FILE:
-        return []
-    text = (
-        f"any client that can reach {reachable_addresses[0]} has full access; "
-        "restrict it with auth.tokenFile or auth.accessFile"
-    )
-    return [f"{option_location(path, 'controllers')}: {text}"]
-
-
-def _check_peer_credentials(path: Path, config: ClusterConfig) -> list[str]:
-    """Returns a warning if the nodes have no credentials for authenticating to each other. A node presents the first
-    token in its token file, or a certificate."""
-    auth = config.auth
-    if auth.access_file == NO_FILE or auth.token_file != NO_FILE or len(config.controllers) == 1:
-        return []
-    for caller in read_caller_entries(auth.access_file):
-        is_peer = any(
-            permission.kind in (PermissionKind.PEER, PermissionKind.ADMIN) for permission in caller.permissions
-        )
-        if is_peer and (caller.certificates or caller.name == ANONYMOUS):
-            return []
-    return [
-        f"{option_location(path, 'auth')}: the nodes have no credentials for each other; "
-        "set auth.tokenFile to give them a token"
-    ]

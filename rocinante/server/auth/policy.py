@@ -11,7 +11,6 @@ key."""
 from __future__ import annotations
 
 import copy
-import secrets
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +19,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from rocinante import error_fragments
-from rocinante.net.tokens import ANONYMOUS, INVALID_TOKEN_MESSAGE, TokenSet
+from rocinante.net.tokens import ANONYMOUS, INVALID_TOKEN_MESSAGE, TokenSet, strip_authorities
 from rocinante.pb.etcd import auth_pb2
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, EtcdUserPermissions, KeyRanges, Principal
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 
 _HASH_KEY: Final = b"rocinante access token"
 _HASH_BYTES: Final = 32
-_TOKEN_BYTES: Final = 32
 BY_TOKEN: Final = "token"
 BY_CERTIFICATE: Final = "certificate"
 NO_TOKEN: Final = f"{INVALID_TOKEN_MESSAGE}: no token was presented"
@@ -51,12 +49,8 @@ everything except keys and administration."""
 
 def hash_token(token: str) -> str:
     """Returns the hash of a token as stored in the access file: 64 hex digits."""
-    return blake2b(token.encode(errors="surrogateescape"), digest_size=_HASH_BYTES, key=_HASH_KEY).hexdigest()
-
-
-def generate_token() -> str:
-    """Generates a random access token. Its prefix lets secret scanners recognize it in published files."""
-    return f"roc_{secrets.token_urlsafe(_TOKEN_BYTES)}"
+    content = strip_authorities(token).encode(errors="surrogateescape")
+    return blake2b(content, digest_size=_HASH_BYTES, key=_HASH_KEY).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +143,7 @@ class AccessPolicy:
         if token and (self._by_hash or self.users):
             principal = self._look_up_token_hash(hash_token(token))
             if principal is not None:
-                self._token_cache[token] = principal
+                self._token_cache[strip_authorities(token)] = principal
                 return principal
         for name in cert_names:
             if name in self._cert_principal:

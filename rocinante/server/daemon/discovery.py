@@ -258,7 +258,9 @@ def _query_lineage(
         except ConnectFailed:
             if tls is None or not tls.allow_plaintext:
                 raise
-            http_status, body = fetch_status(tls=None)  # the peer may not have TLS enabled yet
+            # The peer may not have TLS enabled yet.
+            headers = bearer_header("" if tls.withholds_token_in_plaintext else token)
+            http_status, body = fetch_status(tls=None, headers=headers)
         if http_status == HTTPStatus.UNAUTHORIZED:
             raise DirectoryUnavailableError(
                 f"this node has no data and cannot identify the running cluster, because {peer.name} "

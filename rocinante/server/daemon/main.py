@@ -29,7 +29,6 @@ from rocinante.config import (
     NodeLock,
     NodeLockError,
     StorageEngine,
-    TlsOptions,
     load_config,
 )
 from rocinante.errors import (
@@ -51,9 +50,10 @@ from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.auth.audit import LogFormatter
+from rocinante.server.auth.config_checks import require_authentication
 from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.daemon.credentials import configure_plaintext, load_credentials
 from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_restore_id
 from rocinante.server.daemon.reload import ConfigReloader
 from rocinante.server.daemon.startup_probe import StartupProbeServer
@@ -74,11 +74,6 @@ logger = logging.getLogger(__name__)
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 """`mallopt` parameter numbers from glibc's malloc.h."""
-
-
-def _load_tls(options: TlsOptions) -> TlsManager | None:
-    """Loads the TLS certificates, or returns None if TLS is not configured. Raises `ConfigError`."""
-    return None if options.files is None else TlsManager(options.files, allow_plaintext=options.plain)
 
 
 def setup_logging(level: str) -> JournalHandler | None:
@@ -108,12 +103,13 @@ def run(
     `listen` overrides the listen addresses in the configuration file."""
     try:
         config, warnings = load_config(config_path)
-        policy_store = PolicyStore(*read_access_config(config.auth))
+        load_credentials(config_path, config, policy_store := PolicyStore())
         policy_store.audit.configure(to_log=config.auth.audit is AuditTarget.LOG, file=config.auth.audit_file)
-        tls = _load_tls(config.tls)
+        tls = TlsManager(files) if (files := config.tls_files) else None
     except ConfigError as error:
-        print(*(f"rocinante: {problem}" for problem in error.problems), sep="\n", file=sys.stderr)
-        return EXIT_USAGE
+        return _report_config_error(error)
+    if tls is not None:
+        configure_plaintext(tls, config, policy_store)
     journal = setup_logging(config.log.level)
     for warning in warnings:
         logger.warning("%s", warning)
@@ -126,6 +122,7 @@ def run(
             claim_node_with_retry(config, name, listen, tls) as node_claim,
             StartupProbeServer(node_claim.node.rest, tls, "the node is starting", node_claim.listen) as probe_server,
         ):
+            require_authentication(config_path, config, node_claim.listen)
             probe_server.open()
             policy_store.is_exposed = not all(map(is_loopback, node_claim.listen))
             daemon = NodeDaemon(
@@ -143,6 +140,13 @@ def run(
     except NodeLockError as error:
         print(f"rocinante: {error}", file=sys.stderr)
         return EXIT_FAILED
+    except ConfigError as error:
+        return _report_config_error(error)
+
+
+def _report_config_error(error: ConfigError) -> int:
+    print(*(f"rocinante: {problem}" for problem in error.problems), sep="\n", file=sys.stderr)
+    return EXIT_USAGE
 
 
 @dataclass(eq=False)
@@ -324,7 +328,7 @@ class NodeDaemon:
             port=node_config.rest,
             wwwroot=node_config.wwwroot,
             threads=self.config.rest.threads,
-            allowed_hosts=self.config.rest.allowed_hosts,
+            allowed_hosts=self.config.allowed_hosts,
             metrics_sources=[server.metrics, lambda: collect_backup_metrics(self.config.name, self.config.datacenter)],
             policy_store=self.policy_store,
             tls=self.tls,
@@ -390,7 +394,7 @@ class NodeDaemon:
         return node.stop_requested.is_set() or self._stop_signaled
 
     def _wait_for_stop(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        reloader = ConfigReloader(self.config_path, self.config, node, server, rest)
+        reloader = ConfigReloader(self.config_path, self.config, self.node_claim.listen, node, server, rest)
         last_tls_check_at = time.monotonic()
         hostname_watcher = HostnameWatcher(self.node_claim, server.add_listen_address, rest.add_listen_address)
         while not self._is_stop_requested(node):

@@ -22,7 +22,8 @@ from rocinante.errors import ConfigError
 from rocinante.raft.options import RaftOptions
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth.access_file import read_access_config
+from rocinante.server.auth.config_checks import require_authentication
+from rocinante.server.daemon.credentials import configure_plaintext, load_credentials
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 
@@ -50,6 +51,7 @@ RESTART_REQUIRED_OPTIONS: Final = frozenset(
         "storage.cacheBytes",
         "grpc.transport",
         "rest.threads",
+        "auth.secretFile",
         "tls.authority",
         "tls.certificate",
         "tls.key",
@@ -62,8 +64,11 @@ _CHANGE_TEXT_LENGTH_MAX: Final = 100
 class ConfigReloader:
     """Reloads the configuration, access files and certificates of a running node. Use it only from the main thread."""
 
-    def __init__(self, path: Path, config: ClusterConfig, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        """Creates the reloader. `config` is the configuration that the node was started with."""
+    def __init__(
+        self, path: Path, config: ClusterConfig, listen: Sequence[str], node: Node, server: GrpcServer, rest: RestServer
+    ) -> None:
+        """Creates the reloader for a node that was started with `config`, and listens on the addresses `listen`."""
+        self._listen = listen
         self._path = path
         self._config = config
         self._node = node
@@ -79,20 +84,24 @@ class ConfigReloader:
         restart_required: Sequence[str] = ()
         try:
             config, warnings = load_config(self._path)
+            plan = plan_reload(self._config, config)
+            require_authentication(self._path, config, self._listen)
+            if plan.running.auth.secret_file != config.auth.secret_file == config.auth.node_token_file:
+                raise ConfigError([f"{config.auth.secret_file}: a node begins to use a secret only when it restarts"])
         except ConfigError as error:
             self._raise_file_alarm(_CONFIGURATION, error)
         else:
             for warning in warnings:
                 logger.warning("%s", warning)
-            plan = plan_reload(self._config, config)
             self._apply_reload_plan(plan)
             self._config = plan.running
             changed, restart_required = list(plan.changed), plan.needs_restart
             self._clear_file_alarm(_CONFIGURATION)
         changed += self._try_reload_file(_AUDIT, self._reload_audit_log)
         changed += self._try_reload_file(_ACCESS, self._reload_access_files)
-        if self._node.tls is not None:
-            self._node.tls.allow_plaintext = self._config.tls.plain
+        if (tls := self._node.tls) is not None:
+            configure_plaintext(tls, self._config, self._node.policy_store)
+            tls.files = self._config.tls_files or tls.files
             if self.reload_certificates():
                 changed.append("the certificates")
         if changed or not self._node.file_alarms:
@@ -107,7 +116,7 @@ class ConfigReloader:
         config = plan.running
         logging.getLogger().setLevel(config.log.level.upper())
         self._node.apply_config(config, plan.raft_options)
-        self._rest.set_allowed_hosts(config.rest.allowed_hosts)
+        self._rest.set_allowed_hosts(config.allowed_hosts)
 
     def _try_reload_file(self, file_kind: str, load: Callable[[], list[str]]) -> list[str]:
         """Reloads one kind of file and returns descriptions of the changes. Raises an alarm if the file is invalid."""
@@ -146,7 +155,7 @@ class ConfigReloader:
         authorized reopen them."""
         policy_store = self._node.policy_store
         previous_policy = policy_store.policy
-        policy_store.replace_policy(*read_access_config(self._config.auth))
+        load_credentials(self._path, self._config, policy_store)
         if policy_store.policy.revokes_access_from(previous_policy):
             self._server.close_streams("the access tokens have changed")
             self._rest.close_streams()

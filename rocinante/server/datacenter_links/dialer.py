@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig, DatacenterConfig
-from rocinante.errors import ResourceExhausted, Unavailable
+from rocinante.errors import ConfigError, ResourceExhausted, Unavailable
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import DialFunction, describe_dial_error, dial, format_dial_error_clause
 from rocinante.net.keepalive import KeepaliveOptions
-from rocinante.net.tokens import TokenStore, bearer_metadata
+from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tokens import TokenStore, bearer_metadata, split_token
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import NodeInterface, ReadPoint, RemoteLogPosition
@@ -174,7 +176,7 @@ class ReplicationWaiter:
         try:
             channel = await self._get_channel(endpoint)
             payload = await channel.unary_call(
-                REACHED_METHOD, request.SerializeToString(), self._dialer.auth_metadata() or (), timeout_s=timeout_s
+                REACHED_METHOD, request.SerializeToString(), self._dialer.auth_metadata(endpoint), timeout_s=timeout_s
             )
         except Unavailable as error:
             return CallFailed(GrpcStatus.UNAVAILABLE, error.message)
@@ -239,14 +241,19 @@ class LinkDialer:
         self._dial = dial
         self.env = env
 
-    def auth_metadata(self) -> Any:
-        return bearer_metadata(self._token_store.tokens.presented)
+    def auth_metadata(self, endpoint: str) -> tuple[tuple[str, str], ...]:
+        return bearer_metadata(self._token_store.link_tokens.get(endpoint, self._token_store.tokens.presented))
 
     async def open(self, endpoint: str, failures: int = 0) -> GrpcClientProtocol:
         """Connects to a node of another datacenter. The timeout grows with `failures`, the number of preceding failed
-        attempts. Raises Unavailable."""
+        attempts. A token that carries CAs replaces this node's own TLS settings. Raises Unavailable."""
+        dial = self._dial
         try:
+            if authorities := split_token(self._token_store.link_tokens.get(endpoint, "")).authorities:
+                dial = partial(dial, tls=TlsManager(TlsFiles(authorities)))
             async with asyncio.timeout(min(max(1, failures) * _CONNECT_TIMEOUT_S, _CONNECT_TIMEOUT_S_MAX)):
-                return await self._dial(endpoint, message_bytes_max=MESSAGE_BYTES_MAX, keepalive=_KEEPALIVE)
+                return await dial(endpoint, message_bytes_max=MESSAGE_BYTES_MAX, keepalive=_KEEPALIVE)
+        except ConfigError as error:
+            raise Unavailable(error.problems[0]) from None
         except OSError as error:  # includes TimeoutError
             raise Unavailable(format_dial_error_clause(error, describe_dial_error(error, endpoint))) from None

@@ -156,7 +156,7 @@ class ImportStream(ABC):
         try:
             with closing(await self._dialer.open(endpoint, failures)) as channel:
                 self.metrics.endpoint = endpoint
-                await self._receive_stream(channel)
+                await self._receive_stream(channel, endpoint)
         except StreamRestartNeeded:
             return PullStreamResult()
         except CallFailed as failure:
@@ -179,7 +179,7 @@ class ImportStream(ABC):
             self._pipeline.cancel()
         return PullStreamResult()
 
-    async def _receive_stream(self, channel: GrpcClientProtocol) -> None:
+    async def _receive_stream(self, channel: GrpcClientProtocol, endpoint: str) -> None:
         await asyncio.wrap_future(self._node.read(linearizable=True))  # ensures that the stored position is current
         state = self._node.state
         import_state = state.imports.get(self._origin, LinkImportState())
@@ -191,7 +191,7 @@ class ImportStream(ABC):
             self._incarnation = state.incarnation
         request = self._build_first_request(import_state)
         self._start_stream(request, import_state)
-        call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
+        call = channel.call(PULL_METHOD, self._dialer.auth_metadata(endpoint))
         self.metrics.partial_bytes = lambda: call.partial_message_bytes
         try:
             await call.write(request.SerializeToString())

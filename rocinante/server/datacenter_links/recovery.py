@@ -93,7 +93,7 @@ class FlowRecovery:
         for endpoint in self._dialer.env.rng.sample(source.endpoints, len(source.endpoints)):
             try:
                 with closing(await self._dialer.open(endpoint)) as channel:
-                    call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
+                    call = channel.call(PULL_METHOD, self._dialer.auth_metadata(endpoint))
                     try:
                         async with asyncio.timeout(_PROBE_TIMEOUT_S):
                             await call.write(request.SerializeToString())

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from rocinante.config import StorageEngine
 from rocinante.identity import format_endpoint
+from rocinante.net.tokens import ANONYMOUS
 from rocinante.tools.netns.network import NamespaceHost
 
 _GRPC_PORT: Final = 35_001
@@ -39,10 +40,14 @@ class LabNode:
         self.address = addresses[host.name]
         self.endpoint = format_endpoint(self.address, _GRPC_PORT)
         self._directory = directory
+        tokens = directory / "anonymous.tokens"  # only the lab's own namespaces can reach the node
+        tokens.touch(mode=0o600)
+        tokens.write_text(f"{ANONYMOUS}\n")
         cluster = {
             "name": "lab",
             "datacenter": host.name,
             "controllers": [{"address": self.address, "port": _GRPC_PORT, "rest": _REST_PORT}],
+            "auth": {"tokenFile": str(tokens)},
             "storage": {"engine": engine, "dataDir": str(directory / host.name)},
             "datacenters": [
                 {"name": name, "controllers": [{"address": address, "port": _GRPC_PORT}]}

@@ -17,8 +17,8 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header
-from rocinante.server.auth.policy import generate_token, hash_token
+from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header, generate_token
+from rocinante.server.auth.policy import hash_token
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters

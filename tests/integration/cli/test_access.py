@@ -56,7 +56,7 @@ def test_saved_or_existing_token_is_not_printed(cli: RunCli, tmp_path: Path) -> 
 CONFIG_CHECK_CASES = [
     # auth section, node address, exit status, expected message
     ("", "127.0.0.1", 0, ""),
-    ("", "192.0.2.1", 0, ":5: artifact.cluster.controllers: any client that can reach 192.0.2.1 has full access"),
+    ("", "192.0.2.1", 0, "a node that listens on 192.0.2.1 requires authentication"),
     ("tokenFile: {tokens}", "192.0.2.1", 0, "is not encrypted"),
     ("tokenFile: {open}", "192.0.2.1", 0, "has full access"),
     ("tokenFile: {open}, accessFile: {access}", "192.0.2.1", 0, "is not encrypted"),

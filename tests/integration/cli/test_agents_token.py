@@ -7,7 +7,7 @@ import os
 import pytest
 import yaml
 
-from rocinante.cli import common
+from rocinante.cli import common, credentials
 from rocinante.errors import PermissionDenied, Unauthenticated
 from rocinante.server.auth.policy import hash_token
 from tests.support.cluster import Cluster
@@ -25,15 +25,15 @@ def start_cluster(monkeypatch, tmp_path):
         monkeypatch.setenv(name, "")  # so that the test's own changes are undone
         monkeypatch.delenv(name)
     for name in ("LOCAL_CONFIG_FILE", "LOCAL_TOKEN_FILE", "LOCAL_CA_FILE", "LOCAL_AGENTS_FILE"):
-        monkeypatch.setattr(common, name, tmp_path / name)
+        monkeypatch.setattr(credentials, name, tmp_path / name)
     lines = ["ROCINANTE_TOKEN=older-0123456789abcdef", f'ROCINANTE_TOKEN="{TOKEN}"', "#ROCINANTE_TOKEN=x"]
-    common.LOCAL_AGENTS_FILE.write_text("\n".join(lines))
+    credentials.LOCAL_AGENTS_FILE.write_text("\n".join(lines))
     access_file = tmp_path / "access.yaml"
     with Cluster(tmp_path, 1, storage={"engine": "memory"}, auth={"accessFile": str(access_file)}) as cluster:
         node = cluster.nodes[1]
         node.headers = {"Authorization": f"Bearer {TOKEN}"}
         local = {"name": "test", "controllers": [cluster.node_config(node)]}
-        common.LOCAL_CONFIG_FILE.write_text(yaml.safe_dump({"artifact": {"cluster": local}}))
+        credentials.LOCAL_CONFIG_FILE.write_text(yaml.safe_dump({"artifact": {"cluster": local}}))
 
         def start(*callers):
             access_file.write_text(yaml.safe_dump({"callers": list(callers)}))

@@ -23,7 +23,7 @@ from tests.support.cluster import Cluster
 from tests.support.tools import ROOT, requires
 
 SKIPPED_COMMAND: Final = re.compile(
-    r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"
+    r"rocinante (?:-c \S+ )?(?:bench|dev|node|secret|agent|link|members|snapshot restore|snapshot save left)\b"
     r"|rocinante backend (?:drain|enable) \"\$backend"  # tests/integration/agents/affinity/deployment.py runs these
     r"|rocinante backend (?:drain|enable) \S+:\$1"  # lines of a shell function, which test_tutorial.py runs
     r"|rocinante proxy config nginx --services services\.yaml"  # part of a loop, which test_tutorial.py runs
@@ -32,7 +32,8 @@ SKIPPED_COMMAND: Final = re.compile(
 """Matches commands that need several hosts, datacenters or load balancers, or that start their own cluster."""
 COMMAND_LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
 SETUP_COMMANDS: Final = {
-    "access.md": f"echo callers: > access.yaml; cp {ROOT}/packaging/rocinante.example.yaml cluster.yaml",
+    "access.md": "echo callers: > access.yaml",
+    "links.md": "echo callers: > access.yaml",
     "kubernetes.md": f"ln -s {ROOT} rocinante",
     "install.md": f"cp {ROOT}/packaging/rocinante.example.yaml rocinante.yaml",
     "operations.md": "rocinante snapshot save state.snap",

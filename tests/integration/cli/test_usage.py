@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rocinante.cli import common
+from rocinante.cli import common, credentials
 from rocinante.cli.main import SUBCOMMANDS, load_subcommand
 from tests.integration.cli.runner import CLI_COMMAND, RunCli
 from tests.support.tools import ROOT
@@ -190,7 +190,7 @@ def test_version_is_printed_as_text_and_json(cli: RunCli) -> None:
 def test_version_appends_the_transport_to_its_line(
     cli: RunCli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(common, "LOCAL_CONFIG_FILE", file := tmp_path / "rocinante.yaml")
+    monkeypatch.setattr(credentials, "LOCAL_CONFIG_FILE", file := tmp_path / "rocinante.yaml")
     released = r"rocinante \S+ \(protocol \d+, data format \d+, Python \S+\)"
     assert re.match(released + r" \[transport lean, ngh2 [\d.]+, libnghttp2 [\d.]+\]$", cli("version").text, re.M)
     controller = {"address": "127.0.0.1", "port": 35001, "rest": 35002}
@@ -214,7 +214,7 @@ def test_unreachable_cluster_exits_3(cli: RunCli, unreachable_endpoint: str, arg
 def test_local_config_supplies_default_endpoints(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("ROCINANTE_CLUSTER", raising=False)
     file = tmp_path / "rocinante.yaml"
-    monkeypatch.setattr(common, "LOCAL_CONFIG_FILE", file)
+    monkeypatch.setattr(credentials, "LOCAL_CONFIG_FILE", file)
     assert common.CliSettings().resolve_endpoints()[0] == "127.0.0.1:35001"
     controllers = "[{address: 10.1.0.11, port: 7400, rest: 7401}]"
     file.write_text(f"artifact: {{cluster: {{name: shop, controllers: {controllers}}}}}")
@@ -235,7 +235,7 @@ def test_local_token_and_ca_files_are_used(monkeypatch: pytest.MonkeyPatch, tmp_
         ("LOCAL_TOKEN_FILE", "tokens"),
         ("LOCAL_CA_FILE", "authority.crt"),
     ):
-        monkeypatch.setattr(common, name, tmp_path / file)
+        monkeypatch.setattr(credentials, name, tmp_path / file)
     (tmp_path / "tokens").write_text("a-token-that-is-for-commands-on-this-host\n")
     (tmp_path / "tokens").chmod(0o600)
     (tmp_path / "authority.crt").touch()
@@ -249,7 +249,7 @@ def test_local_token_and_ca_files_are_used(monkeypatch: pytest.MonkeyPatch, tmp_
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
     monkeypatch.delenv("ROCINANTE_CACERT")
     # The agents' systemd units pass --config like this.
-    common.CliSettings(config=common.LOCAL_CONFIG_FILE).resolve_endpoints()
+    common.CliSettings(config=credentials.LOCAL_CONFIG_FILE).resolve_endpoints()
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
 
 

@@ -171,7 +171,7 @@ def test_wiped_node_joins_restored_cluster_with_tokens(secured_cluster: tuple[Cl
         ((OLD_TOKEN, "", OLD_TOKEN), ":3: duplicate token"),
         ((f"{OLD_TOKEN} {NEW_TOKEN}",), ":1: invalid token"),
         (("x" * 129,), ":1: invalid token"),
-        (("#" * 20_000,), "is larger than 16384 bytes"),
+        (("#" * 70_000,), "is larger than 65536 bytes"),
     ],
 )
 def test_invalid_token_file_is_rejected(lines: Sequence[str], problem: str, tmp_path: Path) -> None:

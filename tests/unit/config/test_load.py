@@ -161,7 +161,7 @@ artifact:
         log=LogOptions(LogLevel.DEBUG),
         grpc=GrpcOptions(GrpcTransport.GRPCIO),
         rest=RestOptions(("rocinante.example", "10.0.0.9"), 3),
-        auth=AuthOptions(Path("/etc/rocinante/tokens")),
+        auth=AuthOptions(token_file=Path("/etc/rocinante/tokens")),
         links=DatacenterLinkOptions(0, 5_000_000, 30, "muc", ("a/", "b/")),
         datacenters=(
             DatacenterConfig("ber", ("10.2.0.1:7000", "[fd00::2]:7000")),

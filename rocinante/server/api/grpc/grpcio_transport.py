@@ -248,7 +248,9 @@ class GrpcioServer:
             else:
                 bound_port = self._server.add_secure_port(
                     format_listen_address(host, port),
-                    _build_credentials(self._tls, requires_certificates=self._has_peers),
+                    _build_credentials(
+                        self._tls, requires_certificates=self._has_peers and self._tls.files.requires_peer_certificates
+                    ),
                 )
         except RuntimeError:
             bound_port = 0

@@ -177,10 +177,12 @@ class GrpcRouter:
         return None
 
     def _lacks_certificate(self, call: TransportCall) -> bool:
-        """Returns whether a caller on a TLS-only port presented no client certificate. Other nodes are required to
-        present one."""
+        """Returns whether a caller on a TLS-only port presented no client certificate. With the operator's own
+        certificates, other nodes are required to present one."""
         tls = self._shared.tls
-        return tls is not None and not tls.allow_plaintext and not call.certificate_names
+        if tls is None or tls.allow_plaintext or not tls.files.requires_peer_certificates:
+            return False
+        return not call.certificate_names
 
     async def dispatch(self, route: MethodRoute, call: TransportCall, payload: Any) -> None:
         """Runs the handler of a call and sends its response or error. `payload` is the serialized request, or an
