@@ -234,8 +234,9 @@ def put_entry(
     """Write an entry to every HAProxy instance that has the table, in all datacenters. Columns that are not specified
     keep their values.
 
-    The cluster stores a table only while it has entries. If the table is unknown, the command creates it, taking the
-    key type from --type or from the address. The type must match the HAProxy configuration.
+    The cluster stores a table only while it has entries. If the table is unknown, the command creates it. An IPv4
+    address then reaches a HAProxy table of the type ip or ipv6. Any other key needs the --type of HAProxy's table,
+    unless it is an IPv6 address.
 
     JSON output: `{table, key, index}`."""
     if not table:
@@ -244,24 +245,27 @@ def put_entry(
     with get_settings(ctx).connect() as client:
         tables = client.sticks.tables(table)
         if tables and key_type is None:
-            definition = stick_table_input.select_existing_table(tables, key, assignments, ttl_ms)
+            definitions = stick_table_input.select_existing_tables(tables, key, assignments, ttl_ms)
         else:
-            definition = stick_table_input.build_table_definition(table, key_type, key, assignments, ttl_ms)
+            key_types = stick_table_input.infer_key_types(table, key) if key_type is None else [key_type]
+            definitions = [
+                stick_table_input.build_table_definition(table, item, assignments, ttl_ms) for item in key_types
+            ]
+        entries = []
         try:
-            packed = stick_table_input.encode_key(definition, key)
-            current_values = (
-                _read_current_values(client, definition, packed) if tables else aggregate_entries(definition, ())
-            )
-            data = encode_data(definition, stick_table_input.apply_assignments(current_values, assignments))
+            for definition in definitions:
+                packed = stick_table_input.encode_key(definition, key)
+                current_values = _read_current_values(client, definition, packed)
+                data = encode_data(definition, stick_table_input.apply_assignments(current_values, assignments))
+                entries.append(StickEntry(packed, data, ttl_ms or None))
         except StickError as error:
             raise InvalidArgument(error.field, error.problem) from None
-        index = client.sticks.put(definition, [StickEntry(packed, data, ttl_ms or None)]).index
+        for definition, entry in zip(definitions, entries, strict=True):
+            index = client.sticks.put(definition, [entry]).index
     if not tables:
-        print_error(
-            f"created table {table!r} with `{stick_table_input.format_table_definition(definition)}`; "
-            "the type in HAProxy must match"
-        )
-    text = definition.key_text(packed)
+        types = " and ".join(f"`{stick_table_input.format_table_definition(item)}`" for item in definitions)
+        print_error(f"created table {table!r} with {types}; the type in HAProxy must match")
+    text = definitions[0].key_text(entries[0].key)
     print_result(ctx, {"table": table, "key": text, "index": index}, f"wrote {text} to {table} at log index {index}")
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rocinante.client import StickTableInfo
 
 NEW_TABLE_EXPIRE_MS: Final = 3_600_000
-"""The `expire` value of a table that `stick put` creates without --ttl."""
+"""The minimum `expire` of a table that `stick put` creates."""
 _KEY_TYPES: Final = {
     "ip": KeyType.IPV4,
     "ipv6": KeyType.IPV6,
@@ -100,16 +100,18 @@ def _parse_value(column: str, shape: Shape, text: str) -> ScalarValue:
     return Rate(0, int(text), 0) if shape is Shape.RATE else int(text)
 
 
+def infer_key_types(name: str, key: str) -> list[str]:
+    """Returns the key types that HAProxy's table for an address can have. Raises InvalidArgument for any other key."""
+    if not is_ip(key):
+        problem = f"is required because table {name!r} does not exist yet; for example, use --type string:32"
+        raise InvalidArgument("--type", problem)
+    return ["ipv6"] if ":" in key else ["ip", "ipv6"]
+
+
 def build_table_definition(
-    name: str, key_type: str | None, key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int
+    name: str, key_type: str, assignments: Sequence[ColumnAssignment], ttl_ms: int
 ) -> StickTable:
-    """Builds a stick table definition with the columns named in the COLUMN=VALUE arguments. `key_type` may be None if
-    the key is an IP address. Raises InvalidArgument."""
-    if key_type is None:
-        if not is_ip(key):
-            problem = f"is required because table {name!r} does not exist yet; for example, use --type string:32"
-            raise InvalidArgument("--type", problem)
-        key_type = "ipv6" if ":" in key else "ip"
+    """Builds a table definition with the columns named in the COLUMN=VALUE arguments. Raises InvalidArgument."""
     if (match := _KEY_TYPE_PATTERN.fullmatch(key_type)) is None:
         raise InvalidArgument(
             "--type", f"must be ip, ipv6, integer, string[:LEN] or binary[:LEN], got {key_type[:40]!r}"
@@ -125,7 +127,7 @@ def build_table_definition(
                 item.name, "is a rate or an array, which requires a table that HAProxy has already written to"
             )
     key_bytes = FIXED_KEY_BYTES.get(kind, length + (kind is KeyType.STRING))
-    return StickTable(name, kind, key_bytes, ttl_ms or NEW_TABLE_EXPIRE_MS, tuple(map(Column, types)))
+    return StickTable(name, kind, key_bytes, max(ttl_ms, NEW_TABLE_EXPIRE_MS), tuple(map(Column, types)))
 
 
 def format_table_definition(table: StickTable) -> str:
@@ -135,11 +137,12 @@ def format_table_definition(table: StickTable) -> str:
     return f"type {kind}{length} expire {DisplaySeconds(table.expire_ms / 1000)}"
 
 
-def select_existing_table(
+def select_existing_tables(
     tables: Sequence[StickTableInfo], key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int
-) -> StickTable:
-    """Returns the most recently written stick table definition in the cluster that can store the entry. Raises
-    InvalidArgument."""
+) -> list[StickTable]:
+    """Returns the most recently written definition of each key type that can store the entry. Raises
+    InvalidArgument if there is none."""
+    selected: dict[KeyType, StickTable] = {}
     error = InvalidArgument(
         "table", "is summed, so its entries belong to individual load balancers: write to a shared table instead"
     )
@@ -151,8 +154,10 @@ def select_existing_table(
         except StickError as problem:
             error = InvalidArgument(problem.field, problem.problem)
         else:
-            return info.table
-    raise error
+            selected.setdefault(info.table.key_type, info.table)
+    if not selected:
+        raise error
+    return [selected[key_type] for key_type in sorted(selected)]
 
 
 def _check_entry_fits_table(table: StickTable, key: str, assignments: Sequence[ColumnAssignment], ttl_ms: int) -> None:

@@ -14,3 +14,6 @@ BATCH_ENTRIES_MAX: Final = 65_536
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 SOURCE_BYTES_MAX: Final = 255
 """Maximum length of a source or writer name."""
+CLEAR_AHEAD_MS: Final = 300_000
+"""How far in the future a clear is timestamped. A write that had not seen the clear may arrive up to this much
+later."""

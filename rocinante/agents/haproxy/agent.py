@@ -89,8 +89,8 @@ class HaproxyAgent(Agent[StickTableCluster]):
             self._cluster, options.sums, options.name, loop.time, options.host, self._state_store, options.listen
         )
         self._startup_deadline_s = loop.time() + options.wait_s
-        if self._agent_check is not None:
-            renewer = EntryRenewer(self._replicator, self._agent_check.list_local_servers, self._agent_check.sockets)
+        if (checks := self._agent_check) is not None:
+            renewer = EntryRenewer(self._replicator, checks.list_local_servers, checks.sockets, checks.are_links_live)
             self._renewal = asyncio.create_task(renewer.run())
         try:
             self._server = await loop.create_server(lambda: HaproxySession(self._replicator), *address)

@@ -16,6 +16,7 @@ from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from functools import lru_cache
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Final
 
 import psutil
@@ -25,6 +26,7 @@ from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import HaproxyServer
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
+from rocinante.agents.haproxy.server_states import ServerStateFiles
 from rocinante.agents.haproxy.service_responder import DrainOptions, SavedServers, ServiceResponder
 from rocinante.agents.haproxy.unreported_services import UnreportedServices
 from rocinante.agents.instance import derive_identity
@@ -32,12 +34,14 @@ from rocinante.agents.proxy_sockets import ProxySocketTable, identify_caller
 from rocinante.agents.socket_table import Connections, describe_query_error
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.backends.connection_counter import compute_scan_pause
+from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
 from rocinante.backends.records import parse_backend_address
 from rocinante.backends.settings import RemoteProxy
 from rocinante.client import Client
-from rocinante.errors import InvalidArgument
+from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service
+from rocinante.formats.datacenter_links import LinkState
 
 log = logging.getLogger(__name__)
 _REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?( +weight)?")
@@ -47,7 +51,7 @@ _parse_backend: Final = lru_cache(maxsize=4096)(parse_backend_address)
 
 class AgentCheckServer:
     """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it. `state_store` tells the
-    next process which servers to expect, and which of them are drained."""
+    next process which servers to expect, and which of them are drained. `states_directory` tells HAProxy."""
 
     def __init__(
         self,
@@ -55,7 +59,9 @@ class AgentCheckServer:
         listen: str,
         state_store: AgentStateStorage | None = None,
         options: DrainOptions | None = None,
+        states_directory: Path | None = None,
     ) -> None:
+        self._state_files = ServerStateFiles(states_directory) if states_directory else None
         self._options = options or DrainOptions()
         self._started_s = time.monotonic()
         self.sockets = ProxySocketTable()
@@ -125,6 +131,8 @@ class AgentCheckServer:
         response = service.servers.respond(server, service.follower.view, time.monotonic(), int(1000 * time.time()))
         if service.servers.has_unsaved_drain:
             self._save_servers()
+        if response and self._state_files is not None:
+            self._state_files.record(name, server, response, service.servers)
         return response
 
     def _save_servers(self) -> None:
@@ -137,6 +145,13 @@ class AgentCheckServer:
         """The permission for which a service's states cannot be read or confirmed, or ""."""
         denials = (item.follower.denial or item.publisher.denial for item in self._services.values())
         return next(filter(None, denials), "")
+
+    def are_links_live(self) -> bool:
+        """Asks the cluster whether it has the recent writes of all other datacenters."""
+        with suppress(RocinanteError):
+            links = self._client.links(timeout_s=constants.LINKS_TIMEOUT_S)
+            return all(link.state is LinkState.LIVE and link.lag_ms <= BACKEND_LINK_LAG_MS_MAX for link in links)
+        return False
 
     def list_local_servers(self) -> list[HaproxyServer]:
         return [server for service in self._services.values() for server in service.servers if server.is_local]

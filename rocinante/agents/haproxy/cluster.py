@@ -18,12 +18,13 @@ from rocinante.agents.haproxy import constants
 from rocinante.client import Client, EventKind
 from rocinante.client.catch_up import read_linked_sticks
 from rocinante.client.log_watch import MonitoredWatch
-from rocinante.client.stick_tables import FoundStick, StickChange
+from rocinante.client.stick_tables import STICK_INDEX_REQUEST, STICK_LIST, FoundStick, StickChange
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
 from rocinante.net.scheduler import yield_cpu
 from rocinante.stick_tables import StickTable
 from rocinante.stick_tables.batch import USE_TABLE_TTL, encode_pairs
+from rocinante.stick_tables.constants import CLEAR_AHEAD_MS
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.tables.mmap_array import I64
 
@@ -41,6 +42,8 @@ class WatchedTableChange:
     data: Sequence[bytes] = ()
     ages_ms: I64 | Sequence[int] | int = 0
     """Time since each entry was written."""
+    clear_age_ms: int = 0
+    """For a DELETE, the minimum time since the clear was issued."""
     writer: str = ""
     """Writer name of the batch that was passed to `put`."""
     stamp: int = 0
@@ -155,13 +158,15 @@ class ClientStickTableCluster:
     def _run_watch(self, listener: ChangeListener) -> None:
         while not self._stopped.is_set():
             try:
+                response = self.client._connection.read(STICK_LIST, STICK_INDEX_REQUEST, CLIENT_TIMEOUT_S)
+                offset_ms = response.now_ms - _monotonic_ms()
                 watch = self.client.sticks.watch(
                     snapshot=True, batches=True, cleared=True, uncommitted=True, timeout_s=CLIENT_TIMEOUT_S
                 )
                 self._watch = MonitoredWatch(watch)
                 for change in self._watch:
                     if change.table is None or not change.table.name.startswith(_INTERNAL_TABLE_PREFIX):
-                        listener(_to_table_change(change))
+                        listener(_to_table_change(change, offset_ms + _monotonic_ms()))
             except RocinanteError as error:
                 if not self._stopped.is_set():
                     listener(WatchedTableChange(None, problem=error.message))
@@ -184,9 +189,15 @@ def _get_age_ms(entry: FoundStick) -> int:
     return max((entry.table.expire_ms or constants.FALLBACK_TTL_MS) - entry.ttl_ms, 0)
 
 
-def _to_table_change(change: StickChange) -> WatchedTableChange:
+def _monotonic_ms() -> int:
+    return int(time.monotonic() * 1000)
+
+
+def _to_table_change(change: StickChange, cluster_ms: int) -> WatchedTableChange:
     result = WatchedTableChange(change.kind, change.table, change.source, change.keys, writer=change.writer)
     result.stamp, result.is_uncommitted = change.stamp, change.is_uncommitted
+    if change.kind is EventKind.DELETE:
+        result.clear_age_ms = max(cluster_ms - (change.stamp // 1000 - CLEAR_AHEAD_MS), 0)
     if change.table is None or change.kind is not EventKind.PUT:
         return result
     if change.batch is None:

@@ -6,6 +6,9 @@ from typing import Final
 
 DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:35010"
 """Default listen address of the agent, as it appears in HAProxy's configuration."""
+DEFAULT_AGENT_CHECK_ADDRESS: Final = "127.0.0.1:35011"
+LOCAL_PEER_ADDRESS: Final = "127.0.0.1:35012"
+"""Where a HAProxy with the generated configuration receives the tables of its old process in a reload."""
 FRAME_BYTES_MAX: Final = 64 * 1024
 """Maximum frame size. HAProxy's frames fit in its buffer, which is 16 KiB unless `tune.bufsize` is raised."""
 HANDSHAKE_BYTES_MAX: Final = 1024
@@ -116,6 +119,8 @@ FALLBACK_TTL_MS: Final = 7 * 86_400_000
 until the table is full."""
 TOMBSTONE_TTL_MS: Final = 600_000
 """Time for which cleared entries are kept, so that a HAProxy that reconnects learns of the clear."""
+EXPIRED_MARK_MS: Final = 30_000
+"""The same for an expired mark. It is shorter, because a table can have many of those."""
 TABLE_IDLE_TIMEOUT_MS: Final = 600_000
 """Time after which the replica of an empty table is removed. The next entry recreates it."""
 READ_BUDGET_BYTES: Final = 32 * 1024
@@ -146,6 +151,7 @@ RENEWAL_AGE_SHARE: Final = 1 / 8
 RENEWAL_SCAN_INTERVAL_S_MAX: Final = 10.0
 CLIENT_RENEWAL_SHARE: Final = 1 / 4
 """Interval at which the entries of connected clients are renewed, as a share of `expire`."""
+LINKS_TIMEOUT_S: Final = 2.0
 BACKLOG_S: Final = 2.0
 """Time after reconnecting in which a HAProxy may push the entries that it used while it was disconnected."""
 ADOPTED_ENTRIES_MAX: Final = 200_000

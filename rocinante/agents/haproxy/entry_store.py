@@ -248,9 +248,12 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
             self._rows.load(RowChunk(first, states, old.keys.take(rows), old.slots.take(rows), overflow))
         self._rows.load_free_list(np.flatnonzero(old.states[: old.used] == FREE).astype(np.uint32))
 
-    def delete_expired(self, first: int, stop: int, now_ms: int) -> None:
-        """Deletes the expired entries in the rows from `first` to `stop` - 1."""
-        self._rows.delete(self._rows.find_expired(first, stop, now_ms))
+    def find_expired(self, first: int, stop: int, now_ms: int) -> I64:
+        """Returns the rows from `first` to `stop` - 1 whose entries have expired."""
+        return self._rows.find_expired(first, stop, now_ms)
+
+    def delete(self, rows: I64) -> None:
+        self._rows.delete(rows)
 
 
 def _join_padded(slots: list[bytes]) -> bytes:

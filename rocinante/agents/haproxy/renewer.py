@@ -4,7 +4,10 @@ the agent's event loop.
 HAProxy refreshes an entry only when a request or a connection begins. If a table's keys are addresses, the socket table
 shows which clients are still connected. For other keys, and for a backend that has more connections than such clients,
 as behind the PROXY protocol, `SessionHolds` matches entries and connections by time. The agent checks say which backend
-a server's name means."""
+a server's name means.
+
+A renewal is a write, and would undo a move that has not arrived yet. While a link to another datacenter is down or
+lags, entries are therefore renewed only in this agent's HAProxy."""
 
 from __future__ import annotations
 
@@ -35,7 +38,8 @@ _BackendsByName = Mapping[bytes, Sequence[Backend]]
 class _TableRenewal:
     """The renewal of one table. A session's ID is its key, after one byte that tells the backends of a name apart."""
 
-    def __init__(self, replica: TableReplica, replicator: StickReplicator) -> None:
+    def __init__(self, replica: TableReplica, replicator: StickReplicator, are_links_live: Callable[[], bool]) -> None:
+        self._are_links_live = are_links_live
         self._replica = replica
         self._replicator = replicator
         self.expire_s = replica.table.expire_ms / 1000
@@ -125,6 +129,7 @@ class _TableRenewal:
     async def _rewrite(self, keys: Sequence[bytes]) -> None:
         replica = self._replica
         expire_ms = replica.table.expire_ms
+        is_local = bool(keys) and self._replicator.is_ready and not await asyncio.to_thread(self._are_links_live)
         for first in range(0, len(keys), constants.SEND_BATCH_ENTRIES):
             if not self._replicator.is_ready:  # the replica may be outdated
                 return
@@ -139,7 +144,7 @@ class _TableRenewal:
                 and expire_ms * constants.RENEWAL_AGE_SHARE <= now_ms - written_ms < expire_ms
                 and not replica.is_superseded(key, written_ms)
             }
-            self._replicator.rewrite_entries(replica, due)
+            self._replicator.rewrite_entries(replica, due, is_local=is_local)
             await asyncio.sleep(0)
 
 
@@ -147,8 +152,13 @@ class EntryRenewer:
     """Renews the entries of the servers that `list_servers` returns."""
 
     def __init__(
-        self, replicator: StickReplicator, list_servers: Callable[[], list[HaproxyServer]], sockets: KernelSocketTable
+        self,
+        replicator: StickReplicator,
+        list_servers: Callable[[], list[HaproxyServer]],
+        sockets: KernelSocketTable,
+        are_links_live: Callable[[], bool],
     ) -> None:
+        self._are_links_live = are_links_live
         self._replicator = replicator
         self._list_servers = list_servers
         self._sockets = sockets
@@ -206,7 +216,7 @@ class EntryRenewer:
     def _select_tables(self) -> None:
         names = _index_servers(self._list_servers()) if self._replicator.has_all_tables else {}
         self._tables = {
-            replica: self._tables.get(replica) or _TableRenewal(replica, self._replicator)
+            replica: self._tables.get(replica) or _TableRenewal(replica, self._replicator, self._are_links_live)
             for replica in self._replicator.tables
             if replica.table.name in names and replica.table.expire_ms and not replica.source
         }

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from ipaddress import ip_address
+from typing import Final
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickTableCluster
@@ -35,8 +36,10 @@ from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.watcher import StickTableWatcher
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.agents.state_file import AgentStateStorage
+from rocinante.stick_tables import KeyType
 
 log = logging.getLogger(__name__)
+_IP_TYPES: Final = {KeyType.IPV4, KeyType.IPV6}
 
 
 class StickReplicator:
@@ -91,6 +94,7 @@ class StickReplicator:
             warning_log=self.warning_log,
             clock=clock,
             schedule_updates=self.schedule_updates,
+            restore_overwritten=self._restore_overwritten,
         )
         self.watcher.start_watch(cluster)
 
@@ -167,9 +171,11 @@ class StickReplicator:
         """Warns if another load balancer has a table with the same name but a different key type or length. Such tables
         cannot be shared, and HAProxy does not report the mismatch."""
         table = announcement.table.table
-        for replica in self.tables:
-            other = replica.table
-            if other.name == table.name and (other.key_type, other.key_bytes) != (table.key_type, table.key_bytes):
+        others = [replica.table for replica in self.tables if replica.table.name == table.name]
+        if table.key_type in _IP_TYPES and {other.key_type for other in others} == _IP_TYPES:
+            return  # `stick put` writes an address to both if it does not know the table
+        for other in others:
+            if (other.key_type, other.key_bytes) != (table.key_type, table.key_bytes):
                 self.warning_log.warn(
                     f"{session}: table {table.name} has key type {table.key_type.name.lower()} ({table.key_bytes} "
                     f"bytes), but another load balancer uses {other.key_type.name.lower()} ({other.key_bytes} bytes); "
@@ -193,6 +199,7 @@ class StickReplicator:
         """Compares part of a HAProxy's full resync with the cluster's entries, to determine whether it has the
         cluster's tables."""
         if (replica := self._get_replica(session, pushed)) is not None:
+            replica.drop_older_tombstones(pushed.ttls_ms, self.now_ms())
             comparison.compare_entries(replica, pushed, self.now_ms())
 
     def on_updates_pushed(self, session: HaproxySession, pushed: PushedUpdates, *, is_resync: bool) -> None:
@@ -215,6 +222,8 @@ class StickReplicator:
             self.on_entries_used(replica, pushed.entries, self.now_s() < peer.backlog_until_s)
         entries, update_id = _drop_empty_entries(replica, pushed.entries), pushed.update_id
         ttls_ms = pushed.ttls_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
+        if is_resync:
+            replica.drop_older_tombstones(ttls_ms, self.now_ms())
         concurrent_keys = session.sender.find_concurrent_keys(replica, entries)
         concurrent_uncommitted_keys = session.sender.find_concurrent_uncommitted_keys(replica, entries)
         if is_resync:
@@ -246,21 +255,40 @@ class StickReplicator:
                 self.watcher.forward_local_push(replica, batch)
             self._queue_write(replica, batch)
 
-    def rewrite_entries(self, replica: TableReplica, entries: Mapping[bytes, bytes]) -> None:
+    def rewrite_entries(self, replica: TableReplica, entries: Mapping[bytes, bytes], *, is_local: bool = False) -> None:
         """Writes entries of a replica again, unless a newer write is pending. They take the queue of HAProxy's updates,
-        so they override neither a later one nor a clear."""
+        so they override neither a later one nor a clear. With `is_local`, only this agent's HAProxy receives them."""
         pending = self.writers.get_writer(replica).find_pending_keys(entries) | replica.uncommitted_keys.keys()
-        if entries := {key: data for key, data in entries.items() if key not in pending}:
-            batch = PendingUpdateBatch(
-                self._own_peer, entries, seen_stamp=replica.seen_stamp, clear_stamp=replica.last_clear_stamp
-            )
-            self._queue_write(replica, batch)
+        if not (entries := {key: data for key, data in entries.items() if key not in pending}):
+            return
+        if is_local:
+            replica.put(list(entries), list(entries.values()), self.now_ms(), None)
+            self.schedule_updates()
+        else:
+            self._queue_own_write(replica, entries)
+
+    def _queue_own_write(self, replica: TableReplica, entries: Mapping[bytes, bytes]) -> None:
+        batch = PendingUpdateBatch(
+            self._own_peer, entries, seen_stamp=replica.seen_stamp, clear_stamp=replica.last_clear_stamp
+        )
+        self._queue_write(replica, batch)
+
+    def _restore_overwritten(self, replica: TableReplica, author: HaproxyPeer | None, keys: Set[bytes]) -> Set[bytes]:
+        """Handles a committed write, of which `keys` were written by another load balancer while it was in flight. If
+        it is a renewal, writes those entries again and returns their keys."""
+        if author is not self._own_peer:
+            return frozenset()
+        keys = keys - self.writers.get_writer(replica).find_pending_keys(keys, self._own_peer)
+        entries = {key: entry[0] for key, entry in replica.entries.get_many(keys).items() if entry[0] is not None}
+        if entries:
+            self._queue_own_write(replica, entries)
+        return entries.keys()
 
     def _queue_write(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
         """Queues a batch for writing. Recently cleared keys go into a separate batch, because the HAProxy had received
         the clear and its new entries are valid."""
         if replica.recent_clears and (recreated_keys := batch.entries.keys() & replica.recent_clears.keys()):
-            seen_stamp = max(batch.seen_stamp, *(replica.recent_clears[key][0] for key in recreated_keys))
+            seen_stamp = max(batch.seen_stamp, *(replica.recent_clears[key].stamp for key in recreated_keys))
             for sub_batch in batch.split(recreated_keys, seen_stamp):
                 if sub_batch.entries or sub_batch.update_id:
                     self.writers.write(replica, sub_batch)
@@ -431,8 +459,16 @@ class StickReplicator:
             if self.is_ready:
                 self.watcher.revert_expired_uncommitted()
             self.tables.sweep(self.now_ms())
+            self._clear_expired_marks()
             for table_key in self.tables.remove_idle_replicas(self.now_ms()):
                 self.writers.remove_table(table_key)
+
+    def _clear_expired_marks(self) -> None:
+        for replica in self.tables:
+            if replica.expired_marks:
+                pending_keys = self.writers.get_writer(replica).find_pending_keys(replica.expired_marks)
+                replica.clear_expired_marks(pending_keys | replica.uncommitted_keys.keys(), self.now_ms())
+                self.schedule_updates()
 
     def _warn_duplicate_names(self, now_s: float) -> None:
         """Warns if two load balancers have used the same peer name for some time, because their counters would be mixed

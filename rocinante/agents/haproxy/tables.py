@@ -5,8 +5,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from functools import cache
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -24,6 +25,18 @@ _SAME_WRITE_TOLERANCE_MS: Final = 1_000
 _CHANGE_OVERHEAD_KEYS: Final = 32
 """Memory that a change takes in the change log in addition to its keys, expressed as a number of keys."""
 _MISSING_ENTRY: Final[ReplicaEntry] = (None, 0, 0, NO_AUTHOR)
+_MARK_COLUMNS: Final = frozenset(("gpt0", "gpt", "gpc0", "gpc1", "gpc"))
+"""The general-purpose columns, in which a value other than 0 *marks* a client, for example as banned."""
+
+
+class KeyClear(NamedTuple):
+    """The last clear of one key."""
+
+    stamp: int
+    received_ms: int
+    change: int
+    issued_ms: int
+    """Long before `received_ms` if a reload of the table has repeated the clear."""
 
 
 class TableReplica:
@@ -44,14 +57,15 @@ class TableReplica:
         self._log_start = 0
         """Change number at which the log of recent changes starts."""
         self.cleared_ms: int | None = None
-        """Time at which the entire table was last cleared."""
+        """Time at which the last clear of the entire table was issued."""
         self.seen_stamp = 0
         """Highest version stamp of the cluster's changes in this replica, excluding changes of keys in
         `recent_clears`."""
         self.last_clear_stamp = 0
         """Version stamp of the last clear of the entire table."""
-        self.recent_clears: dict[bytes, tuple[int, int, int]] = {}
-        """Maps an individually cleared key to the version stamp, arrival time and change number of that clear."""
+        self.recent_clears: dict[bytes, KeyClear] = {}
+        self.expired_marks: list[bytes] = []
+        """Keys whose marks have expired here, and that HAProxy may still have (see `clear_expired_marks`)."""
         self.uncommitted_keys: dict[bytes, int] = {}
         """Maps a key that was sent to HAProxy before its commit (see `watcher.py`) to the time it was sent. The next
         change of the key removes it."""
@@ -96,13 +110,25 @@ class TableReplica:
             if entry[2] == self.change:
                 del self.uncommitted_keys[key]
 
-    def record_clear_stamp(self, keys: Sequence[bytes], stamp: int, now_ms: int) -> None:
-        """Records the version stamp of the clear that was just applied. An empty `keys` means that the entire table was
-        cleared."""
+    def record_clear(self, keys: Sequence[bytes], stamp: int, now_ms: int, age_ms: int) -> None:
+        """Records the clear that was just applied. An empty `keys` means that the entire table was cleared."""
         if keys:
-            self.recent_clears.update(dict.fromkeys(keys, (stamp, now_ms, self.change)))
+            self.recent_clears.update(dict.fromkeys(keys, KeyClear(stamp, now_ms, self.change, now_ms - age_ms)))
         else:
             self.seen_stamp, self.last_clear_stamp = max(self.seen_stamp, stamp), stamp
+            self.cleared_ms = now_ms - age_ms
+
+    def drop_older_tombstones(self, ttls_ms: Mapping[bytes, int], now_ms: int) -> None:
+        """Forgets that keys were cleared if HAProxy has used them since. `ttls_ms` has their TTLs in a full resync."""
+        if not self.table.expire_ms:
+            return
+        rows = self.entries.find_rows(ttls_ms)
+        rows = rows[rows >= 0]
+        for key, entry in self.entries.get_many(self.entries.get_keys(rows[self.entries.are_cleared(rows)])).items():
+            clear = self.recent_clears.get(key)
+            used_ms = now_ms - self.table.expire_ms + ttls_ms[key]
+            if ttls_ms[key] and used_ms > (clear.issued_ms if clear else entry[1]):
+                self.entries.delete(self.entries.find_rows([key]))
 
     def has_applied_clear(self, keys: Sequence[bytes], stamp: int) -> bool:
         """Returns whether this clear has already been applied.
@@ -111,7 +137,7 @@ class TableReplica:
         since. Without this check, HAProxy would briefly lose such entries."""
         if not keys:
             return 0 < stamp <= self.last_clear_stamp
-        return stamp > 0 and all(key in self.recent_clears and stamp <= self.recent_clears[key][0] for key in keys)
+        return stamp > 0 and all(key in self.recent_clears and stamp <= self.recent_clears[key].stamp for key in keys)
 
     def record_write_stamp(self, keys: Sequence[bytes], stamp: int) -> None:
         """Records the version stamp of a write. Ignores writes of recently cleared keys, whose stamps are ahead of the
@@ -131,7 +157,6 @@ class TableReplica:
                 key for key in keys if key not in entries or (entries[key][0] is None and key in self.uncommitted_keys)
             ]
         else:
-            self.cleared_ms = now_ms
             if self._reloaded_rows is not None:
                 return []  # cleared entries are absent from the reload and are deleted when it ends
             rows = self.entries.list_rows()
@@ -143,7 +168,8 @@ class TableReplica:
 
     def has_seen_clear(self, key: bytes, seen_stamp: int) -> bool:
         """Returns whether a writer that had received `seen_stamp` had also received the last clear of `key`."""
-        return seen_stamp >= max(self.last_clear_stamp, self.recent_clears[key][0] if key in self.recent_clears else 0)
+        clear = self.recent_clears.get(key)
+        return seen_stamp >= max(self.last_clear_stamp, clear.stamp if clear else 0)
 
     def mark_for_resend(self, keys: list[bytes], now_ms: int) -> None:
         """Marks the given keys as changed so that every HAProxy receives them again."""
@@ -163,7 +189,7 @@ class TableReplica:
             key
             for key in keys
             if (key in entries and entries[key][0] is None)
-            or (key in recent_clears and recent_clears[key][2] > position)
+            or (key in recent_clears and recent_clears[key].change > position)
         }
 
     def _apply_reloaded_entries(
@@ -211,16 +237,18 @@ class TableReplica:
         return {key for key, entry in entries.items() if entry[2] > change and entry[3] != peer.author_id}
 
     def is_superseded(self, key: bytes, written_ms: int) -> bool:
-        """Returns whether a replica in `siblings` has an entry for `key` that is newer than `written_ms`."""
-        sibling_entries = (sibling.entries.get(key) for sibling in self.siblings)
-        return any(entry is not None and entry[1] > written_ms for entry in sibling_entries)
+        """Returns whether a replica in `siblings` has an entry for `key` that is newer than `written_ms`. A clear
+        applies to all of them, so any entry is newer than a tombstone."""
+        sibling_entries = (sibling.entries.get(key, _MISSING_ENTRY) for sibling in self.siblings)
+        return any(entry[0] is not None and entry[1] > written_ms for entry in sibling_entries)
 
     def drop_superseded_rows(self, rows: I64) -> I64:
         """Returns the rows whose entries are not superseded, as defined by `is_superseded`."""
         for sibling in self.siblings:
             sibling_rows = sibling.entries.find_rows(self.entries.get_keys(rows))
-            sibling_written_ms = sibling.entries.get_written_ms(sibling_rows)
-            rows = rows[(sibling_rows < 0) | (sibling_written_ms <= self.entries.get_written_ms(rows))]
+            is_live = (sibling_rows >= 0) & ~sibling.entries.are_cleared(sibling_rows)
+            is_newer = sibling.entries.get_written_ms(sibling_rows) > self.entries.get_written_ms(rows)
+            rows = rows[~(is_live & (is_newer | self.entries.are_cleared(rows)))]
         return rows
 
     # --- reloading the table from the cluster
@@ -254,13 +282,38 @@ class TableReplica:
 
     def sweep_expired_entries(self, now_ms: int, limit: int) -> int:
         """Checks up to `limit` rows and removes the expired entries. Returns the number of rows checked."""
-        while self.recent_clears and next(iter(self.recent_clears.values()))[1] + _RECENT_CLEAR_WINDOW_MS < now_ms:
+        oldest_ms = now_ms - _RECENT_CLEAR_WINDOW_MS
+        while self.recent_clears and next(iter(self.recent_clears.values())).received_ms < oldest_ms:
             del self.recent_clears[next(iter(self.recent_clears))]
         first, row_count = self.next_sweep_row, self.entries.row_count
         stop = min(first + limit, row_count)
-        self.entries.delete_expired(first, stop, now_ms)
+        rows = self.entries.find_expired(first, stop, now_ms)
+        self.expired_marks = self._list_marked_keys(rows)
+        self.entries.delete(rows)
         self.next_sweep_row = stop if stop < row_count else 0
         return stop - first
+
+    def _list_marked_keys(self, rows: I64) -> list[bytes]:
+        columns = _MARK_COLUMNS.intersection(column.type.name for column in self.table.columns)
+        if not columns or self.source or self.layout.has_server_name or not self.table.expire_ms:
+            return []
+
+        @cache
+        def is_marked(data: bytes) -> bool:
+            values = decode_data(self.table, data)
+            return any(np.any(values[name]) for name in columns)
+
+        entries = self.entries.get_many(self.entries.get_keys(rows))
+        return [key for key, entry in entries.items() if entry[0] is not None and is_marked(entry[0])]
+
+    def clear_expired_marks(self, rewritten_keys: Set[bytes], now_ms: int) -> None:
+        """Sends HAProxy a clear for each mark that the last sweep has removed.
+
+        HAProxy schedules the removal of an entry with the table's full `expire`, also if a peer has sent a shorter TTL,
+        and its rules use the entry until then."""
+        keys = [key for key in self.expired_marks if key not in rewritten_keys]
+        self.expired_marks = []
+        self._store_entries(keys, [None] * len(keys), now_ms - constants.TOMBSTONE_TTL_MS + constants.EXPIRED_MARK_MS)
 
     def release(self) -> None:
         """Frees the entries of a replica that is no longer sent to HAProxy. Peers may still use the object as a

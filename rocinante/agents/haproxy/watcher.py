@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from contextlib import suppress
 from itertools import repeat
 
@@ -29,7 +29,7 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.cluster import StickTableCluster, WatchedTableChange
 from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntry
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
-from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
+from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, parse_route_id
 from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
@@ -52,6 +52,7 @@ class StickTableWatcher:
         warning_log: DeduplicatingLogger,
         clock: Callable[[], float],
         schedule_updates: Callable[[], None],
+        restore_overwritten: Callable[[TableReplica, HaproxyPeer | None, Set[bytes]], Set[bytes]],
     ) -> None:
         """Creates the watcher. `sessions` is a live view of the open sessions, which the caller maintains."""
         self._tables = tables
@@ -61,6 +62,7 @@ class StickTableWatcher:
         self._warning_log = warning_log
         self._now_s = clock
         self._schedule_updates = schedule_updates
+        self._restore_overwritten = restore_overwritten
         self.remote_write_times_s: dict[str, float] = {}
         """Maps a peer name to the time at which a HAProxy with that name last wrote its own counters through another
         agent."""
@@ -133,7 +135,7 @@ class StickTableWatcher:
                 replica.uncommitted_keys.keys() & change.keys if change.keys else set(replica.uncommitted_keys)
             )
             cleared = replica.clear(change.keys, now_ms)
-            replica.record_clear_stamp(change.keys, change.stamp, now_ms)
+            replica.record_clear(change.keys, change.stamp, now_ms, change.clear_age_ms)
             writer = self._writers.get_writer(replica)
             writer.on_external_clear(cleared, change.stamp)
             writer.on_external_change(uncommitted_keys)  # a write in flight may override the clear
@@ -167,11 +169,14 @@ class StickTableWatcher:
         if author is None and has_source_name and not self._peers.serves_writer(change.writer):
             self.remote_write_times_s[replica.source] = self._now_s()
         written_ms = now_ms - np.asarray(change.ages_ms, np.int64)
-        if invalid_indexes := replica.layout.find_invalid_data(data):
+        if skipped_indexes := replica.layout.find_invalid_data(data):
             self._warning_log.warn(
                 f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
             )
-            valid_indexes = np.delete(np.arange(len(keys)), invalid_indexes).tolist()
+        if restored_keys := self._restore_overwritten(replica, author, resend_keys):
+            skipped_indexes += [index for index, key in enumerate(keys) if key in restored_keys]
+        if skipped_indexes:
+            valid_indexes = np.delete(np.arange(len(keys)), skipped_indexes).tolist()
             keys, data = (PackedBytes.pack([items[index] for index in valid_indexes]) for items in (keys, data))
             written_ms = np.broadcast_to(written_ms, len(change.keys))[valid_indexes]
         replica.put(keys, data, written_ms, author, resend_keys)

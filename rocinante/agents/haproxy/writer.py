@@ -491,11 +491,12 @@ class StickTableWriter:
         in_flight = [self._in_flight] if self._in_flight is not None else []
         return [expected.batch for expected in self._expected_writes[start_index:]] + in_flight + self._queue
 
-    def find_pending_keys(self, keys: Iterable[bytes]) -> set[bytes]:
+    def find_pending_keys(self, keys: Iterable[bytes], ignored_peer: HaproxyPeer | None = None) -> set[bytes]:
         """Returns the subset of `keys` that are queued or being written."""
         self._expire_expected_writes(self._writers.now_s())
         keys = set(keys)
-        return set().union(*(keys & batch.entries.keys() for batch in self._get_unreported_batches()))
+        batches = (batch for batch in self._get_unreported_batches() if batch.peer is not ignored_peer)
+        return set().union(*(keys & batch.entries.keys() for batch in batches))
 
     def on_external_change(self, keys: Iterable[bytes], local_peer: HaproxyPeer | None = None) -> None:
         """Handles keys that another writer has written or cleared.

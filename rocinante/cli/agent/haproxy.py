@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from rocinante.agents.haproxy.constants import (
+    DEFAULT_AGENT_CHECK_ADDRESS,
     DEFAULT_LISTEN_ADDRESS,
     REPORT_INTERVAL_S,
     STARTUP_WAIT_MAX_S,
@@ -59,7 +60,8 @@ AgentCheckOption = Annotated[
     str,
     option(
         "--agent-check IP:PORT",
-        "Respond to HAProxy's agent-check on this address, so that it follows `rocinante backend` (default: off).",
+        "Respond to HAProxy's agent-check on this address, so that it follows `rocinante backend` "
+        f"(default {DEFAULT_AGENT_CHECK_ADDRESS}, or off with another --listen).",
     ),
 ]
 ForgetAfterOption = Annotated[
@@ -120,6 +122,8 @@ def haproxy(
 
     if remote_proxy.lower() not in list(RemoteProxy):
         raise typer.BadParameter("--remote-proxy must be wait or warn")
+    if listen == DEFAULT_LISTEN_ADDRESS:
+        agent_check = agent_check or DEFAULT_AGENT_CHECK_ADDRESS
     drain_options = DrainOptions(forget_after_s or 0.0, RemoteProxy(remote_proxy.lower()))
     if drain_options != DrainOptions() and not agent_check:
         raise typer.BadParameter("--forget-after and --remote-proxy require --agent-check")
@@ -137,7 +141,10 @@ def haproxy(
         )
         cluster = runner.open_cluster_connection()
         state_file = JsonStateFile(options.control.with_suffix(".servers")) if options.control else None
-        responder = AgentCheckServer(cluster.client, agent_check, state_file, drain_options) if agent_check else None
+        directory = options.control.parent if options.control else None
+        responder = (
+            AgentCheckServer(cluster.client, agent_check, state_file, drain_options, directory) if agent_check else None
+        )
         runner.run(
             HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics
         )

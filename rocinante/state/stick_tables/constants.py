@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from rocinante.stick_tables import constants as stick_constants
+
 TABLES_MAX: Final = 1_000
 """Maximum number of tables across all sources. Each source has its own tables."""
 ENTRIES_MAX: Final = 8_000_000
@@ -18,9 +20,7 @@ TOMBSTONE_RETENTION_MS: Final = 7 * 86_400_000
 """How long the tombstone of a cleared entry is kept in a table whose entries never expire."""
 TOMBSTONE_GRACE_MS: Final = 60_000
 """How long the tombstone of a cleared entry is kept beyond the entry's expiry."""
-CLEAR_AHEAD_MS: Final = 300_000
-"""How far in the future a clear is timestamped. A write that had not seen the clear may arrive up to this much
-later."""
+CLEAR_AHEAD_MS: Final = stick_constants.CLEAR_AHEAD_MS
 CLEAR_MARGIN_MS: Final = 1_000
 """A new entry counts as later than another datacenter's clear only beyond this margin for clock error."""
 NEW_ENTRY_LOG_BYTES_MAX: Final = 1024 * 1024

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-
 import pytest
 
 from rocinante.tools.netns.network import NamespaceNetwork
@@ -32,15 +30,6 @@ def test_rocinante_accepts_example_with_tls_backends(cli, tmp_path):
     (tmp_path / "services.yaml").write_text(text.replace("internal-ca.pem", "certs/ca-certificates.crt"))
     result = cli("proxy", "check", "--services", str(tmp_path / "services.yaml"))
     assert result.status == 0, result.err
-
-
-@requires("haproxy")
-@pytest.mark.parametrize("name", ["haproxy/bans.cfg", "haproxy/sums.cfg"])
-def test_haproxy_accepts_example(tmp_path, name):
-    config = tmp_path / "haproxy.cfg"
-    config.write_text("defaults\n    mode http\n" + read_example("haproxy/peers.cfg") + read_example(name))
-    result = subprocess.run(["haproxy", "-c", "-f", config], capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.root

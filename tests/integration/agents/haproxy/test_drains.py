@@ -16,8 +16,10 @@ from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.auth.permissions import parse_permission
 from rocinante.server.auth.policy import AccessFileEntry, hash_token
 from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.stick_tables import StickEntry, encode_data
 from tests.integration.agents.affinity.harness import Site
 from tests.integration.agents.haproxy.processes import ADDRESS, LoadBalancer
+from tests.integration.links.sites import linked_sites
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
 from tests.support.polling import TIMEOUT_S, wait_until
@@ -173,6 +175,33 @@ def test_connection_keeps_its_session_at_all_balancers_and_blocks_a_drain(site, 
     connection.close()
     assert site.request(other, "/", "user", "127.0.1.1")[1] == address
     wait_until(lambda: get_status(client, address).safe_to_stop, lambda: str(client.backends.list()))
+
+
+@pytest.mark.exclusive
+def test_renewal_during_a_partition_does_not_undo_a_move(site, tmp_path):
+    def get_server(name):
+        return {entry.values()["server_key"] for entry in sites.clients(name).sticks.list()}
+
+    with linked_sites(tmp_path) as sites:
+        rules = BY_SOURCE.replace("4s", "8s")
+        balancer = site.start_balancer(*site.start_haproxy_agent(sites["dc1"].endpoints()), rules)
+        site.request(balancer, "/websocket")
+        wait_until(lambda: get_server("dc2") == {"s1"})
+        (entry,) = sites.clients("dc2").sticks.list("app")
+        sites.partition("dc1", "dc2")
+        sites.wait_links("down")
+        moved = StickEntry(entry.key, encode_data(entry.table, {"server_id": 2, "server_key": "s2"}))
+        sites.clients("dc2").sticks.put(entry.table, [moved])
+        lifetimes_ms = [0]
+
+        def is_renewed():
+            lifetimes_ms.append(int(balancer.table("app")[ADDRESS]["exp"]))
+            return 0 < lifetimes_ms[-2] < lifetimes_ms[-1]
+
+        wait_until(is_renewed)
+        sites.heal()
+        wait_until(lambda: balancer.table("app")[ADDRESS]["server_key"] == "s2")
+        assert get_server("dc1") == get_server("dc2") == {"s2"}
 
 
 def test_agent_without_permission_for_flows_says_so_and_blocks_drains(site, monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.haproxy.constants import TABLE_IDLE_TIMEOUT_MS
+from rocinante.agents.haproxy.constants import EXPIRED_MARK_MS, TABLE_IDLE_TIMEOUT_MS
 from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.tables import SumTableAggregator, TableReplica, TableReplicaRegistry
 from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, decode_data, encode_data
@@ -47,6 +47,27 @@ def test_expired_entries_and_idle_tables_are_removed() -> None:
     tables.remove_idle_replicas(200_001 + TABLE_IDLE_TIMEOUT_MS)
     assert not list(tables)
     assert not tables.get_replicas_for_peer(HaproxyPeer("lb1", "1"))
+
+
+def test_only_an_expired_mark_without_a_pending_write_is_cleared() -> None:
+    replica = TableReplica(COUNTERS)
+    replica.put([A, B, C], [b"\1", b"\0", b"\1"], 0, None)
+    replica.sweep_expired_entries(now_ms := COUNTERS.expire_ms + 1, 10)
+    replica.clear_expired_marks({C}, now_ms)
+    assert {key: entry[0] for key, entry in replica.entries.items()} == {A: None}
+    replica.sweep_expired_entries(now_ms + EXPIRED_MARK_MS + 1, 10)
+    assert (list(replica.entries), replica.expired_marks) == ([], [])
+
+
+def test_entry_outranks_the_tombstone_of_another_definition() -> None:
+    tables = TableReplicaRegistry({})
+    cleared, written = (tables.get_or_create(COUNTERS._replace(expire_ms=ms), "") for ms in (5_000, 60_000))
+    assert cleared is not None
+    assert written is not None
+    cleared.clear([A], 50_000)
+    written.put([A], [b"\1"], 0, None)  # a short TTL makes it look old
+    assert [len(item.drop_superseded_rows(item.entries.list_rows())) for item in (cleared, written)] == [0, 1]
+    assert not written.is_superseded(A, 0)
 
 
 def test_sweep_visits_tables_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -218,6 +218,22 @@ def test_local_peers_receive_updates_before_commit(agent: AgentRunner, cluster: 
         assert lb2.receives_nothing(), "the peer already has the entry"
 
 
+def test_renewal_in_flight_does_not_undo_another_write(agent: AgentRunner, cluster: MemoryCluster) -> None:
+    key = (1).to_bytes(4)
+    with connect_haproxy(agent) as haproxy:
+        cluster.write(COUNTERS, {key: b"\1"})
+        assert haproxy.read_updates() == {1: 1}
+        cluster.writes_enabled.clear()
+        replicator = agent.agent._replicator
+        replicator._loop.call_soon_threadsafe(replicator.rewrite_entries, *replicator.tables, {key: b"\1"})
+        wait_until(lambda: agent.metrics.waiting == 1, "the renewal is in flight")
+        cluster.write(COUNTERS, {key: b"\2"})
+        assert haproxy.read_updates() == {1: 2}
+        cluster.writes_enabled.set()
+        assert haproxy.read_updates() == {1: 2}
+        assert cluster.tables[COUNTERS, ""][key][0] == b"\2"
+
+
 def test_large_batch_is_sent_only_after_commit(agent: AgentRunner, cluster: MemoryCluster) -> None:
     with connect_haproxy(agent) as lb1, connect_haproxy(agent, "lb2") as lb2:
         lb1.push({1: 1})

@@ -48,7 +48,7 @@ def test_store_behaves_like_dict(key_type: KeyType, monkeypatch: pytest.MonkeyPa
             written = [rng.choice((item, None)) for item in data]
             store.put(keys, written, times_ms, change, author)
         expected |= {key: (item, ms, change, author) for key, item, ms in zip(keys, written, times_ms, strict=True)}
-        store.delete_expired(0, store.row_count, now_ms)
+        store.delete(store.find_expired(0, store.row_count, now_ms))
         expected = {
             key: entry
             for key, entry in expected.items()

@@ -33,7 +33,7 @@ class Host:
 
     def restart(self):
         servers = [HaproxyServer("127.0.0.1", A, "app/s1"), HaproxyServer("127.0.0.1", B, "app/s2")]
-        self.renewer = EntryRenewer(self, lambda: servers, self)
+        self.renewer = EntryRenewer(self, lambda: servers, self, lambda: True)
         self.run(2)
 
     def now_s(self):
@@ -42,7 +42,7 @@ class Host:
     def now_ms(self):
         return int(1000 * self.time_s)
 
-    def rewrite_entries(self, replica, entries):
+    def rewrite_entries(self, replica, entries, is_local=False):
         if entries:
             replica.put(list(entries), list(entries.values()), self.now_ms(), None)
 
