@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rocinante.backends.settings import ServiceConfig
 
 app = typer.Typer(
-    cls=ClusterCliGroup, help="Configure nginx, Caddy or Envoy for sticky sessions.", no_args_is_help=True
+    cls=ClusterCliGroup, help="Configure nginx, Caddy, Envoy or HAProxy for sticky sessions.", no_args_is_help=True
 )
 
 
@@ -32,6 +32,7 @@ class ProxyKind(StrEnum):
     NGINX = "nginx"
     CADDY = "caddy"
     ENVOY = "envoy"
+    HAPROXY = "haproxy"
 
 
 class StreamPart(StrEnum):
@@ -68,7 +69,7 @@ _HandoverOption = Annotated[
     bool,
     option(
         "--handover",
-        "nginx and Caddy: generate the file with which a site moves to or from the agent without a logout.",
+        "Generate the lines with which a site moves to or from the agent without a logout.",
     ),
 ]
 _UpstreamOption = Annotated[
@@ -104,7 +105,7 @@ _BindOption = Annotated[
 )
 def generate_config(
     ctx: typer.Context,
-    proxy: Annotated[ProxyKind, argument("PROXY", "nginx, caddy or envoy.", case_sensitive=False)],
+    proxy: Annotated[ProxyKind, argument("PROXY", "nginx, caddy, envoy or haproxy.", case_sensitive=False)],
     services: ServicesOption = DEFAULT_SERVICES_FILE,
     output: _OutputOption = None,
     service: _ServiceOption = "",
@@ -122,13 +123,13 @@ def generate_config(
     """Generate the configuration with which a proxy uses the affinity agent.
 
     For nginx and Caddy, the result is a part that your site includes, and its first lines show how. For Envoy, it is a
-    complete configuration.
+    complete configuration. HAProxy loads its backends as a second file, and uses the HAProxy agent.
 
     While the agent is down, the proxy sends an issued cookie to the backend that it names. Requests of other services
     then fail, because a wrong backend would end the login."""
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import caddy
+    from rocinante.agents.affinity.proxy_config import caddy, haproxy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 
     is_nginx = proxy is ProxyKind.NGINX
@@ -137,14 +138,16 @@ def generate_config(
         ("--relay", relay, is_nginx, "to nginx"),
         ("--bind", bind, proxy is ProxyKind.ENVOY, "to envoy"),
         ("--keepalive", keepalive, proxy is ProxyKind.CADDY, "to caddy; the other proxies always reuse connections"),
+        ("--agent", agent != constants.DEFAULT_LISTEN_ADDRESS, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
+        ("--routes-dir", routes_dir, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
         ("--upstream", upstream, handover and is_nginx, "to nginx with --handover"),
-        ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx and caddy"),
+        ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx, caddy and haproxy"),
         ("--handover", handover, not (part or routes_dir), "without --part and --routes-dir"),
     )
     named = _select_named(services, service, proxy)
     if is_nginx and not (part or handover) and all(config.protocol.is_layer4 for config in named):
         part = StreamPart.STREAM
-    has_leases = proxy is not ProxyKind.CADDY and not (part or handover)
+    has_leases = proxy in (ProxyKind.NGINX, ProxyKind.ENVOY) and not (part or handover)
     _check_options(
         ("--no-leases", no_leases, has_leases, "to the HTTP services of nginx and envoy"),
         ("--no-queue", no_queue, part is StreamPart.STREAM, "to nginx with --part stream"),
@@ -152,7 +155,9 @@ def generate_config(
     selected, warnings = _select_served(named, proxy, part)
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), routes_dir)
-        if handover:
+        if proxy is ProxyKind.HAPROXY:
+            text = haproxy.render_handover(selected) if handover else haproxy.render_backends(selected)
+        elif handover:
             text = _render_handover(selected, proxy, upstream or [])
         elif is_nginx:
             text = _render_nginx(selected, options, part, relay, has_leases=not no_leases, has_queue=not no_queue)
@@ -204,6 +209,7 @@ JSON output: `{valid, services, warnings}`."""
     "rocinante proxy check",
     "nginx -T | rocinante proxy check --nginx -",
     "caddy adapt --config /etc/caddy/Caddyfile | rocinante proxy check --caddy -",
+    "rocinante proxy check --haproxy /etc/haproxy/haproxy.cfg --haproxy /etc/haproxy/rocinante.cfg",
     cls=OfflineCliCommand,
     help=f"{_CHECK_HELP}\n\n{SERVICES_HELP}",
 )
@@ -216,25 +222,35 @@ def check_site(
     caddy: Annotated[
         typer.FileBinaryRead | None, option("--caddy FILE", "The output of `caddy adapt`, or - for standard input.")
     ] = None,
+    haproxy: Annotated[
+        list[typer.FileBinaryRead] | None,
+        option("--haproxy FILE", "A file that HAProxy loads. Repeat it for each. The services file is then optional."),
+    ] = None,
 ) -> None:
     from rocinante.agents.affinity import caddy_check, nginx_check
     from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
     from rocinante.agents.services.config import load_services
+    from rocinante.cli import haproxy_check
 
-    configs = load_services(services)
+    has_services = not haproxy or services != DEFAULT_SERVICES_FILE or services.exists()
+    configs = load_services(services) if has_services else {}
     warnings = list_login_warnings(configs) + list_cookie_warnings(configs)
     problems = caddy_check.check_site(caddy) if caddy else []
     if nginx:
         findings = nginx_check.check_site(nginx, configs.values())
         problems += findings.problems + findings.mismatches
         warnings += findings.warnings
+    if haproxy:
+        errors, notes = haproxy_check.check_site(haproxy, configs.values())
+        problems += errors
+        warnings += notes
     if problems:
         raise ConfigError(problems)
     if not get_settings(ctx).is_json_or_yaml:
         for warning in warnings:
             print_error(f"warning: {warning}")
     document = {"valid": True, "services": list(configs), "warnings": warnings}
-    print_result(ctx, document, f"valid; services: {', '.join(configs)}")
+    print_result(ctx, document, f"valid; services: {', '.join(configs) or 'none'}")
 
 
 def _check_options(*rules: tuple[str, object, bool, str]) -> None:
@@ -279,8 +295,11 @@ def _select_served(
 
 
 def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart | None) -> str:
+    from rocinante.agents.affinity.proxy_config import haproxy
     from rocinante.backends.settings import Balance, Protocol
 
+    if proxy is ProxyKind.HAPROXY:
+        return haproxy.explain_unsupported(service)
     if service.balance is Balance.CONNECTION:
         return "with balance: connection, which requires the conntrack agent with --services"
     if proxy is ProxyKind.NGINX:

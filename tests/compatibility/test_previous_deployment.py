@@ -49,7 +49,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         def add_hosts():
             agent = site.start_agent(client.endpoints, services, is_managed=True)
             checks, peer_port = site.start_haproxy_agent(client.endpoints)
-            haproxy = site.start_haproxy(checks, peer_port, [app.port for app in apps])
+            haproxy = site.start_haproxy(checks, peer_port, services)
             return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
 
         with chdir(release):

@@ -3,13 +3,13 @@ argument_specs:
   main:
     short_description: Deploys the agent that shares HAProxy's stick tables
     description:
-      - Does not manage HAProxy or its configuration. See docs/haproxy.md for the required line.
+      - Does not manage HAProxy or its configuration. See docs/haproxy.md.
       - Fails unless the host's agents are connected and ready afterwards.
     options:
       balancer_listen:
         type: str
         default: 127.0.0.1:35010
-        description: The address on which the agent listens for HAProxy.
+        description: The address on which the agent listens for HAProxy. With the default, it also serves agent checks.
       balancer_sums:
         type: dict
         default: {}

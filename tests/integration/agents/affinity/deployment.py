@@ -109,10 +109,10 @@ class Deployment:
 
     def _start_proxies(self, sites: Datacenters, agents: Mapping[str, Agent]) -> None:
         site = self.site
-        ports = [server.port for server in self.servers]
+        shop = SHOP | {"backends": [server.address for server in self.servers]}
         proxies = [start_generated(site, kind, agent, "shop").port for kind, agent in agents.items()]
         haproxies = [
-            site.start_haproxy(*site.start_haproxy_agent(sites[name].endpoints()), ports, "shop", SHOP["ttl"]).port
+            site.start_haproxy(*site.start_haproxy_agent(sites[name].endpoints()), {"shop": shop}).port
             for name in sites
         ]
         # Users of the agents change proxies and datacenters with each request. HAProxy has sessions of its own.

@@ -18,12 +18,14 @@ from textwrap import indent
 from typing import Any, NamedTuple
 
 from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+from rocinante.agents.affinity.proxy_config.haproxy import render_backends
 from rocinante.agents.control_client import send_control_request
+from rocinante.agents.services.config import load_services
 from rocinante.client import Client
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from rocinante.tools.dev.process import ChildProcess, ProcessState
 from tests.integration.agents.affinity.apps.echo import App
-from tests.integration.agents.haproxy.processes import LoadBalancer
+from tests.integration.agents.haproxy.processes import GeneratedBalancer
 from tests.integration.agents.ratelimit.harness import NGINX_TEMP_PATHS
 from tests.support import forkserver
 from tests.support.doc_examples import read_example
@@ -263,14 +265,14 @@ class Site(ExitStack):
         return agent, peer_port
 
     def start_haproxy(
-        self, agent: Server, peer_port: int, backend_ports: Sequence[int], service: str = "web", ttl: str = "30m"
-    ) -> LoadBalancer:
-        """Starts HAProxy with the manual's configuration."""
+        self, agent: Server, peer_port: int, services: Mapping[str, Any], site: str = ""
+    ) -> GeneratedBalancer:
+        """Starts HAProxy with the generated backends. `site` replaces that of the manual."""
         directory, _ = self.allocate()
-        text = load_recipe("haproxy/haproxy.cfg", backend_ports=backend_ports)
-        text = text.replace("35011", str(agent.port), 1).replace('"web ', f'"{service} ').replace("30m", ttl)
-        frontend = "frontend web\n  bind {address}:{port}\n  default_backend app\n"
-        haproxy = LoadBalancer(directory, f"lb{peer_port}", peer_port, frontend + text, {})
+        (file := directory / "services.yaml").write_text(json.dumps({"services": services}))
+        site = site or read_example("haproxy/haproxy.cfg").replace("rocinante_web", f"rocinante_{next(iter(services))}")
+        generated = render_backends(list(load_services(file).values()))
+        haproxy = GeneratedBalancer(agent.directory, directory, generated, peer_port, agent.port, site)
         self.callback(haproxy.stop)
         haproxy.start()
         return haproxy

@@ -253,7 +253,7 @@ def test_other_hosts_backend_is_checked_first_and_used_only_with_failover(site, 
 def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     old, *_ = servers = [start_php(site) for _ in range(3)]
     agent, peer_port = site.start_haproxy_agent(client.endpoints)
-    haproxy = site.start_haproxy(agent, peer_port, [server.port for server in servers])
+    haproxy = site.start_haproxy(agent, peer_port, web_service(servers, cookie="PHPSESSID", learned=True))
 
     def log_in(count):
         users = [Browser() for _ in range(count)]
@@ -275,7 +275,6 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     users = log_in(12)
     wait_backend(client, old, sessions=2 * len(users))  # the ID changes at login
     set_state("draining")
-    assert ask(f"web {old.address} app/s1 weight\n".encode()) == b"0% up\n"
     assert (len(users), log_in(12)) == (4, [])
     assert all(user.is_logged_in(haproxy.port) for user in users)
     agent.kill()
@@ -283,6 +282,10 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     agent.start()
     set_state("disabled")
     wait_until(lambda: users[0].open(haproxy.port).headers["X-Served-By"] != old.address)
+    for user in users:  # PHP accepts their old IDs, and so sets no cookie
+        user.log_in(haproxy.port, haproxy.port)
+    listing = str([entry.key for entry in client.sticks.list("rocinante_web")])
+    assert not [user for user in users if user.cookies["PHPSESSID"] in listing]
     set_state("enabled")
     wait_until(lambda: log_in(3))
 

@@ -23,6 +23,7 @@ from rocinante.agents.health import AgentHealth
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from tests.support import polling
+from tests.support.doc_examples import read_example
 from tests.support.ports import free_ports
 
 ADDRESS: Final = "127.0.0.1"
@@ -81,11 +82,12 @@ class HaproxyProcess:
         self._log = directory / f"{name}.log"
         self._config_path.write_text(_CONFIG_HEADER.format(name=name, socket=self.socket) + text)
         self._process: subprocess.Popen[bytes] | None = None
+        self.options: list[str] = []
 
     def start(self, *wrapper: str) -> None:
         """Starts HAProxy, optionally through the `wrapper` command, and waits for its admin socket to respond."""
         with self._log.open("ab") as log:
-            command = [*wrapper, "haproxy", "-db", "-f", str(self._config_path)]
+            command = [*wrapper, "haproxy", "-db", "-f", str(self._config_path), *self.options]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         wait_until(self._is_responding, f"{self.name} responds:\n{self._log.read_text()}")
 
@@ -147,6 +149,34 @@ class LoadBalancer(HaproxyProcess):
         connection.request("GET", "/")
         connection.getresponse().read()
         return connection
+
+
+class GeneratedBalancer(HaproxyProcess):
+    """A HAProxy with the manual's site, and the output of `rocinante proxy config haproxy` as its second file.
+    `states` is the directory of the agent's control socket."""
+
+    def __init__(self, states: Path, directory: Path, generated: str, peer_port: int, check_port: int, site: str = ""):
+        self.port, own_port = free_ports(2)
+        self.directory = directory
+        site = (site or read_example("haproxy/haproxy.cfg")).replace(":::80 v4v6", f"{ADDRESS}:{self.port}")
+        super().__init__(directory, f"lb{self.port}", site)
+        ports = {"127.0.0.1:35010": peer_port, "127.0.0.1:35012": own_port, "agent-port 35011": check_port}
+        generated = re.sub("|".join(ports), lambda match: f"{match[0][:-5]}{ports[match[0]]}", generated)
+        self.files = [self._config_path, directory / "rocinante.cfg"]
+        self.files[1].write_text(generated.replace("/run/rocinante-haproxy", str(states)))
+        self.options = ["-f", str(self.files[1])]
+
+    def reload(self) -> None:
+        old = self._process
+        assert old is not None
+        self.options[2:] = ["-sf", str(old.pid)]
+        try:
+            self.start()
+            old.wait(WAIT_S)
+        finally:
+            del self.options[2:]
+            old.kill()
+            old.wait()
 
 
 def create_backend_servers(directory: Path, count: int) -> tuple[HaproxyProcess, dict[str, int]]:

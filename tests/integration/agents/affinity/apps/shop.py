@@ -9,7 +9,6 @@ from contextlib import suppress
 from aiohttp import web
 
 COOKIE = "PHPSESSID"
-"""The cookie that the manual's HAProxy configuration learns."""
 EVENT_INTERVAL_S = 0.5
 names: dict[str, str | None] = {}
 routes = web.RouteTableDef()

@@ -1,0 +1,237 @@
+"""Runs the output of `rocinante proxy config haproxy` in the manual's site, with real agents and nodes."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+import subprocess
+from collections import Counter
+
+import pytest
+
+from rocinante.cli.main import run
+from rocinante.client import Client
+from tests.integration.agents.affinity.browser import Browser
+from tests.integration.agents.affinity.generated import generate
+from tests.integration.agents.affinity.harness import Server, Site, send, web_service
+from tests.support.ca import CertificateAuthority
+from tests.support.cluster import Cluster
+from tests.support.doc_examples import read_example
+from tests.support.polling import wait_until
+from tests.support.ports import free_port
+from tests.support.tools import ROOT, requires
+
+pytestmark = [pytest.mark.slow, requires("haproxy")]
+ISSUED = {"cookie": "route", "issued": True}
+LEARNED = {"cookie": "sid", "learned": True}
+QUICK_CHECK = {"path": "/", "interval": "200ms", "fall": 1}
+
+
+@pytest.fixture
+def site(tmp_path_factory):
+    with Site(tmp_path_factory.mktemp("site")) as site:
+        yield site
+
+
+@pytest.fixture
+def client(tmp_path):
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        with Client(cluster.endpoints()) as client:
+            yield client
+
+
+def start_alone(site, services, text=""):
+    """Starts a HAProxy whose agent never runs."""
+    return site.start_haproxy(Server(*site.allocate(), "true", []), free_port(), services, text)
+
+
+def visit(user, haproxy, path="/"):
+    response = user.open(haproxy.port, path)
+    assert "X-Served-By" in response.headers, response.status
+    return response.headers["X-Served-By"]
+
+
+def log_in(haproxy, count=6):
+    users = [Browser() for _ in range(count)]
+    return {user: visit(user, haproxy, "/login") for user in users}
+
+
+def read_states(haproxy):
+    rows = csv.DictReader(haproxy.run_command("show stat").splitlines())
+    return {row["svname"]: row["status"].split()[0] for row in rows}
+
+
+def get_status(client, app):
+    return client.backends.list("web", app.address)[0].backends[0]
+
+
+@pytest.mark.parametrize("kind", [ISSUED, LEARNED], ids=["issued", "learned"])
+def test_drain_waits_for_sessions_by_hashed_keys(site, client, kind):
+    apps = site.start_apps(2)
+    services = web_service(apps, ttl="6s", check=QUICK_CHECK, **kind)
+    haproxy = site.start_haproxy(*site.start_haproxy_agent(client.endpoints), services)
+    wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [2])
+    client.backends.set_state(apps[1].address, "draining")
+    wait_until(lambda: get_status(client, apps[1]).safe_to_stop, lambda: str(client.backends.list()))
+    assert {send(haproxy.port).status for _ in range(5)} == {200}  # clients without cookies have no session
+    users = log_in(haproxy, 3)
+    assert [visit(user, haproxy) for user in [*users][:2]] == [apps[0].address] * 2
+    client.backends.set_state(apps[1].address, "enabled")
+    client.backends.set_state(apps[0].address, "draining")
+    wait_until(lambda: get_status(client, apps[0]).sessions == 3, lambda: str(client.backends.list()))
+    assert not get_status(client, apps[0]).safe_to_stop
+    keys = b"".join(entry.key for entry in client.sticks.list("rocinante_web"))
+    assert not [value for user in users for value in user.cookies.values() if value[-12:].encode() in keys]
+    assert {visit(user, haproxy) for user in users} == {apps[0].address}
+    wait_until(lambda: get_status(client, apps[0]).safe_to_stop, lambda: str(client.backends.list()))
+
+
+def test_states_survive_a_reload_without_the_agent(site, client):
+    kept, drained, disabled = apps = site.start_apps(3)
+    agent, peer_port = site.start_haproxy_agent(client.endpoints)
+    haproxy = site.start_haproxy(agent, peer_port, web_service(apps, check=QUICK_CHECK, **ISSUED))
+    users = log_in(haproxy)
+
+    def set_states(*pairs):
+        for app, state in pairs:
+            client.backends.set_state(app.address, state, service="web", force=True)
+        words = {"enabled": "UP", "draining": "DRAIN", "disabled": "MAINT"}
+        expected = {app.address + end: words[state] for app, state in pairs for end in ("", "_held")}
+        wait_until(lambda: expected.items() <= read_states(haproxy).items(), lambda: str(read_states(haproxy)))
+        agent.kill()
+        haproxy.reload()
+
+    set_states((drained, "draining"), (disabled, "disabled"))
+    assert set(log_in(haproxy).values()) == {kept.address}
+    for user, backend in users.items():
+        assert visit(user, haproxy) == (kept.address if backend == disabled.address else backend)
+    agent.start()
+    set_states((drained, "enabled"), (disabled, "enabled"))
+    assert set(log_in(haproxy).values()) == {app.address for app in apps}
+
+
+def test_failing_backend_keeps_its_sessions_until_it_refuses_connections(site):
+    failing, *others = apps = site.start_apps(3)
+    haproxy = start_alone(site, web_service(apps, check=QUICK_CHECK, **ISSUED))
+    users = log_in(haproxy)
+    wait_until(lambda: haproxy.run_command("show stat").count("L7OK") == 6)
+    failing.status = 500
+    wait_until(lambda: read_states(haproxy)[failing.address] == "DOWN")
+    assert set(log_in(haproxy).values()) == {app.address for app in others}
+    assert {user: visit(user, haproxy) for user in users} == users
+    failing.stop()
+    moved = {user: visit(user, haproxy) for user in users}
+    failing.status = 200
+    failing.start()
+    wait_until(lambda: read_states(haproxy)[failing.address] == "UP")
+    assert {user: visit(user, haproxy) for user in users} == moved
+    assert failing.address not in moved.values()
+
+
+def test_move_after_keeps_sessions_on_a_backend_that_restarts(site):
+    restarted, _ = apps = site.start_apps(2)
+    haproxy = start_alone(site, web_service(apps, moveAfter="5m", **ISSUED))
+    (user,) = [user for user, backend in log_in(haproxy, 2).items() if backend == restarted.address]
+    wait_until(lambda: haproxy.run_command("show stat").count("L4OK") >= 3)
+    restarted.stop()
+    assert user.open(haproxy.port).status == 503
+    assert set(log_in(haproxy).values()) == {apps[1].address}
+    restarted.start()
+    assert visit(user, haproxy) == restarted.address
+
+
+def test_settings_of_the_service_apply(site):
+    heavy, light, draining = apps = site.start_apps(3)
+    backends = [{"address": heavy.address, "weight": 3}, light.address, {"address": draining.address, "draining": True}]
+    check = QUICK_CHECK | {"path": "/health?a='%41'#$b", "status": ["200-204", 401], "drainStatus": 404}
+    attributes = "Path=/a%20b; SameSite=Lax"
+    haproxy = start_alone(
+        site, web_service(apps, backends=backends, check=check, cookieAttributes=attributes, **ISSUED)
+    )
+    assert Counter(log_in(haproxy, 8).values()) == {heavy.address: 6, light.address: 2}
+    assert send(haproxy.port).headers["Set-Cookie"].partition("; ")[2] == attributes
+    wait_until(lambda: check["path"] in heavy.paths, lambda: str(heavy.paths))
+    for status, state in (404, "NOLB"), (302, "DOWN"), (401, "UP"):
+        heavy.status = status
+        wait_until(lambda state=state: read_states(haproxy)[heavy.address] == state, lambda: str(read_states(haproxy)))
+
+
+def test_cookie_is_private_and_secure_with_tls(site):
+    (app,) = site.start_apps(1)
+    app.extra_headers = [("CDN-Cache-Control", "max-age=60")]
+    haproxy = start_alone(site, web_service([app], **ISSUED))
+    forged = {"Cookie": 'route-web="x|.; Domain=example.com; Max-Age=999999"'}
+    for headers, attributes in (forged, ""), ({"X-Forwarded-Proto": "https"}, "; SameSite=None; Secure"):
+        response = send(haproxy.port, "/", headers).headers
+        assert re.fullmatch(r"route-web=\w{16}\|\.[-\w]{36}; Path=/; HttpOnly" + attributes, response["Set-Cookie"])
+        assert response["Cache-Control"] == "private"
+        assert "CDN-Cache-Control" not in response
+    response = send(haproxy.port, "/login", {"Cookie": response["Set-Cookie"].partition(";")[0]}).headers
+    assert "route-web" not in str(response)
+    assert "CDN-Cache-Control" in response
+
+
+@pytest.mark.parametrize("protocol", ["https", "h2", "h2c"])
+def test_backend_is_reached_and_checked_with_its_protocol(site, tmp_path, protocol):
+    ca = CertificateAuthority(tmp_path)
+    ca.files("app", addresses=("app.test",))
+    (pem := tmp_path / "app.pem").write_text((tmp_path / "app.crt").read_text() + (tmp_path / "app.key").read_text())
+    address = f"[::1]:{free_port()}"
+    options = "proto h2" if protocol == "h2c" else f"ssl crt {pem} alpn h2,http/1.1"
+    text = f"frontend app\n  bind {address} {options}\n  http-request return status 200 hdr x-version %[req.ver]\n"
+    for name, status in ("app.test", 200), ("other.test", 200 if protocol == "h2c" else 503):
+        tls = {} if protocol == "h2c" else {"tls": {"ca": str(ca.path), "serverName": name}}
+        services = web_service([], backends=[address], protocol=protocol, check=QUICK_CHECK, **tls, **ISSUED)
+        haproxy = start_alone(site, services, read_example("haproxy/haproxy.cfg") + text)
+        wait_until(lambda haproxy=haproxy: re.search("L7OK|L6RSP", haproxy.run_command("show stat")))
+        response = send(haproxy.port)
+        assert response.status == status
+        assert status != 200 or response.headers["X-Version"] == ("1.1" if protocol == "https" else "2.0")
+        haproxy.stop()
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        "cookie own insert indirect dynamic\n  dynamic-cookie-key key",
+        "stick-table type string size 1k\n  stick store-response res.cook(sid)\n  stick match req.cook(sid)",
+    ],
+    ids=["cookie", "table"],
+)
+def test_handover_logs_nobody_out(site, tmp_path, method, capsys):
+    apps = site.start_apps(3)
+    services = web_service(apps, **LEARNED)
+    (file := tmp_path / "services.yaml").write_text(json.dumps({"services": services}))
+    selection, marking = generate(file, "haproxy", "--handover").split("# In your own backend:")
+    own = f"backend app\n  balance roundrobin\n  {method}\n"
+    own += "".join(f"  server s{app.port} {app.address}\n" for app in apps)
+    text = read_example("haproxy/haproxy.cfg").replace("rocinante_web", "app") + "# selection\n" + own
+    haproxy = start_alone(site, services, text)
+    users = log_in(haproxy)
+    table = haproxy.table("app") if "table" in method else {}
+    config = haproxy.files[0]
+    config.write_text(config.read_text().replace("# selection", selection) + marking)
+    haproxy.reload()
+    for key, columns in table.items():  # as its peers would
+        haproxy.run_command(f"set table app key {key} data.server_id {columns['server_id']}")
+    users |= log_in(haproxy, 2)
+    assert {user: visit(user, haproxy) for user in users} == users
+    arguments = ["proxy", "check", f"--services={file}", *(f"--haproxy={path}" for path in haproxy.files)]
+    assert run(arguments) == 0, capsys.readouterr().err
+    switched = start_alone(site, services)
+    users |= log_in(switched, 2)
+    for proxy in switched, haproxy, switched:
+        assert {user: visit(user, proxy) for user in reversed(users)} == users
+
+
+@pytest.mark.parametrize("name", ["web", "rpc", "blog"])
+def test_haproxy_accepts_the_golden_services(tmp_path, name):
+    (file := tmp_path / "rocinante.cfg").write_text(
+        generate(ROOT / "tests/golden/services.yaml", "haproxy", f"--service={name}")
+    )
+    (main := tmp_path / "haproxy.cfg").write_text(read_example("haproxy/haproxy.cfg").replace("_web", f"_{name}"))
+    result = subprocess.run(["haproxy", "-c", "-f", main, "-f", file], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
