@@ -14,7 +14,7 @@ SCENARIOS: Final = {
     "membership": "integration/node/test_membership.py",
     "backups": "integration/node/test_restored_cluster.py",
     "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",
-    "TLS": "integration/node/test_tls.py",
+    "TLS and tokens": "integration/tls/test_secret.py",
     "grpcio": "integration/tls/test_grpcio.py",
     "links": "integration/links/test_e2e_load.py",
     "an upgrade and a rollback": "compatibility/test_rolling_upgrade.py",

@@ -243,6 +243,7 @@ THREE_NODE_CONFIG = """
 artifact:
   cluster:
     name: three
+    auth: {tokenFile: /etc/rocinante/anonymous}
     controllers:
       - {name: a, address: 10.81.1.11, port: 25011, rest: 8011}
       - {name: b, address: 10.81.1.11, port: 25012, rest: 8012}
@@ -258,6 +259,7 @@ def test_stopping_leader_transfers_leadership_before_exit(
     asserted, because the host may be busy."""
     host.sh(f"systemctl stop {UNIT} || true")
     host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE_NODE_CONFIG)
+    host.sh("echo anonymous | install -g rocinante -m 0640 /dev/stdin /etc/rocinante/anonymous")
     host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NODE_NAMES)}")
     host.wait(lambda: find_leader(host) != "", "a leader is elected")
     with background_load(lab, tmp_path) as report:

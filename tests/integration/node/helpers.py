@@ -11,7 +11,8 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Final, Self, cast
 
@@ -337,6 +338,34 @@ def get_event_texts(cluster: Cluster, number: int) -> list[str]:
 
 def get_status_int(cluster: Cluster, node: int, key: str) -> int:
     return int(str(cluster.status(node)[key]))
+
+
+@contextmanager
+def background_writes(client: Client, name: str) -> Iterator[list[int]]:
+    """Writes continuously in the background and asserts that every write succeeds. Yields the list of written
+    numbers."""
+    acknowledged: list[int] = []
+    failed: list[RocinanteError] = []
+    stop = threading.Event()
+
+    def write() -> None:
+        while not stop.is_set():
+            try:
+                client.kv.put(f"{name}/{len(acknowledged)}", str(len(acknowledged)))
+            except RocinanteError as error:
+                failed.append(error)
+                return
+            acknowledged.append(len(acknowledged))
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        yield acknowledged
+    finally:
+        stop.set()
+        writer.join()
+    assert not failed, failed[0]
+    assert client.kv.range(name, prefix=True, count_only=True).count == len(acknowledged)
 
 
 def reload_config(cluster: Cluster, number: int, expected: str) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
@@ -12,41 +9,13 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
-from rocinante.errors import RocinanteError, Unauthenticated, Unavailable
+from rocinante.errors import Unauthenticated, Unavailable
 from rocinante.net.tls import create_client_context
-from tests.integration.node.helpers import FAST_TIMERS, are_connected, configure_tls, reload_config
+from tests.integration.node.helpers import FAST_TIMERS, are_connected, background_writes, configure_tls, reload_config
 from tests.support.ca import CertificateAuthority
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def background_writes(client: Client, name: str) -> Iterator[list[int]]:
-    """Writes continuously in the background and asserts that every write succeeds. Yields the list of written
-    numbers."""
-    acknowledged: list[int] = []
-    failed: list[RocinanteError] = []
-    stop = threading.Event()
-
-    def write() -> None:
-        while not stop.is_set():
-            try:
-                client.kv.put(f"{name}/{len(acknowledged)}", str(len(acknowledged)))
-            except RocinanteError as error:
-                failed.append(error)
-                return
-            acknowledged.append(len(acknowledged))
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    try:
-        yield acknowledged
-    finally:
-        stop.set()
-        writer.join()
-    assert not failed, failed[0]
-    assert client.kv.range(name, prefix=True, count_only=True).count == len(acknowledged)
 
 
 def test_rolling_tls_migration_fails_no_writes(tmp_path: Path) -> None:
