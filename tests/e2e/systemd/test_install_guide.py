@@ -63,7 +63,7 @@ def test_manual_installs_a_secure_cluster_an_agent_and_a_second_datacenter(packa
                 first.sh(f"scp /etc/rocinante/access.yaml {host.machine.address}:/etc/rocinante/")
             host.sh(f"systemctl reload rocinante@node{number}")
         proxy.sh(f"umask 077; echo ROCINANTE_TOKEN={token} > /etc/rocinante/agents.env")
-        proxy.sh("echo 'services: [{name: web, backends: [10.81.1.99:80]}]' > /etc/rocinante/services.yaml")
+        proxy.sh("echo 'services: {web: {backends: [10.81.1.99:80]}}' > /etc/rocinante/services.yaml")
         proxy.sh("systemctl enable --now rocinante-affinity")
         first.wait(lambda: "affinity" in first.sh("rocinante agent list"), "the agent reports")
         assert "10.81.1.99" in proxy.sh("rocinante backend list")
