@@ -67,7 +67,7 @@ def _create_stick_tables(endpoint: str) -> None:
 
 def adapt_to_test_cluster(line: str, cluster: Cluster) -> str:
     line = re.sub(r" {2,}#.*", "", line.replace("\\\n", ""))
-    line = re.sub(r"https?://[\w.-]+(?::\d+)?", cluster.nodes[1].url, line)
+    line = re.sub(r"https?://[\w.-]+(?::\d+)?", cluster.nodes[1].url, line).replace(" --cacert ca.crt", "")
     return re.sub(r"/(?:etc|var/backups)/rocinante/", "", line)
 
 

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 import threading
@@ -22,6 +23,7 @@ import pytest
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.flows import FlowRecord, encode_batch
+from rocinante.net.tokens import bearer_header, read_client_token, read_tokens
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from tests.support.ca import CertificateAuthority
@@ -366,6 +368,19 @@ def background_writes(client: Client, name: str) -> Iterator[list[int]]:
         writer.join()
     assert not failed, failed[0]
     assert client.kv.range(name, prefix=True, count_only=True).count == len(acknowledged)
+
+
+def install_secret(cluster: Cluster, content: str) -> str:
+    """Replaces the cluster's secret, and lets the test's status requests use it. Returns the node token."""
+    file = cluster.config.with_suffix(".secret")
+    staged = file.with_suffix(".new")
+    staged.touch(mode=0o600)
+    staged.write_text(content)
+    staged.replace(file)
+    for node in cluster.nodes.values():
+        node.headers = bearer_header(read_tokens(file).presented)
+        node.tls = None if read_tokens(file).anonymous else ssl.create_default_context(cafile=file)
+    return read_client_token(file)
 
 
 def reload_config(cluster: Cluster, number: int, expected: str) -> None:

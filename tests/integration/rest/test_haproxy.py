@@ -13,7 +13,9 @@ import httpx
 import pytest
 
 from rocinante.client import Client
-from tests.integration.rest.harness import NO_TLS
+from rocinante.net.secret import create_secret
+from rocinante.net.tokens import read_client_token
+from tests.integration.node.helpers import install_secret
 from tests.support.cluster import Cluster
 from tests.support.doc_examples import read_example
 from tests.support.ports import free_ports
@@ -27,6 +29,7 @@ pytestmark = [pytest.mark.slow, requires("haproxy")]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("haproxy"), nodes=3) as cluster:
+        install_secret(cluster, create_secret())
         cluster.start()
         cluster.wait_leader()
         yield cluster
@@ -37,17 +40,18 @@ def build_config(cluster: Cluster, grpc: int, rest: int) -> str:
     text = read_example("cluster/load-balancer.cfg")
     for number in (1, 2, 3):
         grpc_address, rest_address = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
-        check = f"check port {rest_address.rpartition(':')[2]}"
-        text = text.replace(f"10.1.0.1{number}:7400 check port 7401", f"{grpc_address} {check}")
+        check = f"port {rest_address.rpartition(':')[2]}"
+        text = text.replace(f"10.1.0.1{number}:7400 port 7401", f"{grpc_address} {check}")
         text = text.replace(f"10.1.0.1{number}:7401", rest_address)
     assert "10.1." not in text
+    text = text.replace("/etc/haproxy/rocinante-ca.crt", str(cluster.config.with_suffix(".secret")))
     text = text.replace("bind :7400", f"bind 127.0.0.1:{grpc}").replace("bind :7401", f"bind 127.0.0.1:{rest}")
-    return text.replace("defaults\n", "defaults\n    default-server inter 50ms\n")
+    return text.replace("defaults\n", "defaults\n    default-server inter 500ms\n")
 
 
 class HaproxyInstance:
     def __init__(self, control: Path, grpc: int, rest: int) -> None:
-        self.grpc, self.rest = f"127.0.0.1:{grpc}", f"http://127.0.0.1:{rest}"
+        self.grpc, self.rest = f"127.0.0.1:{grpc}", f"https://127.0.0.1:{rest}"
         self._control = control
 
     def healthy_servers(self) -> set[tuple[str, str]]:
@@ -89,14 +93,15 @@ def test_haproxy_marks_only_ready_nodes_up(cluster: Cluster, tmp_path: Path, che
             return is_reached
 
         cluster.wait_until(servers_are_up(ALL_SERVERS), "all servers are up")
-        with Client(proxy.grpc, timeout_s=60) as client:
+        with Client(proxy.grpc, token=read_client_token(cluster.config.with_suffix(".secret")), timeout_s=60) as client:
             client.kv.put("by", b"haproxy")
-        assert httpx.get(f"{proxy.rest}/v1/kv/by?raw", timeout=30, verify=NO_TLS).content == b"haproxy"
+        options = {"timeout": 30, "verify": cluster.nodes[1].tls, "headers": cluster.nodes[1].headers}
+        assert httpx.get(f"{proxy.rest}/v1/kv/by?raw", **options).content == b"haproxy"
         follower = cluster.wait_leader() % 3 + 1
-        switch = f"{cluster.url(follower)}/v1/admin/grpc"
-        httpx.post(switch, json={"enabled": False}, timeout=30, verify=NO_TLS).raise_for_status()
+        switch = f"https://127.0.0.1:{cluster.nodes[follower].rest}/v1/admin/grpc"
+        httpx.post(switch, json={"enabled": False}, **options).raise_for_status()
         cluster.wait_until(
             servers_are_up({server for server in ALL_SERVERS if server[1] != f"node{follower}"}), "the follower is down"
         )
-        httpx.post(switch, json={"enabled": True}, timeout=30, verify=NO_TLS).raise_for_status()
+        httpx.post(switch, json={"enabled": True}, **options).raise_for_status()
         cluster.wait_until(servers_are_up(ALL_SERVERS), "all servers are up again")

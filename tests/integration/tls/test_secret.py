@@ -14,27 +14,14 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from rocinante.net.secret import create_secret
-from rocinante.net.tokens import bearer_header, read_client_token, read_tokens
-from tests.integration.node.helpers import FAST_TIMERS, are_connected, background_writes, reload_config
+from rocinante.net.tokens import bearer_header, read_client_token
+from tests.integration.node.helpers import FAST_TIMERS, are_connected, background_writes, install_secret, reload_config
 from tests.support.cluster import Cluster, allow_anonymous
 from tests.support.tools import requires
 
 pytestmark = pytest.mark.slow
 
 FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime"
-
-
-def install_secret(cluster, content):
-    """Replaces the cluster's secret, and lets the test's status requests use it. Returns the node token."""
-    file = cluster.config.with_suffix(".secret")
-    staged = file.with_suffix(".new")
-    staged.touch(mode=0o600)
-    staged.write_text(content)
-    staged.replace(file)
-    for node in cluster.nodes.values():
-        node.headers = bearer_header(read_tokens(file).presented)
-        node.tls = None if read_tokens(file).anonymous else ssl.create_default_context(cafile=file)
-    return read_client_token(file)
 
 
 def run_command(*arguments, token=None, **environment):
