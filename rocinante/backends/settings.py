@@ -145,6 +145,8 @@ class ServiceConfig:
     """Whether the backends issue the keys."""
     is_issued: bool = False
     """Whether the agent issues the cookie."""
+    lacks_kind: bool = False
+    """Whether the file names a cookie, but does not say who issues it. It is then a known key."""
     cookie_attributes: str = ""
     """Replaces the default attributes of a cookie that the agent issues."""
     check: HealthCheckConfig | None = TCP_CHECK

@@ -127,7 +127,7 @@ def generate_config(
 
     While the agent is down, the proxy sends an issued cookie to the backend that it names. Requests of other services
     then fail, because a wrong backend would end the login."""
-    from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
+    from rocinante.agents.affinity.cookie_check import check_cookies
     from rocinante.agents.affinity.listeners import parse_local_address
     from rocinante.agents.affinity.proxy_config import caddy, haproxy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
@@ -153,6 +153,9 @@ def generate_config(
         ("--no-queue", no_queue, part is StreamPart.STREAM, "to nginx with --part stream"),
     )
     selected, warnings = _select_served(named, proxy, part)
+    cookies = check_cookies({config.name: config for config in selected})
+    if cookies.errors:
+        raise ConfigError(cookies.errors)
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), routes_dir)
         if proxy is ProxyKind.HAPROXY:
@@ -167,8 +170,7 @@ def generate_config(
             text = _render_envoy(selected[0], options, bind, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
-    by_name = {config.name: config for config in named}
-    for warning in warnings + list_login_warnings(by_name) + list_cookie_warnings(by_name):
+    for warning in warnings + cookies.warnings:
         print_error(f"warning: {warning}")
     _emit_config(ctx, proxy, text, output)
 
@@ -197,8 +199,8 @@ def _replace_file(name: str, text: str, mode: int) -> None:
 _CHECK_HELP: Final = """\
 Check the services file, and a site that uses it. Exit with status 2 if there is an error.
 
-Each setting of the site that would not work with the agent is an error, with its place and its fix. Warnings do not
-change the status.
+Each setting that would lose logins or not work with the agent is an error, with its place and its fix. A warning is for
+one that is harmful only at some sites, and does not change the status.
 
 JSON output: `{valid, services, warnings}`."""
 
@@ -228,17 +230,17 @@ def check_site(
     ] = None,
 ) -> None:
     from rocinante.agents.affinity import caddy_check, nginx_check
-    from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings, list_login_warnings
+    from rocinante.agents.affinity.cookie_check import check_cookies
     from rocinante.agents.services.config import load_services
     from rocinante.cli import haproxy_check
 
     has_services = not haproxy or services != DEFAULT_SERVICES_FILE or services.exists()
     configs = load_services(services) if has_services else {}
-    warnings = list_login_warnings(configs) + list_cookie_warnings(configs)
-    problems = caddy_check.check_site(caddy) if caddy else []
+    problems, warnings = check_cookies(configs)
+    problems += caddy_check.check_site(caddy) if caddy else []
     if nginx:
         findings = nginx_check.check_site(nginx, configs.values())
-        problems += findings.problems + findings.mismatches
+        problems += findings.problems
         warnings += findings.warnings
     if haproxy:
         errors, notes = haproxy_check.check_site(haproxy, configs.values())
@@ -274,8 +276,6 @@ def _select_served(
     services: list[ServiceConfig], proxy: ProxyKind, part: StreamPart | None
 ) -> tuple[list[ServiceConfig], list[str]]:
     """Returns the services that belong in the output, and warnings. Raises InvalidArgument if there are none."""
-    from rocinante.backends.settings import KEY_HEADER
-
     served, warnings = [], []
     for service in services:
         if cause := _explain_omission(service, proxy, part):
@@ -284,14 +284,7 @@ def _select_served(
             served.append(service)
     if not served:
         raise InvalidArgument("services", "; ".join(warnings))
-    warnings = [f"the output omits a service: {warning}" for warning in warnings if part is not StreamPart.SCRIPT]
-    warnings += [
-        f"{service.name} has no cookie or header, so this HTTP configuration takes its key from X-Affinity-Key; "
-        "for a TCP or UDP service, set protocol and listen"
-        for service in served
-        if not (service.protocol.is_layer4 or service.cookie) and service.header == KEY_HEADER
-    ]
-    return served, warnings
+    return served, [f"the output omits a service: {warning}" for warning in warnings if part is not StreamPart.SCRIPT]
 
 
 def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart | None) -> str:

@@ -13,13 +13,14 @@ SERVICES_HELP: Final = """\
 `services` maps up to 64 names to their settings. A name has at most 63 letters, digits, `.`, `_` and `-`, and
 starts with a letter. The settings are:
 
-`cookie` or `header`: where a request has its key (default: the header X-Affinity-Key).
+`cookie` or `header`: where a request has its key. A cookie requires `issued` or `learned`. Without any of these four
+settings, the agent issues a cookie, such as route_web for the service web.
 
 `ttl`: the lifetime of a session after its last request (default 1h).
 
-`issued`: whether the agent issues the cookie (default false).
+`issued`: whether the agent issues the cookie.
 
-`learned`: whether the backends issue the keys (default false).
+`learned`: whether the backends issue the keys. Write false for a cookie that every request already has.
 
 `cookieAttributes`: the attributes of the agent's cookie (default `Path=/; HttpOnly`, and
 `SameSite=None; Secure` with TLS).

@@ -37,7 +37,7 @@ TOKEN: Final = "benchmark-0123456789abcdef"
 OWN_SECRETS: Final = {"rocinante_tls": True, "rocinante_tokens": [TOKEN], "rocinante_agent_token": TOKEN}
 WAITING_TASK: Final = "Wait until the agents are connected and ready"
 # The hosts' SSH server stands in for a backend that accepts connections.
-SERVICES: Final = "services:\n  web:\n    cookie: sid\n    backends: ['127.0.0.1:22']\n"
+SERVICES: Final = "services:\n  web:\n    backends: ['127.0.0.1:22']\n"
 
 
 class Measurement(NamedTuple):

@@ -20,7 +20,7 @@ from pathlib import Path
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.callers import CallerDispatcher
 from rocinante.agents.affinity.connection_scanner import ConnectionScanner
-from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+from rocinante.agents.affinity.cookie_check import check_cookies
 from rocinante.agents.affinity.fallback import ProxyFallback
 from rocinante.agents.affinity.listeners import open_listeners, parse_local_address
 from rocinante.agents.affinity.metrics import AffinityMetrics
@@ -185,7 +185,8 @@ class AffinityAgent(Agent[Client]):
 
     def _log_warnings(self) -> None:
         """Logs each warning once, because a script may rewrite the file for every change of a backend."""
-        previous, self._warnings = self._warnings, list_cookie_warnings(self.configs)
+        findings = check_cookies(self.configs)
+        previous, self._warnings = self._warnings, findings.errors + findings.warnings
         for warning in self._warnings:
             if warning not in previous:
                 log.warning("%s", warning)

@@ -11,6 +11,7 @@ from rocinante.agents.affinity.proxy_config.nginx_names import format_public_nam
 from rocinante.backends.settings import ServiceConfig
 
 _TARGET: Final = re.compile(r"(?P<scheme>\w+)://(?P<dollar>\$?)\{?(?P<name>rocinante_\w+)\}?(?P<uri>.*)")
+_CACHES_MANUAL: Final = "(docs/nginx.md#caches-and-static-files)"
 
 _Problems = Iterator[tuple[Directive, str]]
 
@@ -20,8 +21,6 @@ class SiteFindings(NamedTuple):
 
     problems: list[str]
     """The settings that do not work, each with its fix."""
-    mismatches: list[str]
-    """The places in which the site and the services disagree, which loses users."""
     warnings: list[str]
     """The settings whose fix depends on the application."""
 
@@ -46,17 +45,18 @@ def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> SiteFind
             problems += [*_check_uri(item, target), *_check_connection(item, target), *_check_headers(item)]
             if service.is_issued:
                 problems += _check_cookies(item, service, is_variable=bool(target["dollar"]))
-                warnings += _check_caches(item, is_variable=bool(target["dollar"]))
+                warnings += _check_caches(item)
     upstreams = {"".join(item.args): item for item in own if item.name == "upstream"}
     bypasses = list(_find_bypasses([item for item in passes if item not in targets], upstreams, services))
     if is_handover:  # there the site's own upstream still works for static files
-        mismatches = _format(_compare_handover(generated, upstreams, by_name))
+        problems += _compare_handover(generated, upstreams, by_name)
         warnings += bypasses
     else:
-        mismatches = _format(bypasses)
+        problems += bypasses
+    lines = _format(problems)
     if not targets and not all(service.protocol.is_layer4 for service in services):
-        mismatches.append(f"--nginx: no proxy_pass has a target of Rocinante, such as http://${next(iter(by_name))}")
-    return SiteFindings(_format(problems), mismatches, _format(warnings))
+        lines.append(f"--nginx: no proxy_pass has a target of Rocinante, such as http://${next(iter(by_name))}")
+    return SiteFindings(lines, _format(warnings))
 
 
 def _format(findings: Iterable[tuple[Directive, str]]) -> list[str]:
@@ -84,7 +84,7 @@ def _compare_handover(
     generated: Sequence[Directive], upstreams: Mapping[str, Directive], by_name: Mapping[str, ServiceConfig]
 ) -> _Problems:
     for item in generated:
-        if item.name != "map" or (service := by_name.get(item.args[-1].removeprefix("$"))) is None:
+        if item.name != "map" or (service := by_name.get(item.args[-1][1:].removesuffix("__target"))) is None:
             continue
         for default in item.children.get("default", ()):
             if (name := "".join(default.args)) not in upstreams:
@@ -175,6 +175,8 @@ def _check_cookies(item: Directive, service: ServiceConfig, *, is_variable: bool
             yield item, f"leases do not work with the {cache.name} in {cache.place}: omit the $"
     if _hides_cookies(item):
         return
+    for header in () if is_variable else _find_cookie_removals(item):
+        yield header, f"the response replaces the user's route cookie: add the $, or remove this line {_CACHES_MANUAL}"
     flags = item.find_effective("proxy_cookie_flags")
     exemption = f"~^{re.escape(service.cookie.decode())}"
     for rule in flags:
@@ -187,16 +189,13 @@ def _check_cookies(item: Directive, service: ServiceConfig, *, is_variable: bool
             )
 
 
-def _check_caches(item: Directive, *, is_variable: bool) -> _Problems:
-    """Hiding Set-Cookie would solve these, but prevents every login unless the location has only static files."""
+def _check_caches(item: Directive) -> _Problems:
+    """Hiding Set-Cookie would solve this, but prevents every login unless the location has only static files."""
     if _hides_cookies(item):
         return
-    manual = "(docs/nginx.md#caches-and-static-files)"
     for ignored in item.find_effective("proxy_ignore_headers") if _find_enabled(item, "proxy_cache") else ():
         if "set-cookie" in map(str.lower, ignored.args):
-            yield ignored, f"the cache can give one route cookie to many users {manual}"
-    for header in () if is_variable else _find_cookie_removals(item):
-        yield header, f"the response replaces the user's route cookie {manual}"
+            yield ignored, f"the cache can give one route cookie to many users {_CACHES_MANUAL}"
 
 
 def _hides_cookies(item: Directive) -> bool:

@@ -161,21 +161,20 @@ def _add_session_key(section: ConfigSection, config: ServiceConfig) -> ServiceCo
     header = _parse_text(section, "header", _TOKEN_PATTERN, "the name of a header")
     attributes = _parse_text(section, "cookieAttributes", _ATTRIBUTES_PATTERN, "attributes such as 'Path=/; Secure'")
     is_learned = section.get_bool("learned", default=False)
-    is_issued = section.get_bool("issued", default=False)
-    if cookie and header:
-        section.report_error("header", "cannot be combined with cookie")
+    is_issued = section.get_bool("issued", default=not any(map(section.get_node, ("cookie", "header", "learned"))))
+    if header and (cookie or is_issued):
+        section.report_error("header", f"cannot be combined with {'cookie' if cookie else 'issued'}")
     if is_issued and is_learned:
         section.report_error("issued", "cannot be combined with learned: either the agent or a backend issues the key")
-    if is_issued and section.get_node("cookie") is None:
-        section.report_error("issued", "requires cookie, with a name that the application does not use")
     if attributes and not (is_issued or (is_learned and cookie)):
         section.report_error("cookieAttributes", "requires an issued or learned cookie")
     return replace(
         config,
-        cookie=cookie.encode(),
+        cookie=(cookie or (f"route_{config.name}" if is_issued else "")).encode(),
         header=header.lower().encode() or KEY_HEADER,
         is_learned=is_learned,
         is_issued=is_issued,
+        lacks_kind=bool(cookie) and not (is_issued or section.get_node("learned")),
         cookie_attributes=attributes,
     )
 

@@ -1,5 +1,4 @@
 ---
 services:
   web:
-    cookie: sid
     backends: ["127.0.0.1:8081"]

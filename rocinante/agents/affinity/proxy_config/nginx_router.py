@@ -21,6 +21,9 @@ from rocinante.agents.services.constants import LEASE_S_MAX
 from rocinante.agents.services.leases import BACKEND_TAG_DIGITS, SERVICE_TAG_DIGITS, supports_lease_cookie
 from rocinante.backends.settings import ServiceConfig
 
+_SUCCESSORS_MAX: Final = 6
+"""The number of other backends that the fallback takes from the route directory. Each needs one of nginx's ten internal
+redirects, and a request can need four more."""
 _HANDOVER_BACKUPS_MAX: Final = 4
 """The number of other backends that the handover tries if that of a cookie fails."""
 
@@ -44,6 +47,7 @@ def render_upstreams_part(
         leased=[service for service in services if lease_key and supports_lease_cookie(service)],
         lease_key=lease_key,
         BACKEND_TAG_DIGITS=BACKEND_TAG_DIGITS,
+        SUCCESSORS_MAX=_SUCCESSORS_MAX,
         LEASE_S_MAX=LEASE_S_MAX,
         SERVICE_TAG_DIGITS=SERVICE_TAG_DIGITS,
     )

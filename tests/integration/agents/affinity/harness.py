@@ -156,7 +156,7 @@ class Agent(Server):
 
 
 def web_service(apps: Iterable[App], **options: object) -> dict[str, Any]:
-    return {"web": {"cookie": "sid", "backends": [app.address for app in apps], **options}}
+    return {"web": {"cookie": "sid", "learned": False, "backends": [app.address for app in apps], **options}}
 
 
 def learn(agent, prefix, apps):

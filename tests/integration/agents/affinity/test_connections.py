@@ -104,7 +104,7 @@ def test_sessions_outlive_streams_of_three_ttls_behind_each_proxy(site, client) 
         "mcp": {"header": "Mcp-Session-Id", "learned": True},
         "lean": {"header": "Mcp-Session-Id", "learned": True, "mirror": False},
         "issued": {"cookie": "route", "issued": True},
-        "known": {"cookie": "user"},
+        "known": {"cookie": "user", "learned": False},
         "game": {},
     }
     apps = {name: site.start_apps(2) for name in settings}

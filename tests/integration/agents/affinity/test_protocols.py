@@ -142,5 +142,5 @@ def test_stale_files_are_reported_until_they_are_replaced(site, client):
     agent.wait_status(ready=True, stale=[])
 
     agent.reload({"shop": web_service(apps)["web"]})
-    assert send(proxies["envoy"].port).status == 503
+    assert send(proxies["envoy"].port).status == 200, "its fallback serves the request"
     assert "envoy requests the unknown service web" in send(agent.port, "/ready").text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -13,7 +14,7 @@ from itertools import count
 import pytest
 
 from tests.integration.agents.affinity.browser import Browser
-from tests.integration.agents.affinity.generated import needs_proxies, start_generated
+from tests.integration.agents.affinity.generated import find_current, generate, needs_proxies, start_generated
 from tests.integration.agents.affinity.harness import PROXIES, send, web_service
 from tests.integration.agents.affinity.logins import start_php
 from tests.integration.agents.affinity.own_stickiness import COOKIE_METHODS, start_own
@@ -146,6 +147,67 @@ def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site,
     for _ in range(3):
         assert {user: user.find_backend(proxy) for user in expected} == expected
     assert len({user.headers["Cookie"] for user in expected}) == len(expected), "each has a personal cookie"
+
+
+@pytest.mark.parametrize("has_routes", [False, True])
+@pytest.mark.parametrize(("kind", "dead_count"), [("nginx", 2), ("current-nginx", 2), ("nginx", 9)])
+def test_nginx_fallback_finds_the_last_live_backend(site, client, tmp_path, kind, dead_count, has_routes):
+    disabled, live, *dead = apps = site.start_apps(dead_count + 2)
+    routes = [f"--routes-dir={tmp_path}"] * has_routes
+    is_disabled = has_routes and dead_count == 2
+    agent = site.start_agent(client.endpoints, web_service(apps[not is_disabled :], **ISSUED), *routes)
+    proxy = start_generated(site, kind, agent, options=routes)
+    agent.wait_status(backends_up=dead_count + 1 + is_disabled)
+    users = [User() for _ in range(40)]
+    for user in users:
+        user.find_backend(proxy)
+    if is_disabled:
+        client.backends.set_state(disabled.address, "disabled", service="web", force=True)
+        wait_until(lambda: (tmp_path / "web").exists() and not list((tmp_path / "web").glob(f"*@{disabled.address}@*")))
+    elif has_routes:
+        wait_until((tmp_path / "web").exists)
+    agent.kill()
+    for app in dead:
+        app.stop()
+    users += [User() for _ in range(20)]
+    for number, user in enumerate(users):
+        assert user.find_backend(proxy, "x" * (1, 200_000)[number % 2]) == live.address
+        assert "Set-Cookie" not in user.open(proxy.port).headers
+    assert send(proxy.port, "/crash", {}, "POST", "x").status == 502
+    assert live.paths.count("/crash") == 1
+    live.stop()
+    assert {user.open(proxy.port).status for user in users} == {502}
+
+
+@pytest.mark.parametrize("program", ["nginx", "current-nginx"])
+def test_nginx_handover_keeps_the_captures_of_the_site(site, tmp_path, program):
+    (app,) = site.start_apps(1)
+    (tmp_path / "services.yaml").write_text(json.dumps({"services": web_service([app], **ISSUED)}))
+    handover = generate(tmp_path / "services.yaml", "nginx", "--handover", "--upstream=app")
+
+    def browse(http, target, marker):
+        directory, port = site.allocate()
+        http += f"""upstream app {{ server {app.address}; }} server {{ listen 127.0.0.1:{port};
+            location ~ (?s)^/api/([^/]*)/(\\w+)/(.*)$ {{
+                proxy_pass http://{target}/$3/$2; proxy_set_header Host $2; {marker} add_header X-Group $2;
+            }} }}"""
+        site.start_nginx(directory, port, http=http, program=program if program == "nginx" else find_current("nginx"))
+        user = Browser()
+        responses = [user.open(port, f"/api/{first}/b/c/d") for first in ("a", "a", "", "%0Ax%0A", "%0A..%0A")]
+        assert any(name.startswith("route") for name in user.cookies) == bool(marker)
+        return [(item.text, item.headers["X-Host"], item.headers["X-Group"]) for item in responses]
+
+    assert browse(handover, "$rocinante_web", "add_header Set-Cookie $rocinante_marker always;") == browse(
+        "", "app", ""
+    )
+
+
+def test_service_without_session_settings_keeps_logins(site, client):
+    agent = site.start_agent(client.endpoints, {"web": {"backends": [start_php(site).address for _ in range(3)]}})
+    proxy = start_generated(site, "nginx", agent)
+    users = [log_in(proxy) for _ in range(12)]
+    assert len({user.backend for user in users}) > 1
+    assert all(user.is_logged_in(proxy.port) for user in users * 2)
 
 
 def test_agent_withdraws_once_its_proxy_has_gone(site, client):

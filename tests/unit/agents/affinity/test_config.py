@@ -38,7 +38,7 @@ def test_service_chooses_when_sessions_move(tmp_path: Path, settings: str, expec
         ("{backends: ['web1;x:80']}", "an IP address and a port"),
         ("{backends: ['10.0.0.256:80']}", "an IP address and a port"),
         ("{backends: ['web1:0']}", "an IP address and a port"),
-        ("{issued: true}", "requires cookie"),
+        ("{issued: true, header: a}", "cannot be combined with issued"),
         ("{cookie: a, issued: true, learned: true}", "cannot be combined with learned"),
         ("{mirror: sometimes}", "true or false"),
         ("{cookie: a, cookieAttributes: Secure}", "requires an issued"),
@@ -116,6 +116,16 @@ def test_check_follows_the_protocol_unless_it_has_its_own(tmp_path: Path) -> Non
     assert (check.protocol, check.tls) == (Protocol.GRPCS, BackendTls(Path("/ca.pem"), "rpc.test"))
     assert (check.timeout_s, check.fall) == (3, 3)
     assert services["apart"].check == replace(TCP_CHECK, port=81)
+
+
+@pytest.mark.parametrize(
+    ("settings", "cookie"),
+    [("", b"route_web"), ("issued: true", b"route_web"), ("header: X-Affinity-Key", b""), ("learned: true", b"")],
+)
+def test_service_without_a_key_gets_an_issued_cookie(tmp_path: Path, settings: str, cookie: bytes) -> None:
+    service = load(tmp_path, f"services:\n  web: {{backends: ['10.0.0.5:80'], {settings}}}\n")["web"]
+    assert service.cookie == cookie
+    assert service.is_issued == bool(cookie)
 
 
 def test_extension_keys_can_hold_anchors(tmp_path: Path) -> None:

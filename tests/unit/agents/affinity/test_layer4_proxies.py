@@ -28,7 +28,7 @@ from tests.unit.agents.affinity.pools import NAME, SUSPECT, A, B, Host
 
 UDP = ServiceConfig("game", (BackendConfig(A),), protocol=Protocol.UDP, listen=(Backend("192.0.2.1", 80),))
 SERVICES = {
-    "web": {"cookie": "sid", "backends": ["10.0.0.5:80"]},
+    "web": {"header": "X-User", "backends": ["10.0.0.5:80"]},
     "plain": {"backends": ["10.0.0.5:81"]},
     "mqtt": {"protocol": "tcp", "listen": "192.0.2.1:1883", "backends": ["10.0.0.5:1883"]},
     "game": {"protocol": "udp", "listen": "192.0.2.1:99", "check": False, "backends": ["10.0.0.5:99"]},
@@ -56,7 +56,6 @@ def test_http_output_omits_layer4_services_with_a_warning(generate, arguments):
     assert text == generate(arguments, ["web", "plain"])[1]
     assert "omits a service: mqtt uses tcp" in warnings
     assert "omits a service: game uses udp" in warnings
-    assert "plain has no cookie or header" in warnings
 
 
 @pytest.mark.parametrize("proxy", ["nginx", "envoy"])

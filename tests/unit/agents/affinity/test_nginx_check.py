@@ -40,11 +40,12 @@ def check(*arguments, **options):
 @pytest.mark.parametrize(
     ("location", "fix"),
     [
-        ('try_files "" @rocinante_web;', "use `proxy_pass`"),
+        (f'try_files "" @rocinante_web; {VARIABLE}', "use `proxy_pass`"),
         ("proxy_pass http://$rocinante_wbe;", "use one of rocinante_web"),
         ("proxy_pass http://$rocinante_web/app/;", "omit the $"),
         ("proxy_pass https://$rocinante_web;", "write http://"),
         (f"proxy_cache one; {VARIABLE}", "omit the $"),
+        (f'{HOST} proxy_set_header Cookie ""; {PLAIN}', "replaces the user's route cookie"),
         (STRICT + VARIABLE, "proxy_cookie_flags ~^route httponly;"),
         (f"proxy_set_header X-A 1; {VARIABLE}", "proxy_set_header Host"),
         (f"include params; {HOST} {VARIABLE}", "/etc/nginx/params:1"),
@@ -82,7 +83,7 @@ def test_problem_in_the_http_block_is_reported_there(http):
         f'expires 1d; {HOST} proxy_set_header Cookie ""; {VARIABLE}',
         f"{FORCED} proxy_hide_header set-cookie; {PLAIN}",
         f"proxy_cookie_flags ~^route httponly; {STRICT} {VARIABLE}",
-        f"{FORCED} {STRICT} proxy_pass http://other;",
+        f"{VARIABLE} location /a {{ {FORCED} {STRICT} proxy_pass http://other; }}",
         "proxy_pass http://$rocinante_web$request_uri; proxy_cache off;",
     ],
 )
@@ -92,12 +93,13 @@ def test_correct_site_has_no_problem(location):
 
 def test_own_header_must_not_hide_that_of_the_handover():
     generated = render_handover([WEB], {"web": "app"})
-    assert check(VARIABLE, generated=generated) == []
-    assert "$rocinante_marker" in check(f"add_header A 1; {VARIABLE}", generated=generated)[0]
+    upstream = "upstream app { server 10.0.0.5; }"
+    assert check(VARIABLE, upstream, generated) == []
+    assert "$rocinante_marker" in check(f"add_header A 1; {VARIABLE}", upstream, generated)[0]
 
 
-@pytest.mark.parametrize("location", [FORCED + PLAIN, f'{HOST} proxy_set_header Cookie ""; {PLAIN}'])
-def test_setting_without_a_general_fix_is_a_warning(location):
+def test_setting_without_a_general_fix_is_a_warning():
+    location = FORCED + PLAIN
     findings = find_all(location)
     assert not findings.problems
     assert "caches-and-static-files" in findings.warnings[0]
@@ -115,7 +117,7 @@ def test_setting_without_a_general_fix_is_a_warning(location):
 )
 def test_site_that_disagrees_with_the_services_is_reported(location, servers, upstream, cause):
     generated = render_handover([WEB], {"web": upstream}) if upstream else ""
-    (mismatch,) = find_all(location, f"upstream app {{ {servers} }}", generated).mismatches
+    (mismatch,) = find_all(location, f"upstream app {{ {servers} }}", generated).problems
     assert cause in mismatch
 
 

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from rocinante.agents.affinity.proxy_config.nginx_names import derive_listener, format_public_name
-from rocinante.agents.affinity.proxy_config.nginx_router import render_upstreams_part
+from rocinante.agents.affinity.proxy_config.nginx_router import render_handover, render_upstreams_part
 from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.settings import BackendConfig, ServiceConfig
 from rocinante.errors import InvalidArgument
+from rocinante.flows import Backend
 
 BASE = ("127.0.0.1", 8082)
 OPTIONS = ProxyOptions(BASE)
@@ -49,3 +50,12 @@ def test_services_with_the_same_public_name_are_rejected():
     services = [ServiceConfig(name, ()) for name in ("my-app", "my_app_4c9a75")]
     with pytest.raises(InvalidArgument, match="my-app and my_app_4c9a75 would both use"):
         render_upstreams_part(services, OPTIONS, BASE)
+
+
+def test_every_upstream_sets_its_pool():
+    """nginx 1.29.7 would otherwise keep idle connections for a minute."""
+    web = ServiceConfig("web", (BackendConfig(Backend("10.0.0.5", 80)),), cookie=b"route", is_issued=True)
+    text = render_upstreams_part([web], OPTIONS, BASE, "0" * 32) + render_handover([web], {"web": "app"})
+    upstreams = re.findall(r"(?m)^upstream [^}]*", text)
+    assert len(upstreams) > 5
+    assert [item for item in upstreams if "keepalive " not in item] == []

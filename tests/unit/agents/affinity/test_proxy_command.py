@@ -25,13 +25,21 @@ def run_with(tmp_path, capsys, monkeypatch):
 
 @pytest.mark.parametrize("command", ["proxy config caddy", "proxy check"])
 @pytest.mark.parametrize(
-    ("settings", "warns"),
-    [("ttl: 1h", True), ("cookie: sid", True), ("cookie: sid, learned: true", False), ("header: X-Tenant", False)],
+    ("settings", "error"),
+    [
+        *(("cookie: sid", "add `learned: true`"), ("cookie: sid, issued: false", "add `learned: true`")),
+        ("cookieAttributes: Secure", "add Path=/"),
+        *(
+            (text, "")
+            for text in ("ttl: 1h", "cookie: sid, learned: true", "cookie: user, learned: false", "header: A")
+        ),
+    ],
 )
-def test_service_that_loses_logins_gets_a_warning(run_with, command, settings, warns):
+def test_service_that_would_lose_logins_is_an_error(run_with, command, settings, error):
     status, output = run_with(settings, command)
-    assert status == 0
-    assert ("browsers will lose their logins" in output.err) == warns
+    assert status == (2 if error else 0)
+    assert bool(output.out) != bool(output.err)
+    assert error in output.err
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests the warnings about cookie settings."""
+"""Tests the check of cookie settings."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rocinante.agents.affinity.cookie_warnings import list_cookie_warnings
+from rocinante.agents.affinity.cookie_check import check_cookies
 from rocinante.backends.settings import ServiceConfig
 from rocinante.cli.main import run
 
@@ -16,7 +16,9 @@ def issued(name="web", cookie="route", attributes=""):
 
 
 def warn(*services):
-    return list_cookie_warnings({service.name: service for service in services})
+    errors, warnings = check_cookies({service.name: service for service in services})
+    assert not errors
+    return warnings
 
 
 @pytest.mark.parametrize(
@@ -24,17 +26,10 @@ def warn(*services):
     [
         ("route", "Path=/; samesite=none", "SameSite=None without Secure"),
         ("route", "Path=/; Partitioned", "Partitioned without Secure"),
-        ("route", "Path=/; SameSite=Lax", "a POST from another site"),
-        ("route", "Path=/; SameSite=Strict", "a link or a POST"),
-        ("route", "Path=/; SameSite=Off", "ignore SameSite=Off"),
-        ("route", "Path=/; Secure HttpOnly", "unknown attribute"),
         ("route", "Secure", "add Path=/"),
         ("route", "Path=shop", "add Path=/"),
         ("route", "Path=/; Domain=com", "reject Domain=com"),
-        ("route", "Path=/; Expires=1 Jan 2040", "use Max-Age"),
-        ("route", "Path=/; Max-Age=30d", "number of seconds"),
         ("route", "Path=/; Max-Age=599", "before the ttl ends"),
-        ("__Secure-route", "", "unless the site uses TLS"),
         ("__secure-route", "Path=/", "unless it is Secure"),
         ("__Host-route", "Path=/a; Secure", "Path=/ and no Domain"),
         ("__Host-route", "Path=/; Secure; Domain=example.com", "Path=/ and no Domain"),
@@ -42,7 +37,26 @@ def warn(*services):
         ("JSESSIONID", "", "many applications"),
     ],
 )
-def test_setting_that_loses_sessions_has_one_warning(cookie, attributes, fragment):
+def test_setting_that_loses_sessions_has_one_error(cookie, attributes, fragment):
+    (error,), warnings = check_cookies({"web": issued(cookie=cookie, attributes=attributes)})
+    assert error.startswith("services.web.cookie")
+    assert fragment in error
+    assert not warnings
+
+
+@pytest.mark.parametrize(
+    ("cookie", "attributes", "fragment"),
+    [
+        ("route", "Path=/; SameSite=Lax", "a POST from another site"),
+        ("route", "Path=/; SameSite=Strict", "a link or a POST"),
+        ("route", "Path=/; SameSite=Off", "ignore SameSite=Off"),
+        ("route", "Path=/; Secure HttpOnly", "unknown attribute"),
+        ("route", "Path=/; Expires=1 Jan 2040", "use Max-Age"),
+        ("route", "Path=/; Max-Age=30d", "number of seconds"),
+        ("__Secure-route", "", "unless the site uses TLS"),
+    ],
+)
+def test_setting_that_harms_only_some_sites_has_one_warning(cookie, attributes, fragment):
     (warning,) = warn(issued(cookie=cookie, attributes=attributes))
     assert warning.startswith("services.web.cookie")
     assert fragment in warning
@@ -67,11 +81,11 @@ def test_shared_name_has_one_warning():
 
 
 def test_check_prints_warnings_and_succeeds(tmp_path, capsys):
-    service = {"cookie": "a", "issued": True, "cookieAttributes": "Path=/; SameSite=None", "backends": ["10.0.0.5:80"]}
+    service = {"cookie": "a", "issued": True, "cookieAttributes": "Path=/; SameSite=Lax", "backends": ["10.0.0.5:80"]}
     (file := tmp_path / "services.yaml").write_text(json.dumps({"services": {"web": service}}))
     assert run(["proxy", "check", f"--services={file}"]) == 0
     output, errors = capsys.readouterr()
     assert output == "valid; services: web\n"
-    assert "warning: services.web.cookieAttributes: browsers reject SameSite=None" in errors
+    assert "warning: services.web.cookieAttributes: with SameSite=Lax" in errors
     assert run(["--output=json", "proxy", "check", f"--services={file}"]) == 0
     assert len(json.loads(capsys.readouterr().out)["warnings"]) == 1
