@@ -18,6 +18,7 @@ from rocinante.client import EventKind
 from rocinante.errors import Unavailable
 from rocinante.state.stick_tables.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
 from rocinante.stick_tables import StickTable, decode_data
+from rocinante.stick_tables.constants import CLEAR_AHEAD_MS
 from tests.sim.scheduler import Scheduler
 
 from .processes import ProcessHost
@@ -396,6 +397,7 @@ class FakeStickBackend:
             self._position += 1
         if self._queued_changes:
             change = self._queued_changes.pop(0)
+            change.clear_age_ms = max(self._site.now_ms - (change.stamp // 1_000 - CLEAR_AHEAD_MS), 0)
             self._record_clear(change)
             self._listener(change)
         self._delivery_scheduled = self.is_behind
