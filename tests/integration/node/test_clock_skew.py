@@ -110,6 +110,8 @@ def test_one_wrong_clock_after_power_failure_expires_no_flow(tmp_path: Path) -> 
         cluster.wait_until(
             lambda: any("clock" in str(line) for line in client.admin.log()), "the log has a clock entry"
         )
+        client.kv.put("a", "b")  # the commit index reaches the disk with the next entry
+        cluster.wait_applied()
         cluster.stop(2)
         cluster.stop(1)
         FakeWallClock(cluster, 2 * HOUR_MS, 1)
