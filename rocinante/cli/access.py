@@ -118,9 +118,14 @@ def _read_first_token(file: Path) -> str:
 
 
 def _read_secret_authorities(config_file: Path | None) -> tuple[bytes, ...]:
-    """Returns the CAs of the cluster's secret, or none if its nodes do not get TLS from one. Raises ConfigError."""
+    """Returns the CAs of a cluster that has a secret. Raises ConfigError."""
+    from rocinante.config import NO_FILE
+
     config = credentials.load_node_config(config_file)
-    return credentials.read_cluster_authorities(config) if config and config.tls.files is None else ()
+    if config is not None and config.auth.secret_file != NO_FILE:
+        return credentials.read_cluster_authorities(config)
+    print_error("this host has no secret, so the token includes no CA: for a cluster with one, use a node's host")
+    return ()
 
 
 DEFAULT_CERTIFICATE_DIR: Final = Path("certificates")

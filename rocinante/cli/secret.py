@@ -85,8 +85,6 @@ def print_authority(ctx: typer.Context) -> None:
     if not authorities and (config := credentials.load_node_config(get_settings(ctx).config)):
         authorities = credentials.read_cluster_authorities(config)
     if not authorities:
-        raise NotFound(
-            "no CA was found: run the command on a node's host, or give a token from `rocinante access token`"
-        )
+        raise NotFound("no CA was found: run the command on a node's host, or give it a token that was created there")
     pem = "".join(map(ssl.DER_cert_to_PEM_cert, authorities))
     print_result(ctx, {"certificates": pem}, pem.splitlines())

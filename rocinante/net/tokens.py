@@ -45,10 +45,11 @@ _FILE_BYTES_MAX: Final = 64 * 1024
 _TOKEN_PATTERN: Final = re.compile(rf"[A-Za-z0-9._~+/-]{{{_TOKEN_LENGTH_MIN},{_TOKEN_LENGTH_MAX}}}=*")
 """The b64token syntax of RFC 6750, with a minimum length that prevents guessing."""
 _TOKEN_FORMAT: Final = (
-    f"{_TOKEN_LENGTH_MIN} to {_TOKEN_LENGTH_MAX} letters, digits and -._~+/ (generate one with openssl rand -base64 32)"
+    "the output of `rocinante access token` as one line without quotes, or your own token of "
+    f"{_TOKEN_LENGTH_MIN} to {_TOKEN_LENGTH_MAX} letters, digits and -._~+/"
 )
-_FIRST_AUTHORITY: Final = re.compile(rf"\.(?=MII[A-Za-z0-9_-]{{{_TOKEN_LENGTH_MAX}}})")
-"""The dot before a token's CAs. A DER certificate begins with `MII` in base64, and is longer than any token."""
+_AUTHORITY_START: Final = ".MII"
+"""The start of a CA in a token, because every DER certificate begins with `MII` in base64."""
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]+-----[^-]*-----END [A-Z ]+-----")
 _DER_HEADER_BYTES: Final = 4
 
@@ -67,7 +68,7 @@ def generate_token() -> str:
 
 def strip_authorities(token: str) -> str:
     """Returns the part of a token that authenticates."""
-    return _FIRST_AUTHORITY.split(token, maxsplit=1)[0] if len(token) > _TOKEN_LENGTH_MAX else token
+    return token.partition(_AUTHORITY_START)[0]
 
 
 def attach_authorities(token: str, authorities: Sequence[bytes]) -> str:
@@ -191,7 +192,7 @@ def check_token(token: str) -> str:
 
 def resolve_client_token(token: str | None) -> str:
     """Returns the given client token, or the one from the environment if it is None. Raises InvalidArgument."""
-    return check_token(os.environ.get(TOKEN_ENV_VAR, "") if token is None else token)
+    return check_token((os.environ.get(TOKEN_ENV_VAR, "") if token is None else token).strip())
 
 
 def bearer_header(token: str) -> dict[str, str]:

@@ -74,8 +74,11 @@ def read_caller_entries(path: Path) -> tuple[AccessFileEntry, ...]:
     problems.raise_if_errors()
     root = compose_yaml_file(path, problems)
     problems.raise_if_errors()
+    if isinstance(root, yaml.SequenceNode):  # what `rocinante access token` appends to a new file
+        key = yaml.ScalarNode("tag:yaml.org,2002:str", "callers", root.start_mark)
+        root = yaml.MappingNode("tag:yaml.org,2002:map", [(key, root)], root.start_mark)
     if not isinstance(root, yaml.MappingNode):
-        problems.add_error(1, "callers", "expected a mapping with the key callers")
+        problems.add_error(1, "callers", "expected a list of callers, as `rocinante access token` prints them")
         problems.raise_if_errors()
     assert root is not None
     top = ConfigSection(root, "", problems)

@@ -24,8 +24,8 @@ def require_authentication(path: Path, config: ClusterConfig, listen: Iterable[s
     secret = default_secret_file(path)
     raise ConfigError(
         [
-            f"{path}: a node that listens on {exposed} requires authentication, and {secret} does not exist: copy it "
-            f"from another node, or run `rocinante secret create {secret}` once for the whole cluster. If the cluster "
+            f"{path}: a node that listens on {exposed} requires authentication, and {secret} does not exist: copy the "
+            f"cluster's secret there, or run `rocinante secret create {secret}` if it has none yet. If the cluster "
             "already has clients, add --anonymous, which keeps admitting them (see access.md)"
         ]
     )

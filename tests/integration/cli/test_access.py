@@ -43,7 +43,8 @@ def test_token_prints_valid_access_file_entry(cli: RunCli, tmp_path: Path) -> No
 def test_saved_or_existing_token_is_not_printed(cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "balancer.token"
     result = cli("access", "token", "balancer", "--save", str(file))
-    assert result.err == ""
+    assert "includes no CA" in result.err
+    assert file.read_text().strip() not in result.err
     assert file.stat().st_mode & 0o777 == 0o600
     assert hash_token(file.read_text().strip()) in result.text
     json_result = cli("access", "token", "balancer", "--of", str(file), "-o", "json")

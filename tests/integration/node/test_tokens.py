@@ -329,7 +329,7 @@ def test_cli_sends_configured_token(secured_cluster: tuple[Cluster, Path], tmp_p
 def test_reload_with_invalid_file_keeps_settings(secured_cluster: tuple[Cluster, Path]) -> None:
     cluster, path = secured_cluster
     path.write_text(f"{OLD_TOKEN}\nshort\n")
-    reload_config(cluster, 1, f"{path}:2: invalid token: expected 16 to 128 letters")
+    reload_config(cluster, 1, f"{path}:2: invalid token: expected the output")
     write_tokens(path, NEW_TOKEN)
     path.chmod(0o644)
     reload_config(cluster, 1, "is accessible to all users on this host")

@@ -36,7 +36,8 @@ def issue_token(cluster, name, permission):
     access, file = cluster.directory / "access.yaml", cluster.directory / f"{name}.token"
     result = run_command("--config", cluster.config, "access", "token", name, "--may", permission, "--save", file)
     assert result.returncode == 0, result.stderr
-    access.write_text((access.read_text() if access.exists() else "callers:\n") + result.stdout)
+    with access.open("a") as output:
+        output.write(result.stdout)
     return file.read_text().strip()
 
 

@@ -9,12 +9,23 @@ from datetime import timedelta
 import pytest
 from cryptography import x509
 
+from rocinante.config import AuthOptions, ClusterConfig, TlsOptions
 from rocinante.errors import ConfigError, InvalidArgument
 from rocinante.net.dial import dial
 from rocinante.net.secret import SecretTlsFiles, create_secret
 from rocinante.net.server_connection import CallStarted, ServerConnection
 from rocinante.net.tls import TlsManager
-from rocinante.net.tokens import bearer_header, bearer_metadata, read_client_token, read_tokens, split_token
+from rocinante.net.tokens import (
+    TokenSet,
+    bearer_header,
+    bearer_metadata,
+    read_client_token,
+    read_tokens,
+    resolve_client_token,
+    split_token,
+)
+from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.daemon.credentials import configure_plaintext
 
 SECRET, OTHER = create_secret(), create_secret()
 
@@ -93,6 +104,19 @@ def test_truncated_token_is_refused(missing, file):
         split_token(read_client_token(file)[:-missing])
 
 
+@pytest.mark.parametrize("width", [40, 64, 76, 80, 120, 200])
+def test_wrapped_token_is_not_taken_for_tokens_without_a_ca(width, file):
+    token = read_client_token(file)
+    file.write_text("\n".join(token[start : start + width] for start in range(0, len(token), width)))
+    with pytest.raises(ConfigError):
+        read_client_token(file)
+
+
+def test_whitespace_around_a_pasted_token_is_ignored(file):
+    token = read_client_token(file)
+    assert resolve_client_token(f" {token}\r\n") == token
+
+
 @pytest.mark.parametrize("withholds", [True, False])
 def test_token_reaches_a_node_without_tls_only_if_configured(withholds, file):
     async def call_plaintext_node():
@@ -117,5 +141,6 @@ def test_token_reaches_a_node_without_tls_only_if_configured(withholds, file):
                 channel.close()
 
     tls = load(file)
-    tls.allow_plaintext, tls.withholds_token_in_plaintext = True, withholds
+    config = ClusterConfig("shop", (), auth=AuthOptions(secret_file=file), tls=TlsOptions(plain=not withholds))
+    configure_plaintext(tls, config, PolicyStore(TokenSet(anonymous=True)))
     assert ("authorization" in asyncio.run(call_plaintext_node())) != withholds

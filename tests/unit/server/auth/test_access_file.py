@@ -68,7 +68,7 @@ def test_permission_parser_accepts_loose_syntax() -> None:
 
 INVALID_FILES = [
     # file content, expected error
-    ("", "1: callers: expected a mapping"),
+    ("", "1: callers: expected a list of callers"),
     ("callers: 1", "1: callers: expected a list of 0 to"),
     ("others: []", "1: others: unknown key"),
     (f"callers: [{{name: a, token: {TOKEN_HASH}}}]", "1: callers[0].may: missing, expected a list of permissions"),
