@@ -2,7 +2,6 @@
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
-    facts_needs_secrets: false
     summary_groups: [rocinante]
     summary_catch_up: A datacenter is saved only if the run includes one of its hosts. Run backup.yml for the others.
 

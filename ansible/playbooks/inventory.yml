@@ -26,5 +26,4 @@
           catch_up: >-
             {{ summary_catch_up | default('They keep their previous tokens, permissions, certificates and settings. When they are back, run site.yml.') }}
           next_step: "{{ summary_next_step | default('') }}"
-          access: "{{ facts_secrets.access if facts_secrets_loaded is defined else [] }}"
       run_once: true

@@ -5,8 +5,6 @@
 #   ansible-playbook playbooks/lost_majority.yml -e backup_confirm=dc1
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
-  vars:
-    facts_rotates: true # an interrupted rotation can be finished only once the datacenter serves again
 
 - name: Verify the confirmation
   hosts: rocinante
@@ -68,7 +66,7 @@
 
     - name: Verify that the datacenter is unavailable
       ansible.builtin.command:
-        argv: [rocinante, kv, get, rocinante-lost-majority, --timeout, "5", --cluster, "{{ facts_endpoints }}"]
+        argv: "{{ facts_command + ['kv', 'get', 'rocinante-lost-majority', '--timeout=5', '--cluster', facts_endpoints] }}"
       register: lost_majority_probe
       changed_when: false
       when: inventory_hostname == facts_asker
@@ -80,6 +78,11 @@
         name: configure
       vars:
         configure_start: false
+        configure_step: recover
+
+    - name: Record whether the recovery has added a CA
+      ansible.builtin.set_fact:
+        facts_next_step: "{{ facts_secrets.next_step }}"
 
     - name: Salvage the surviving data
       ansible.builtin.import_role:
@@ -115,5 +118,3 @@
   ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "&agent_restored_True"
-    # During an unfinished rotation, the nodes have been configured with the next tokens.
-    agent_update_token: "{{ facts_callers is defined and facts_secrets.may_differ }}"

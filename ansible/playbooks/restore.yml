@@ -3,8 +3,6 @@
 #   ansible-playbook playbooks/restore.yml -e backup_confirm=dc1 -e backup_file=$PWD/backups/NAME.snap
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
-  vars:
-    facts_rotates: true # an interrupted rotation can be finished only once the datacenter serves again
 
 - name: Select the datacenter to restore
   hosts: rocinante

@@ -1,12 +1,7 @@
 ---
+# The first run makes all nodes and agents trust the next CA. The second, with -e configure_clients_know=true, removes the old one.
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
-  vars:
-    summary_next_step: "{{ '' if configure_clients_know | default(false) | bool else rotate_second_step }}"
-    rotate_second_step: >-
-      Distribute authority.crt from rocinante_tls_directory (by default .certificates next to the inventory) to all
-      clients other than the agents of the inventory. It now contains both CAs.
-      Then run rotate_authority.yml again with -e configure_clients_know=true
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -27,11 +22,6 @@
         facts_common: rocinante_tls_directory
         facts_playbook: playbooks/rotate_authority.yml
 
-    - name: Validate the CAs and the certificates
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: next_known
-
     - name: Verify that a majority serves
       ansible.builtin.include_role:
         name: gate
@@ -40,81 +30,64 @@
         gate_allow_alarms: true
         gate_except: "{{ facts_absent }}"
 
-    - name: Queue the nodes for the rolling update
-      ansible.builtin.import_role:
-        name: roll
-        tasks_from: order
-      vars:
-        roll_hand_over: false
-
-    - name: Prepare the next CA on the control machine
+    - name: Trust both CAs
       ansible.builtin.include_role:
         name: configure
-        tasks_from: next_authority
-        apply:
-          delegate_to: localhost
-          become: false
-          run_once: true
+        tasks_from: rotate
+      vars:
+        configure_step: authority_accept
+      when: not configure_clients_know | default(false) | bool
 
-# The first step may have been interrupted before it reached them.
+# The first run may have been interrupted before it reached them.
 - name: Make sure that the agents trust the next CA
   ansible.builtin.import_playbook: update_agents.yml
   vars:
     agent_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
-    agent_update_token: "{{ facts_caller is defined }}"
 
-- name: Install certificates from the next CA once all clients trust it
-  hosts: rocinante_roll
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  roles:
-    - role: roll
-      vars:
-        roll_degraded: true
-        roll_role: configure
-        roll_tasks: certify
-        roll_what: CA rotation
-        roll_hand_over: false
-      when: configure_clients_know | default(false) | bool
-
-- name: Trust both CAs, or only the next CA once all clients trust it
-  hosts: rocinante_roll
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  roles:
-    - role: roll
-      vars:
-        roll_degraded: true
-        roll_role: configure
-        roll_tasks: believe
-        roll_what: CA rotation
-        roll_hand_over: false
-
-- name: Finish the rotation step
+- name: Switch to the next CA once all clients trust it
   hosts: rocinante
   become: true
   gather_facts: false
   any_errors_fatal: true
   max_fail_percentage: 0
   tasks:
-    - name: Retire the old CA
+    - name: Present certificates from the next CA
       ansible.builtin.include_role:
         name: configure
-        tasks_from: replace_authority
-        apply:
-          delegate_to: localhost
-          become: false
-          run_once: true
+        tasks_from: rotate
+      vars:
+        configure_step: authority_present
       when: configure_clients_know | default(false) | bool
 
-# Without the old CA's key, site.yml cannot run, so a host that has missed a rotation gets its generated token here.
+    - name: Record whether the node moves between the cluster secret and certificate files
+      ansible.builtin.set_fact:
+        rotate_needs_restart: "{{ hostvars['localhost'].configure_secrets.nodes[inventory_hostname].changes_certificate }}"
+      when: configure_clients_know | default(false) | bool and not ansible_check_mode
+
+- name: Restart the nodes that get their certificates in another way
+  ansible.builtin.import_playbook: site.yml
+  vars:
+    site_scope: >-
+      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_needs_restart', default=false) is any else '!all' }}
+
+- name: Finish the rotation
+  hosts: rocinante
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  max_fail_percentage: 0
+  tasks:
+    - name: Remove the old CA
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: rotate
+      vars:
+        configure_step: authority_revoke
+      when: configure_clients_know | default(false) | bool and not ansible_check_mode
+
+    - name: Record the next step
+      ansible.builtin.set_fact:
+        facts_next_step: "{{ hostvars['localhost'].configure_secrets.next_step }}"
+
 - name: Update the CA file of the agents
   ansible.builtin.import_playbook: update_agents.yml
-  vars:
-    agent_update_token: "{{ facts_caller is defined }}"

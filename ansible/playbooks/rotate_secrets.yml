@@ -1,44 +1,6 @@
 ---
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
-  vars:
-    facts_rotates: true
-    summary_next_step: >-
-      {{ 'If the CA is lost too, run both steps of rotate_authority.yml. site.yml needs it.' if rocinante_secrets_lost | default(false) | bool else '' }}
-
-- name: Find the nodes to which rocinante_secure is new
-  hosts: &secure_nodes >-
-    {{ 'rocinante' if hostvars is defined and hostvars.values() | selectattr('facts_callers', 'defined') | list else '!all' }}
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  tasks:
-    - name: Gather cluster facts
-      ansible.builtin.import_role:
-        name: facts
-
-    - name: Verify that the play includes all affected nodes
-      ansible.builtin.import_role:
-        name: facts
-        tasks_from: whole
-      vars:
-        facts_common: rocinante_tokens
-        facts_playbook: playbooks/rotate_secrets.yml
-
-    - name: Record whether the node lacks TLS or the generated callers
-      ansible.builtin.set_fact:
-        rotate_is_unsecured: >-
-          {{ 'name: ansible-operator' not in rotate_stored.access or rocinante_tls | string | lower == 'true' and 'plain: false' not in rotate_stored.yaml }}
-      vars:
-        rotate_stored: "{{ facts_stored.stdout | from_json }}"
-
-- name: Enable TLS and give the agents their tokens, while the nodes still accept the previous callers
-  ansible.builtin.import_playbook: site.yml
-  vars:
-    facts_rotates: true
-    site_scope: >-
-      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_is_unsecured', default=false) is any else '!all' }}
 
 - name: Run the preflight checks
   hosts: rocinante
@@ -67,12 +29,24 @@
         gate_allow_alarms: true
         gate_except: "{{ facts_absent }}"
 
-    - name: Queue the nodes for the rolling update
+    - name: Read the secrets
       ansible.builtin.import_role:
-        name: roll
-        tasks_from: order
+        name: configure
+        tasks_from: secrets
       vars:
-        roll_hand_over: false
+        configure_is_securing: true
+        configure_only_plans: true
+
+    - name: Record whether the node lacks TLS or the generated callers
+      ansible.builtin.set_fact:
+        rotate_is_unsecured: "{{ facts_secrets.is_generated and configure_security.needs_securing }}"
+
+- name: Enable TLS and give the agents their tokens, while the nodes still accept the previous callers
+  ansible.builtin.import_playbook: site.yml
+  vars:
+    configure_is_securing: true
+    site_scope: >-
+      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_is_unsecured', default=false) is any else '!all' }}
 
 - name: Verify that the agents keep their access
   hosts: "{{ facts_hosts_pattern }}"
@@ -93,95 +67,58 @@
         tasks_from: check_token
       when: agent_state.units | length > 0
 
-- name: Generate the next tokens
-  hosts: *secure_nodes
+- name: Introduce the new tokens
+  hosts: rocinante
+  become: true
   gather_facts: false
   any_errors_fatal: true
+  max_fail_percentage: 0
   tasks:
-    - name: Replace the generated tokens
+    - name: Accept both the old and the new tokens
       ansible.builtin.include_role:
-        name: facts
-        tasks_from: secrets
-        rolespec_validate: false
+        name: configure
+        tasks_from: rotate
       vars:
-        facts_rotates: true
-        facts_secrets_step: rotate
-      run_once: true
+        configure_step: tokens_accept
+        configure_is_securing: true
 
-- name: Accept both the old and the new tokens, one node at a time
-  hosts: rocinante_roll
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  roles:
-    - role: roll
+    - name: Present the new token
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: rotate
       vars:
-        roll_degraded: true
-        roll_role: configure
-        roll_tasks: accept
-        roll_what: token rotation
-        roll_hand_over: false
-
-- name: Present the new token, one node at a time
-  hosts: rocinante_roll
-  become: true
-  gather_facts: false
-  serial: 1
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  roles:
-    - role: roll
-      vars:
-        roll_degraded: true
-        roll_role: configure
-        roll_tasks: present
-        roll_what: token rotation
-        roll_hand_over: false
+        configure_step: tokens_present
+        configure_is_securing: true
+      when: not ansible_check_mode
 
 - name: Update the agents while the nodes accept both tokens
   ansible.builtin.import_playbook: update_agents.yml
 
 - name: Give Prometheus its generated token
   hosts: >-
-    {{ 'rocinante_prometheus' if hostvars is defined and hostvars.values() | selectattr('facts_scrapes', 'defined') | list else '!all' }}
+    {{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups and hostvars is defined
+       and hostvars['localhost'].configure_secrets.scrape_token | default('') else '!all' }}
   become: true
   gather_facts: false
+  any_errors_fatal: true
   roles:
     - scrape
 
-- name: Revoke the old tokens, one node at a time
-  hosts: rocinante_roll
+- name: Finish the rotation
+  hosts: rocinante
   become: true
   gather_facts: false
-  serial: 1
   any_errors_fatal: true
   max_fail_percentage: 0
-  roles:
-    - role: roll
-      vars:
-        roll_degraded: true
-        roll_role: configure
-        roll_tasks: drop
-        roll_what: token rotation
-        roll_hand_over: false
-
-- name: Finish the rotation on the control machine
-  hosts: *secure_nodes
-  gather_facts: false
-  any_errors_fatal: true
   tasks:
-    - name: Make the next tokens the current ones
+    - name: Revoke the old tokens
       ansible.builtin.include_role:
-        name: facts
-        tasks_from: secrets
-        rolespec_validate: false
+        name: configure
+        tasks_from: rotate
       vars:
-        facts_rotates: true
-        facts_secrets_step: finish
+        configure_step: tokens_revoke
+        configure_is_securing: true
       when: not ansible_check_mode
-      run_once: true
 
 - name: Verify the agents
   ansible.builtin.import_playbook: update_agents.yml

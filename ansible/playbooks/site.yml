@@ -1,5 +1,5 @@
 ---
-# rotate_secrets.yml imports this playbook with site_scope, a pattern that selects all hosts or none.
+# The rotations import this playbook with site_scope, a pattern that selects all hosts or none.
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
@@ -72,6 +72,7 @@
         rolespec_validate: false
       vars:
         configure_stage: true
+        configure_is_checked: true
 
     - name: Check the health and determine the restart order
       when: not ansible_check_mode
@@ -159,14 +160,13 @@
     site_tls_advice: >-
       Nodes that accepted plaintext still accept it, because {{ site_without_tls | join(', ') }} may not use TLS
       yet. To finish the migration to TLS, run site.yml without --limit and with rocinante_tls set for all nodes.
-    site_tls_mode: "{{ rocinante_tls | default(false) | string | lower }}"
+    site_tls_mode: "{{ site_security[inventory_hostname].tls | lower }}"
+    site_security: "{{ hostvars['localhost'].configure_secrets.nodes }}"
     site_outside: "{{ facts_peers | map(attribute='host') | difference(ansible_play_hosts_all) }}"
     # Nodes and agents outside this run, and nodes for which TLS is disabled.
     site_without_tls: >-
       {{ groups['rocinante'] | difference(ansible_play_hosts_all) | sort + facts_agents_left_out
-         + ansible_play_hosts_all | map('extract', hostvars) | rejectattr('rocinante_tls', 'defined') | map(attribute='inventory_hostname') | list
-         + ansible_play_hosts_all | map('extract', hostvars) | selectattr('rocinante_tls', 'defined')
-           | selectattr('rocinante_tls', 'in', [false, 'false', 'False']) | map(attribute='inventory_hostname') | list }}
+         + site_security | dict2items | selectattr('value.tls', 'equalto', 'false') | map(attribute='key') | list }}
 
 - name: Move the agents to TLS while plaintext still works
   ansible.builtin.import_playbook: update_agents.yml
@@ -211,6 +211,11 @@
       ansible.builtin.import_role:
         name: agent
         tasks_from: inspect
+
+    - name: Get the generated tokens
+      ansible.builtin.import_role:
+        name: agent
+        tasks_from: secrets
 
     - name: Install the package and the files that the agents share
       ansible.builtin.include_role:
@@ -276,14 +281,13 @@
     - name: Remove the generated callers and permissions that no agent needs any more
       ansible.builtin.include_role:
         name: configure
-        tasks_from: callers
-        rolespec_validate: false
+        tasks_from: secrets
       vars:
-        configure_caller_step: narrow
+        configure_step: narrow
       when:
-        - facts_callers is defined and 'rocinante' in group_names and not facts_summary.left_out
-        - facts_callers | rocinante.cluster.changes_callers(agent_state.access, 'narrow') and not ansible_check_mode
+        - facts_secrets.has_surplus | default(false) and not facts_summary.left_out and not ansible_check_mode
         - ansible_play_hosts | length == ansible_play_hosts_all | length
+      run_once: true
 
     - name: Name the agents that are not in the inventory
       ansible.builtin.include_role:

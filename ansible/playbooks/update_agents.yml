@@ -16,6 +16,12 @@
         name: agent
         tasks_from: inspect
 
+    - name: Get the generated tokens
+      ansible.builtin.include_role:
+        name: agent
+        tasks_from: secrets
+      when: agent_update_token | bool
+
     - name: Update the files
       ansible.builtin.include_role:
         name: agent

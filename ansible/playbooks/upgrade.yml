@@ -25,6 +25,15 @@
         name: install
         tasks_from: plan
 
+    - name: Verify that the cluster is not open by accident
+      ansible.builtin.include_role:
+        name: configure
+        tasks_from: secrets
+      vars:
+        configure_step: upgrade
+      when: not install_is_older
+      run_once: true
+
     - name: Queue the nodes for the rolling update
       ansible.builtin.import_role:
         name: roll

@@ -3,8 +3,8 @@
     python -m tests.benchmarks.playbook_run --against COMMIT
 
 The lab has three nodes and two hosts with the affinity agent, with TLS and tokens. Both collections run in turn on the
-same hosts, each with its own ansible.cfg and Ansible's default output. A second lab has `rocinante_secure` instead of
-its own tokens. The hosts share this machine's CPUs with Ansible, so the wall time includes their work. The package is
+same hosts, each with its own ansible.cfg and Ansible's default output. A second lab has generated tokens instead of
+its own. The hosts share this machine's CPUs with Ansible, so the wall time includes their work. The package is
 the newest in dist/ (`make package`)."""
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def write_inventory(hosts: lab.Lab, package: Path) -> None:
         "rocinante_cluster": "lab",
         "rocinante_datacenter": "dc1",
         "rocinante_package": str(shutil.copy(package, hosts.directory)),  # a scenario may replace the original
-        **({"rocinante_secure": True} if hosts.name == SECURE_LAB_NAME else OWN_SECRETS),
+        **({} if hosts.name == SECURE_LAB_NAME else OWN_SECRETS),
         "rocinante_affinity_services": str(hosts.directory / "services.yaml"),
     }
     inventory = {"all": {"vars": variables}, "rocinante": group(NODES), "rocinante_sticky_sessions": group(PROXIES)}
@@ -162,7 +162,7 @@ def main() -> None:
     logs.mkdir(parents=True, exist_ok=True)
     own, secure = (lab.Lab(name, {"dc1": NODES + PROXIES}) for name in (LAB_NAME, SECURE_LAB_NAME))
     with tempfile.TemporaryDirectory() as scratch:
-        collections = {"current": (own, ROOT / "ansible"), "rocinante_secure": (secure, ROOT / "ansible")}
+        collections = {"current": (own, ROOT / "ansible"), "generated tokens": (secure, ROOT / "ansible")}
         if arguments.against:
             run_command("git", "-C", ROOT, "archive", f"--output={scratch}/earlier.tar", arguments.against, "ansible")
             run_command("tar", "-C", scratch, "-xf", f"{scratch}/earlier.tar")

@@ -5,7 +5,6 @@ all:
   vars:
     rocinante_cluster: example
     rocinante_package: rocinante.deb
-    rocinante_secure: true
 rocinante:
   hosts:
     dc1-node1: {ansible_host: 192.0.2.11}

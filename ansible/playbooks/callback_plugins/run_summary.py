@@ -1,8 +1,8 @@
 """Prints a summary after the recap of each playbook of this collection, also if it fails.
 
 Ansible loads this plugin because it is next to the playbooks. It only adds to the output. The playbooks provide its
-texts as facts: `facts_summary` from inventory.yml, `facts_down` from the facts role, and `facts_next_step` from any
-task. It also repeats each message of a `debug` task that begins with `WARNING:`.
+texts as facts: `facts_summary` from inventory.yml, `facts_down` from the facts role, and `facts_next_step` and
+`facts_access` from any task. It also repeats each message of a `debug` task that begins with `WARNING:`.
 """
 
 from __future__ import annotations
@@ -74,6 +74,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._down: set[str] = set()
         self._next_steps: list[str] = []
         self._warnings: list[str] = []
+        self._access: dict[str, str] = {}
 
     def v2_playbook_on_start(self, playbook: Any) -> None:
         self._start(Path(playbook._file_name).name)
@@ -91,6 +92,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._warnings += list_warnings(values)
         facts = values.get("ansible_facts", {})
         self._down.update(facts.get("facts_down", []))
+        self._access = facts.get("facts_access", {}) | self._access
         if "facts_summary" in facts:
             self._summaries.append(facts["facts_summary"])
         if facts.get("facts_next_step"):
@@ -122,7 +124,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         lines += [f"Failed on {hosts}: {tasks[0]}" for hosts, tasks in group_by_tasks(failures)]
         lines += [f"Next: {step}" for step in self._list_next_steps(bool(failures)) or ["nothing to do"]]
         if not failures and not ansible.context.CLIARGS.get("check"):
-            lines += dict.fromkeys(line for summary in self._summaries for line in summary["access"])
+            lines += [f"{label}: {text}" for label, text in sorted(self._access.items(), reverse=True)]
         self._display.display("\n".join(lines))
 
     def _describe_changes(self) -> Iterable[str]:

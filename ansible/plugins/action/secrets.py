@@ -1,8 +1,7 @@
-"""The internal action `rocinante.cluster.secrets`. plugins/modules/secrets.py documents it."""
+"""The action `rocinante.cluster.secrets`. plugins/modules/secrets.py documents it."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,10 +9,10 @@ from ansible.errors import AnsibleError
 from ansible.plugins.action import ActionBase
 
 from ..modules.secrets import OPTIONS
-from ..plugin_utils.secrets import run_step
-from ..plugin_utils.secure_inventory import SecureInventory
+from ..plugin_utils.generated_callers import GeneratedCallers
+from ..plugin_utils.nodes import Node
+from ..plugin_utils.secrets import SecretsPlan
 from ..plugin_utils.services import Inventory
-from ..plugin_utils.token_directory import TokenDirectory
 from ..plugin_utils.variables import UndefinedValue
 
 
@@ -25,13 +24,15 @@ class ActionModule(ActionBase):  # type: ignore[misc]
         super().run(tmp, task_vars)
         variables = task_vars or {}
         _, options = self.validate_argument_spec(OPTIONS)
-        reports = {item["item"]: json.loads(item["stdout"]) for item in options.pop("reports") if item.get("rc") == 0}
+        reports = {item["configure_host"]: item for item in options.pop("reports") if "files" in item}
+        inventory = Inventory(variables["groups"], variables["hostvars"])
         try:
-            inventory = SecureInventory(Inventory(variables["groups"], variables["hostvars"]), self._loader)
-            path = inventory.find_directory(str(variables["playbook_dir"]))
-            directory = TokenDirectory(path, self._loader._vault, is_dry_run=self._task.check_mode)
-            access_files = {name: reports.get(name, {}).get("access") for name in variables["groups"]["rocinante"]}
-            return run_step(inventory, directory, access_files, **options)
+            nodes = [
+                Node(host, inventory.hostvars[host], reports.get(host), self._loader)
+                for host in inventory.groups["rocinante"]
+            ]
+            callers = GeneratedCallers(inventory, self._loader)
+            return SecretsPlan(nodes, callers, play_hosts=variables["ansible_play_hosts_all"], **options).run()
         except UndefinedValue as error:
             return {"error": f"{error} depends on an undefined variable"}
         except (AnsibleError, OSError) as error:

@@ -10,7 +10,7 @@ from typing import Any
 from ansible.errors import AnsibleError
 from ansible.plugins.lookup import LookupBase
 
-from ..plugin_utils.access import ANONYMOUS, explain_refusal, to_strings
+from ..plugin_utils.access import explain_refusal, to_strings
 from ..plugin_utils.agent_groups import GROUPS_BY_ROLE, find_group_prefix
 from ..plugin_utils.agent_options import AgentOptions, select_balanced
 from ..plugin_utils.gateway_routes import GatewayAddresses, list_route_problems
@@ -112,8 +112,6 @@ class _AgentHost(AgentOptions):
 
     def _explain_refusal(self, services: list[str], needs: list[str]) -> str:
         """Without `rocinante_datacenter`, the host may use any datacenter, so all must refuse its token."""
-        if "facts_caller" in self._own:  # the collection has generated the token, and grants what it needs
-            return ""
         token = str(self.read_option("agent_token") or "").strip()
         causes = [self._check_datacenter(node, token, services, needs) for node in self._list_nodes()] if token else []
         return causes[0] if causes and all(causes) else ""
@@ -133,5 +131,5 @@ class _AgentHost(AgentOptions):
         has_own_files = not {"tokenFile", "accessFile"}.isdisjoint(settings.get("auth") or ())
         if has_own_files or "configure_tokens" in node or "configure_access" in node:
             return ""
-        node_tokens = to_strings(read_variable(node, "rocinante_tokens", ANONYMOUS))
+        node_tokens = to_strings(read_variable(node, "rocinante_tokens"))
         return explain_refusal(token, services, node_tokens, read_variable(node, "rocinante_access", []), needs)

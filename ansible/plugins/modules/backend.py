@@ -89,7 +89,7 @@ EXAMPLES = r"""
 - name: Drain all backends of this host, and give their users 30 minutes to leave
   rocinante.cluster.backend:
     endpoints: [https://10.1.0.11:7401, https://10.1.0.12:7401, https://10.1.0.13:7401]
-    ca_path: "{{ inventory_dir }}/.certificates/authority.crt"
+    ca_path: "{{ inventory_dir }}/../authority.crt"
     token: "{{ vault_deploy_token }}"
     host: "{{ ansible_host }}"
     state: draining

@@ -14,7 +14,7 @@ from ansible.errors import AnsibleError
 ANONYMOUS: Final = "anonymous"
 _CALLER_KEYS: Final = ("name", "secret", "token", "certificate", "may", "until")
 _TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]{16,128}=*")
-_TOKEN_FORMAT: Final = "16 to 128 letters, digits and -._~+/ (openssl rand -base64 32 generates one)"
+TOKEN_FORMAT: Final = "16 to 128 letters, digits and -._~+/ (openssl rand -base64 32 generates one)"
 _HASH: Final = re.compile(r"[0-9a-fA-F]{64}")
 _PERMISSION: Final = re.compile(r"\s*([A-Za-z]*)\s*:?\s*(\S*)\s*(.*?)\s*")
 _SESSION_ZONE: Final = "zone 64999"
@@ -55,7 +55,7 @@ def _hash_caller(caller: object, path: str) -> dict[str, Any]:
         return dict(caller)
     secrets = to_strings(caller["secret"])
     if not (secrets and all(map(_TOKEN.fullmatch, secrets))):
-        raise AnsibleError(f"{path}.secret: expected {_TOKEN_FORMAT}")
+        raise AnsibleError(f"{path}.secret: expected {TOKEN_FORMAT}")
     hashes = list(dict.fromkeys([*map(str.lower, hashes), *map(hash_token, secrets)]))
     entry = {"token" if key == "secret" else key: caller[key] for key in caller}
     return entry | {"token": hashes[0] if len(hashes) == 1 else hashes}

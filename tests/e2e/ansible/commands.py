@@ -17,8 +17,8 @@ from tests.support.tools import ROOT
 COLLECTION: Final = ROOT / "ansible"
 BIN: Final = Path(sys.executable).parent
 INTERPRETER_OPTION: Final = "ansible_python_interpreter={{ ansible_playbook_python }}"
-WITHOUT_SECRETS: Final = ("-e", "rocinante_secure=false")
-"""Keeps a play from generating secrets in the directory of an example inventory."""
+SECURITY: Final = {"tls": "false", "tls_names": [], "uses_secret": False, "has_access": False}
+"""What the configure role would read from the nodes of a cluster without TLS."""
 RENDER_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
@@ -82,6 +82,7 @@ def render_configs(
     """Renders each node's configuration from an inventory, using the templates of the configure role."""
     role = collection / "roles" / "configure"
     variables = load_yaml(str(role), "defaults", "main.yml") | load_yaml(str(role), "vars", "main.yml")
+    variables["configure_security"] = SECURITY
     playbook = tmp_path / "render.yml"
     text = RENDER_PLAYBOOK.replace("ROLE", str(role)).replace("OUT", str(tmp_path))
     text = text.replace("VARS", json.dumps(variables)).replace("PYTHON", sys.executable)
@@ -95,7 +96,6 @@ def render_configs(
         inventory,
         "-e",
         INTERPRETER_OPTION,
-        *WITHOUT_SECRETS,
         *extra_args,
         str(playbook),
     )

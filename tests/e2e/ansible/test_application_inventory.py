@@ -45,13 +45,12 @@ rocinante_access:
 
 
 class Site:
-    """A copy of `inventories/application` with its own tokens in place of `rocinante_secure`, with a vault and with
+    """A copy of `inventories/application` with its own tokens in place of generated ones, with a vault and with
     addresses that the playbooks accept."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.inventory = shutil.copytree(COLLECTION / "inventories/application", directory / "inventory")
-        self.edit("group_vars/all/main.yml", "rocinante_secure: true\n", "")
         self.edit("group_vars/rocinante.yml", "rocinante_access:\n", OWN_CALLERS)
         for group, name in ("gateways", "gateway"), ("sticky_sessions", "proxy"):
             token = f'rocinante_agent_token: "{{{{ vault_{name}_token }}}}"'

@@ -57,7 +57,7 @@ def test_playbooks_pass_syntax_check(tmp_path: Path) -> None:
 
 def test_rolling_plays_use_serial_one() -> None:
     """Only `serial: 1` also stops at an unreachable host. With a list or a percentage, the play continues."""
-    names = "restart rotate_authority rotate_secrets site upgrade"
+    names = "restart site upgrade"
     rolling_plays = [
         (name, play)
         for name in PLAYBOOKS
@@ -140,12 +140,12 @@ def test_comparison_with_the_inventory_covers_each_written_file() -> None:
     expected = load_yaml("roles", "configure", "vars", "main.yml")["configure_files"]
     written = {
         re.sub(r"{{.*?}}", "", arguments["dest"].removeprefix("/etc/rocinante/"))
-        for name in ("write.yml", "tls.yml")
+        for name in ("write.yml", "tls_clients.yml")
         for task in iter_tasks(load_yaml("roles", "configure", "tasks", name))
         for arguments in task.values()
         if isinstance(arguments, dict) and "dest" in arguments
     }
-    assert {name for name in written if f"'{name}'" not in expected} == {"tokens"}  # written only if it is missing
+    assert {name for name in written if f"'{name}'" not in expected} == set()
 
 
 def test_local_tasks_override_inventory_become() -> None:

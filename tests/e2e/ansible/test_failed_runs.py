@@ -94,47 +94,6 @@ def test_site_playbook_validates_before_any_change(
     assert "changed=0" in output
 
 
-GENERATED_ACCESS: Final = "callers:\n- name: ansible-operator\n"
-LOST_VARIABLE: Final = "the inventory lacks `rocinante_secure: true`"
-
-
-@pytest.mark.parametrize(
-    ("variables", "is_refused"),
-    [
-        ({}, True),
-        ({"rocinante_tokens": ["anonymous"]}, False),
-        ({"rocinante_access": [{"name": "ansible-operator"}]}, False),
-        ({"facts_joining": "a"}, False),
-    ],
-)
-def test_inventory_without_the_secure_variable_cannot_open_a_secured_cluster(tmp_path, variables, is_refused):
-    write_config(tmp_path / "a")
-    create_data_directory(tmp_path / "a", "a")
-    (tmp_path / "a/etc/access.yaml").write_text(GENERATED_ACCESS)
-    play = next(item for item in load_yaml("playbooks", "rotate_secrets.yml") if item.get("hosts") == "rocinante")
-    status, output = run_plays(tmp_path, [play | {"tasks": play["tasks"][:1]}], variables, "--limit=a")
-    assert (status != 0) == is_refused, output
-    assert (LOST_VARIABLE in output) == is_refused
-
-
-def test_failed_first_deployment_may_drop_the_secure_variable(tmp_path):
-    write_config(tmp_path / "a", header="# Written by Ansible\n")
-    (tmp_path / "a/etc/access.yaml").write_text(GENERATED_ACCESS)
-    status, output = run_plays(tmp_path, [load_validation_play() | {"tasks": []}], {})
-    assert status == 0, output
-
-
-@pytest.mark.parametrize("report", ["agent_state", "agent_source"])
-def test_inventory_without_the_secure_variable_leaves_an_agent_its_token(tmp_path, report):
-    text = f"{load_yaml('roles', 'agent', 'vars', 'main.yml')['agent_written_by']}\nROCINANTE_TOKEN=generated\n"
-    (tmp_path / "agents.env").write_text(text)
-    play = {"hosts": "a", "gather_facts": False, "tasks": [{"import_role": {"name": "agent", "tasks_from": "token"}}]}
-    variables = {"agent_directory": str(tmp_path), "agent_state": {"access": ""}, report: {"access": GENERATED_ACCESS}}
-    _, output = run_plays(tmp_path, [play], variables)
-    assert LOST_VARIABLE in output
-    assert (tmp_path / "agents.env").read_text() == text
-
-
 @pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
 def test_site_playbook_with_limit_rejects_new_host_if_peer_unreachable(
     tmp_path: Path, limit: str, message: str
@@ -146,7 +105,9 @@ def test_site_playbook_with_limit_rejects_new_host_if_peer_unreachable(
     (tmp_path / "ssh").chmod(0o755)
     (tmp_path / "host_vars").mkdir()
     (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
-    status, output = run_plays(tmp_path, [load_validation_play()], {}, f"--limit={limit}")
+    play = load_validation_play()
+    del play["tasks"][1:]  # these hosts have no secrets, so the next check would need the unreachable one
+    status, output = run_plays(tmp_path, [play], {}, f"--limit={limit}")
     assert output.count("a does not respond") == 1
     assert "UNREACHABLE" not in output
     assert ("fatal:" in output) == bool(message)

@@ -4,7 +4,6 @@ aside."""
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -204,22 +203,3 @@ def test_deployment_does_not_start_over_if_a_peer_may_have_data(tmp_path: Path, 
     result = compare_identities(first, make_node(tmp_path, "b", may_start_over=True, **flags))["a"]
     assert result["leftovers"] == {}
     assert "set rocinante_port to 7400" in result["problems"][0]
-
-
-def test_only_a_host_that_the_latest_rotation_left_out_takes_its_tokens(hosts: Path) -> None:
-    def write_tokens(name: str, left_out: str, time_s: int) -> None:
-        (hosts / name / "etc/tokens").write_text(f"# left out: {left_out}\nsecret-0123456789abcdef\n")
-        os.utime(hosts / name / "etc/tokens", (time_s, time_s))
-
-    def find_sources() -> list[str]:
-        nodes = [make_node(hosts, name) for name in "ab"]
-        assert "secret" not in str(nodes)
-        return [result["token_source"] for result in compare_identities(*nodes).values()]
-
-    write_tokens("b", "", 100)
-    write_tokens("a", "c", 200)
-    assert find_sources() == ["", ""]
-    write_tokens("a", "b c", 200)
-    assert find_sources() == ["", "a"]
-    write_tokens("b", "a", 300)
-    assert find_sources() == ["b", ""]

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import runpy
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
-from tests.e2e.ansible.tls_site import import_role_script
+from tests.e2e.ansible.commands import COLLECTION
 
-node_state = import_role_script("node_state")
+READ_STATE: Final = runpy.run_path(str(COLLECTION / "roles/configure/files/node_state.py"))["read_state"]
 EARLIER: Final = "@1000"
 LATER: Final = "@99999999999"
 
@@ -20,8 +21,8 @@ def reload_property(start: str, status: int) -> str:
 
 
 def read_state(directory: Path, monkeypatch: pytest.MonkeyPatch, **unit: str) -> Any:
-    monkeypatch.setattr(node_state, "read_unit", lambda _: unit)
-    return node_state.read_state("a", directory)
+    monkeypatch.setitem(READ_STATE.__globals__, "read_unit", lambda _: unit)
+    return READ_STATE("a", directory)
 
 
 @pytest.mark.parametrize(
@@ -74,4 +75,3 @@ def test_report_has_the_digest_and_the_mode_of_each_file(tmp_path: Path, monkeyp
     assert state["files"]["rocinante.yaml"] == {}
     assert state["has_leftovers"]
     assert not state["is_enabled"]
-    assert not state["has_tokens"]

@@ -16,7 +16,7 @@ from tests.e2e.ansible.commands import (
     BIN,
     COLLECTION,
     INTERPRETER_OPTION,
-    WITHOUT_SECRETS,
+    SECURITY,
     load_yaml,
     render_configs,
     run_ansible,
@@ -100,7 +100,6 @@ def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
         str(BIN / "ansible-playbook"),
         "-i",
         "inventories/example",
-        *WITHOUT_SECRETS,
         "-e",
         INTERPRETER_OPTION,
         *extra,
@@ -120,9 +119,9 @@ def test_secret_rotation_rejects_host_limit_that_disconnects_nodes(
 @pytest.mark.parametrize(
     ("limit", "tls", "without_tls"),
     [
-        ("all", "true", []),
-        ("dc1", "true", ["dc2a", "dc2b", "dc2c"]),
-        ("all", "{{ rocinante_datacenter == 'dc1' }}", ["dc2a", "dc2b", "dc2c"]),
+        ("all", "dc1 dc2", []),
+        ("dc1", "dc1 dc2", ["dc2a", "dc2b", "dc2c"]),
+        ("all", "dc1", ["dc2a", "dc2b", "dc2c"]),
     ],
 )
 def test_plaintext_allowed_until_all_nodes_use_tls(
@@ -141,14 +140,14 @@ def test_plaintext_allowed_until_all_nodes_use_tls(
         }
     }
     play |= {"connection": "local", "become": False, "roles": ["facts"], "tasks": [dump_task | {"run_once": True}]}
+    nodes = {f"{name}{letter}": {"tls": str(name in tls).lower()} for name in ("dc1", "dc2") for letter in "abc"}
     (tmp_path / "last.yml").write_text(yaml.safe_dump([play]))
-    extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
+    extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"site_security": nodes}), "--limit", limit)
     result = run_ansible(
         tmp_path,
         str(BIN / "ansible-playbook"),
         "-i",
         "inventories/example",
-        *WITHOUT_SECRETS,
         *extra,
         str(tmp_path / "last.yml"),
     )
@@ -199,7 +198,6 @@ def run_playbook(
         str(BIN / "ansible-playbook"),
         "-i",
         "inventories/example",
-        *WITHOUT_SECRETS,
         "-e",
         INTERPRETER_OPTION,
         *extra,
@@ -225,12 +223,18 @@ def test_check_mode_rejects_invalid_setting(tmp_path: Path) -> None:
     variables = load_yaml("roles", "configure", "defaults", "main.yml") | load_yaml(
         "roles", "configure", "vars", "main.yml"
     )
-    text = VALIDATE_PLAYBOOK.replace("VARS", json.dumps(variables | {"configure_tls_plain": True}))
+    text = VALIDATE_PLAYBOOK.replace(
+        "VARS",
+        json.dumps(
+            variables
+            | {"configure_tls_plain": True, "configure_security": SECURITY | {"tls": "true", "uses_secret": True}}
+        ),
+    )
     settings = {"timers": {"electoinMs": 1000}}
     result = run_playbook(text, tmp_path, "--check", "-e", json.dumps({"rocinante_settings": settings}))
     assert result.returncode != 0
     assert "did you mean electionMs?" in " ".join((result.stdout + result.stderr).split())
-    result = run_playbook(text, tmp_path, "--check", "-e", json.dumps({"rocinante_tls": True}))
+    result = run_playbook(text, tmp_path, "--check")
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -398,7 +402,6 @@ def test_agent_hosts_outside_limit_are_detected(tmp_path: Path, limit: str, left
     options = (
         "-i",
         "inventories/example",
-        *WITHOUT_SECRETS,
         "-i",
         f"{tmp_path}/agents.yml",
         "-e",
@@ -419,7 +422,7 @@ def test_agent_configuration_lists_inventory_nodes_except_removed_one(tmp_path: 
     }
     tasks = [{"import_role": {"name": "agent", "tasks_from": "cluster"}}]
     (tmp_path / "play.yml").write_text(yaml.safe_dump([{"hosts": "dc1a", "connection": "local", "tasks": tasks}]))
-    options = ("-i", "inventories/example", *WITHOUT_SECRETS, "-e", INTERPRETER_OPTION, "-e", json.dumps(variables))
+    options = ("-i", "inventories/example", "-e", INTERPRETER_OPTION, "-e", json.dumps(variables))
     result = run_ansible(tmp_path, "ansible-playbook", *options, f"{tmp_path}/play.yml")
     assert result.returncode == 0, result.stdout + result.stderr
     nodes = load_config(tmp_path / "rocinante.yaml")[0].controllers

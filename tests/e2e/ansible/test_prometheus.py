@@ -41,13 +41,19 @@ def generate_scrape_config(directory: Path, groups: dict[str, Any], **variables:
     return result.stdout + result.stderr
 
 
+def describe_nodes(authority: Any, **modes: str) -> dict[str, Any]:
+    """Returns what the configure role would read from nodes with these values of `rocinante_tls`."""
+    nodes = {name: {"tls": mode, "authority": authority.read_text()} for name, mode in modes.items()}
+    return {"nodes": nodes, "scrape_token": ""}
+
+
 def test_scrape_configuration_lists_nodes_and_reachable_agents(tmp_path: Path) -> None:
     nodes = {
-        "a": {"ansible_host": "192.0.2.1", "rocinante_datacenter": "dc1", "rocinante_tls": "both"},
+        "a": {"ansible_host": "192.0.2.1", "rocinante_datacenter": "dc1"},
         "b": {"ansible_host": "2001:db8::2", "rocinante_datacenter": "no", "rocinante_rest_port": 8001},
     }
     groups = {
-        "rocinante": {"hosts": nodes},
+        "rocinante": {"hosts": nodes, "vars": {"rocinante_tokens": ["anonymous"]}},
         "gateways": {"hosts": {"a": None, "b": {"gateway_options": "--hold 5 --metrics=[::]:9435"}}},
         "load_balancers": {
             "hosts": {
@@ -59,7 +65,9 @@ def test_scrape_configuration_lists_nodes_and_reachable_agents(tmp_path: Path) -
         "rate_limits": {"hosts": {"front.example.net": {"ratelimit_listen": "0.0.0.0:8081"}, "a": None}},
     }
     output = generate_scrape_config(
-        tmp_path, groups, scrape_node_authority=str(CertificateAuthority(tmp_path / "ca").path)
+        tmp_path,
+        groups,
+        configure_secrets=describe_nodes(CertificateAuthority(tmp_path / "ca").path, a="both", b="false"),
     )
     assert "scrape.yml changed" in output, output[-3000:]
     labels_by_target = {
@@ -81,7 +89,7 @@ def test_scrape_configuration_lists_nodes_and_reachable_agents(tmp_path: Path) -
 
 
 def test_scrape_configuration_requires_token_with_auth_enabled(tmp_path: Path) -> None:
-    node = {"rocinante_datacenter": "dc1", "rocinante_tokens": [ADMIN_TOKEN]}
+    node = {"rocinante_datacenter": "dc1", "rocinante_tokens": [ADMIN_TOKEN], "rocinante_tls": False}
     assert "Nothing was done. scrape_token must be" in generate_scrape_config(
         tmp_path, {"rocinante": {"hosts": {"a": node}}}
     )
@@ -119,9 +127,9 @@ def test_prometheus_scrapes_node_with_tls_and_token(tmp_path: Path) -> None:
         )
         cluster.start()
         host = {"rocinante_address": node.address, "rocinante_rest_port": node.rest, "rocinante_datacenter": "dc1"}
-        groups = {"rocinante": {"hosts": {"node1": host | {"rocinante_tls": True}}}}
+        groups = {"rocinante": {"hosts": {"node1": host}}}
         output = generate_scrape_config(
-            tmp_path, groups, scrape_token=TOKEN, scrape_node_authority=str(files.authority)
+            tmp_path, groups, scrape_token=TOKEN, configure_secrets=describe_nodes(files.authority, node1="true")
         )
         assert "scrape.yml changed" in output, output[-3000:]
         assert (tmp_path / "out" / "token").stat().st_mode & 0o777 == 0o600

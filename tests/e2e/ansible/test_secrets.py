@@ -1,96 +1,356 @@
-"""Tests the tokens and the callers of `rocinante_secure`. The molecule scenarios `default`, `routed` and `vrrp` use
-them with real hosts."""
+"""Tests how the collection derives tokens and callers from the nodes. The molecule scenarios `default`, `adoption` and
+`upgrade` do that with real hosts."""
 
 from __future__ import annotations
 
-import json
-import re
 import shutil
 import subprocess
 
 import pytest
 import yaml
 from ansible.errors import AnsibleError
-from ansible.parsing.dataloader import DataLoader
 from ansible.parsing.vault import VaultLib, VaultSecret
 
 from rocinante.flows.key import zone_for_group
-from rocinante.server.auth.access_file import read_caller_entries
-from rocinante.server.auth.policy import AccessPolicy
-from tests.e2e.ansible.commands import COLLECTION, run_ansible
-from tests.e2e.ansible.modules import import_plugin
+from rocinante.server.auth.policy import hash_token
+from tests.e2e.ansible.commands import COLLECTION
+from tests.e2e.ansible.secret_site import AUTHORITY_STEPS, TOKEN_STEPS, Site, node_secrets
 from tests.e2e.hosts.readme import format_script, list_steps
+from tests.support.ca import CertificateAuthority
 
-callers = import_plugin("plugin_utils.callers")
 TCP = {"mqtt": {"protocol": "tcp", "backends": []}}
 WEB = {"web": {"backends": []}}
-NEW_HOSTS = {"a": "", "b": ""}
-
-
-class Site:
-    """An inventory with two nodes and a gateway, and its directory on the control machine."""
-
-    def __init__(self, root):
-        self.path = root / ".certificates"
-        node = {"rocinante_secure": True, "rocinante_datacenter": "dc1", "inventory_dir": str(root)}
-        self.hosts = {"a": dict(node), "b": dict(node), "lb": {"playbook_dir": str(root)}}
-        self.groups = {"rocinante": ["a", "b"], "rocinante_gateways": ["lb"]}
-        self.vault = VaultLib([("default", VaultSecret(b"password"))])
-
-    def run(self, step="generate", access_files=NEW_HOSTS, *, is_dry_run=False, **options):
-        hosts = import_plugin("plugin_utils.services").Inventory(self.groups, self.hosts)
-        inventory = import_plugin("plugin_utils.secure_inventory").SecureInventory(hosts, DataLoader())
-        directory = import_plugin("plugin_utils.token_directory").TokenDirectory(
-            inventory.find_directory("/"), self.vault, is_dry_run=is_dry_run
-        )
-        return import_plugin("plugin_utils.secrets").run_step(inventory, directory, access_files, step, **options)
-
-    def deploy(self):
-        """Returns the access file of each node."""
-        return dict.fromkeys("ab", format_access(self.run()["hosts"]["a"]["callers"]))
-
-    def read_tokens(self):
-        return {path.name: path.read_text().strip() for path in self.path.glob("*.token*")}
-
-    def list_permissions(self, token):
-        """Returns what a node grants to a token."""
-        file = self.path.with_name("access.yaml")
-        file.write_text(self.deploy()["a"])
-        return sorted(map(str, AccessPolicy(callers=read_caller_entries(file)).authenticate(token).permissions))
-
-
-def format_access(entries):
-    return yaml.safe_dump({"callers": entries})
+FIRST, SECOND = "first-0123456789abcdef", "second-0123456789abcdef"
 
 
 @pytest.fixture
 def site(tmp_path):
-    return Site(tmp_path)
+    return Site(tmp_path / "site")
 
 
-def test_first_run_generates_separate_private_tokens_that_git_ignores(site, tmp_path):
-    assert site.run("load") == {"missing": ["node", "gateway", "operator"]}
-    first = site.run()
-    assert first["changed"]
-    assert len(set(site.read_tokens().values())) == 3
-    assert {path.stat().st_mode & 0o077 for path in (site.path, *site.path.glob("*.token"))} == {0}
-    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    assert subprocess.check_output(["git", "-C", tmp_path, "status", "--porcelain"]) == b""
-    assert site.run("load") == first | {"changed": False}
-    assert first["hosts"]["a"]["tokens"] == [site.read_tokens()["node.token"]]
-    assert "tokens" not in first["hosts"]["lb"]
-    assert site.list_permissions(site.read_tokens()["operator.token"]) == ["admin"]
+def get_agent_token(result):
+    return result["agents"]["lb"]["token"]
 
 
-def test_dry_run_rotates_the_tokens_that_it_has_not_written(site):
-    site.run(is_dry_run=True, is_rotation=True)
-    assert site.run("rotate", dict.fromkeys("ab"), is_dry_run=True, is_rotation=True)["changed"]
-    assert not site.path.exists()
+def test_new_cluster_requires_tls_and_a_token_and_a_second_run_changes_nothing(site):
+    result = site.deploy()
+    assert {(node["tls"], node["plain"]) for node in result["nodes"].values()} == {("true", False)}
+    site.assert_connected()
+    assert site.find_accepting("") == ""
+    assert site.plan(configured="abcd") == result | {"writes": [], "nodes": site.plan(configured="abcd")["nodes"]}
+    assert sorted(path.name for path in site.root.iterdir()) == list("abcd")
+    assert {path.name for path in (site.root / "a").iterdir() if not path.stat().st_mode & 0o007} == {
+        *("access.yaml", "ansible.json", "secret", "tls", "tokens")
+    }
 
 
-def test_dry_run_writes_nothing(site):
-    assert site.run(is_dry_run=True)["changed"]
-    assert not site.path.exists()
+def test_cluster_without_agents_has_an_access_file(site):
+    site.groups = {"rocinante": list("abcd")}
+    site.deploy()
+    site.assert_connected()
+
+
+def test_exposed_file_is_made_private_again(site):
+    site.deploy()
+    (site.root / "b/ansible.json").chmod(0o644)
+    site.run()
+    assert (site.root / "b/ansible.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_clusters_with_one_inventory_directory_share_nothing(site, tmp_path):
+    staging = Site(tmp_path / "staging")
+    staging.variables = site.variables
+    install_previous_release(site)
+    staging.deploy()
+    assert site.find_accepting(staging.read_token()) == ""
+    assert (staging.root / "a/tls/authority.crt").read_text() != (site.root / "a/tls/authority.crt").read_text()
+
+
+@pytest.mark.parametrize("name", ["shop", "staging"])
+def test_host_from_another_cluster_never_supplies_the_secrets(site, tmp_path, name):
+    site.deploy("abd")
+    token, staging = site.read_token(), Site(tmp_path / "staging")
+    staging.variables["rocinante_cluster"] = name
+    staging.deploy()
+    staging.run(*TOKEN_STEPS, *AUTHORITY_STEPS)
+    shutil.copytree(staging.root / "c", site.root / "c")
+    if name == "shop":
+        with pytest.raises(AnsibleError, match="is unrelated to that on"):
+            site.run()
+    else:
+        assert site.plan()["writes"] == []
+    (site.root / "c/enabled").unlink()
+    site.deploy("c", joining="c")
+    assert site.find_accepting(token) == "abcd"
+    assert site.find_accepting(staging.read_token()) == ""
+    site.assert_connected()
+
+
+@pytest.mark.parametrize("step", [*TOKEN_STEPS, *AUTHORITY_STEPS])
+@pytest.mark.parametrize("resumes", [False, True])
+def test_rotation_that_reached_one_node_keeps_all_connected(site, step, resumes):
+    old_agent, old_node = get_agent_token(site.deploy()), site.read_token()
+    steps = TOKEN_STEPS if step in TOKEN_STEPS else AUTHORITY_STEPS
+    for earlier in steps[: steps.index(step)]:
+        site.run(earlier)
+    site.write(site.plan(step)["writes"][-1])
+    for each in steps if resumes else ["apply"]:
+        for change in (result := site.plan(each))["writes"]:
+            site.assert_connected()
+            site.write(change)
+    assert site.plan()["writes"] == []
+    assert site.find_accepting(get_agent_token(result)) == "abcd"
+    is_revoked = steps == TOKEN_STEPS and (resumes or step == "tokens_revoke")
+    assert {site.find_accepting(old_agent), site.find_accepting(old_node)} == {"" if is_revoked else "abcd"}
+
+
+@pytest.mark.parametrize("returned", ["a", "d"])
+@pytest.mark.parametrize("limit", ["", "a", "b", "d"])
+def test_returned_or_reinstalled_host_brings_back_no_revoked_token(site, returned, limit):
+    site.variables["rocinante_access"] = [{"name": "deploy", "secret": FIRST, "may": "admin"}]
+    revoked = [get_agent_token(site.deploy()), site.read_token(), FIRST]
+    site.down, site.variables["rocinante_access"] = returned, []
+    site.deploy("abcd".replace(returned, ""))
+    site.run(*TOKEN_STEPS, *AUTHORITY_STEPS)
+    site.down = ""
+    if limit == "b":
+        shutil.rmtree(site.root / "b")
+    site.deploy(limit)
+    assert list(map(site.find_accepting, revoked)) == ["", "", ""]
+    site.assert_connected()
+
+
+def test_isolated_datacenter_does_not_overtake_a_rotation_with_its_own_changes(site):
+    revoked = get_agent_token(site.deploy())
+    site.down = "d"
+    site.run(*TOKEN_STEPS)
+    site.down = "abc"
+    for number in range(5):
+        site.hosts["lb"]["agent_permissions"] = [f"sessions: write s{number}"]
+        site.deploy("d")
+    site.down = ""
+    site.run()
+    assert site.find_accepting(revoked) == ""
+
+
+def test_outdated_node_alone_cannot_supply_a_reinstalled_host(site):
+    site.deploy()
+    site.down = "c"
+    site.run(*TOKEN_STEPS)
+    shutil.rmtree(site.root / "b")
+    site.down = "a"
+    with pytest.raises(AnsibleError, match="a did not respond, and may have newer secrets"):
+        site.deploy("b")
+
+
+def test_silent_node_blocks_the_first_secrets(site):
+    site.down = "d"
+    with pytest.raises(AnsibleError, match="d did not respond"):
+        site.deploy("abc")
+
+
+def test_concurrent_run_cannot_overwrite_a_rotation(site):
+    site.deploy()
+    site.hosts["lb"]["agent_permissions"] = ["metrics"]
+    outdated = site.plan()["writes"][0]
+    site.run(*TOKEN_STEPS)
+    with pytest.raises(node_secrets.SecretsError, match="another run"):
+        site.write(outdated)
+
+
+def test_own_tokens_change_only_by_a_rotation_and_never_back(site):
+    site.variables["rocinante_tokens"] = [FIRST]
+    assert site.deploy()["agents"] == {}
+    site.variables["rocinante_tokens"] = [SECOND]
+    assert site.deploy()["nodes"]["a"]["needs_rotation"]
+    assert (site.find_accepting(FIRST), site.find_accepting(SECOND)) == ("abcd", "")
+    site.run(*TOKEN_STEPS)
+    site.assert_connected()
+    site.variables["rocinante_tokens"] = [FIRST]
+    site.deploy()
+    with pytest.raises(AnsibleError, match="a rotation has revoked"):
+        site.run(*TOKEN_STEPS)
+    assert (site.find_accepting(FIRST), site.find_accepting(SECOND)) == ("", "abcd")
+
+
+def test_datacenters_keep_their_different_own_tokens(site):
+    site.variables["rocinante_tokens"] = [FIRST]
+    site.hosts["d"]["rocinante_tokens"] = [SECOND]
+    site.deploy()
+    site.deploy()
+    assert (site.find_accepting(FIRST), site.find_accepting(SECOND)) == ("abc", "d")
+
+
+def test_move_to_own_tokens_does_not_cut_off_the_agents(site):
+    token = get_agent_token(site.deploy())
+    site.variables["rocinante_tokens"] = [FIRST]
+    with pytest.raises(AnsibleError, match="revokes the generated token of lb"):
+        site.run(*TOKEN_STEPS)
+    site.hosts["lb"]["rocinante_agent_token"] = FIRST
+    site.run(*TOKEN_STEPS)
+    assert site.find_accepting(token) == ""
+
+
+@pytest.mark.parametrize("step", ["upgrade", "check", "apply"])
+def test_open_cluster_is_refused_unless_the_inventory_allows_it(site, step):
+    site.variables["rocinante_tokens"] = ["anonymous"]
+    assert site.deploy()["nodes"]["a"]["tls"] == "false"
+    assert site.plan(step)["writes"] == []
+    del site.variables["rocinante_tokens"]
+    with pytest.raises(AnsibleError, match=r"rotate_secrets.yml.*rocinante_tokens: \[anonymous\]"):
+        site.plan(step)
+
+
+def test_upgrade_refuses_a_node_that_would_not_start(site):
+    site.variables["rocinante_tokens"] = ["anonymous"]
+    site.write_config("a")
+    with pytest.raises(AnsibleError, match="a has no `auth`"):
+        site.plan("upgrade")
+
+
+def test_open_cluster_accepts_plaintext_and_anonymous_callers_until_it_is_secured(site):
+    site.variables["rocinante_tokens"] = ["anonymous"]
+    site.deploy()
+    del site.variables["rocinante_tokens"]
+    node = site.deploy(is_securing=True)["nodes"]["a"]
+    assert (node["tls"], node["plain"], node["needs_securing"]) == ("true", True, True)
+    site.run(*TOKEN_STEPS[:2], is_securing=True)
+    assert site.find_accepting("") == "abcd"
+    site.run("tokens_revoke", is_securing=True)
+    assert site.find_accepting("") == ""
+    site.assert_connected()
+
+
+def test_cluster_keeps_its_transport_unless_the_inventory_changes_it(site):
+    site.variables |= {"rocinante_tokens": [FIRST], "rocinante_tls": False}
+    site.deploy()
+    del site.variables["rocinante_tls"]
+    assert site.deploy()["nodes"]["a"]["tls"] == "false"
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        ({"rocinante_tls": False}, "accept only TLS"),
+        ({"rocinante_tls": "yes please"}, "expected true, false or both"),
+        ({"rocinante_tls_names": "a.example"}, "expected a list"),
+        ({"rocinante_tls_names": ["a b"]}, "expected a DNS name"),
+        ({"rocinante_tls_authority": "own.crt"}, "the nodes of dc1 differ"),
+        ({"rocinante_tokens": [FIRST]}, "for all nodes or for none"),
+        ({"rocinante_tokens": ["short"]}, "expected 1 to 8 different tokens"),
+        ({"rocinante_access": [{"name": "ansible-deploy"}]}, "reserved"),
+    ],
+)
+def test_invalid_variable_is_refused(site, variables, message):
+    site.deploy()
+    site.hosts["b"] |= variables
+    with pytest.raises(AnsibleError, match=message):
+        site.deploy()
+
+
+def install_previous_release(site):
+    """Writes the files of release 0.10 with generated secrets, and returns its directory on the control machine."""
+    directory = site.root / ".certificates"
+    authority = CertificateAuthority(directory)
+    tokens = {name: f"{name}-0123456789abcdef" for name in ("node", "operator", "gateway")}
+    for name, token in tokens.items():
+        (directory / f"{name}.token").write_text(f"{token}\n")
+    callers = [
+        {"name": f"ansible-{name}", "token": [hash_token(tokens[name])], "may": [may]}
+        for name, may in (("gateway", "flows: write"), ("operator", "admin"))
+    ]
+    for host in "abcd":
+        etc, issued = site.root / host, authority.files(host)
+        (etc / "tls").mkdir(parents=True)
+        for kind, path in site.locate_tls_files(host).items():
+            shutil.copy(getattr(issued, kind), path)
+        for name, text in (("tokens", tokens["node"]), ("access.yaml", yaml.safe_dump({"callers": callers}))):
+            (etc / name).touch(0o640)
+            (etc / name).write_text(text)
+        auth = {"tokenFile": str(etc / "tokens"), "accessFile": str(etc / "access.yaml")}
+        site.write_config(host, auth=auth, tls=site.locate_tls_files(host))
+    return directory
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_previous_release_keeps_its_ca_and_tokens_and_then_needs_no_directory(site, is_encrypted):
+    directory = install_previous_release(site)
+    authority = (directory / "authority.crt").read_text()
+    if is_encrypted:
+        secrets = [("default", VaultSecret(b"password"))]
+        for path in (*directory.glob("*.token"), directory / "authority.key"):
+            path.write_bytes(VaultLib(secrets).encrypt(path.read_bytes()))
+        with pytest.raises(AnsibleError, match="pass its vault password"):
+            site.deploy()
+        site.loader.set_vault_secrets(secrets)
+    site.on_previous_release = "d"
+    assert not site.deploy("ad")["nodes"]["d"]["uses_secret"]
+    site.assert_connected()
+    shutil.rmtree(directory)
+    site.on_previous_release = ""
+    assert all(node["uses_secret"] for node in site.deploy()["nodes"].values())
+    assert get_agent_token(site.run("narrow")) == "gateway-0123456789abcdef"
+    assert site.find_accepting("operator-0123456789abcdef") == site.find_accepting("node-0123456789abcdef") == "abcd"
+    assert (site.root / "b/tls/authority.crt").read_text() == authority
+    site.run(*TOKEN_STEPS)
+    assert site.find_accepting("operator-0123456789abcdef") == ""
+
+
+def test_outdated_directory_supplies_neither_a_token_nor_a_ca(site, tmp_path):
+    directory = install_previous_release(site)
+    (directory / "gateway.token").write_text(FIRST)
+    CertificateAuthority(tmp_path / "other")
+    shutil.copy(tmp_path / "other/authority.key", directory)
+    with pytest.raises(AnsibleError, match="lack the key of their CA"):
+        site.deploy()
+    token = get_agent_token(site.run())
+    assert [site.find_accepting(each) for each in (FIRST, token, "gateway-0123456789abcdef")] == ["", "abcd", "abcd"]
+
+
+def test_lost_directory_is_replaced_by_a_rotation_of_the_ca(site):
+    shutil.rmtree(install_previous_release(site))
+    assert site.run(*AUTHORITY_STEPS[:2])["nodes"]["a"]["changes_certificate"]
+    for host in "abcd":
+        site.deploy(host)
+        site.assert_connected()
+    site.run("authority_revoke")
+    site.assert_connected()
+    assert not (site.root / "a/tls/node.key").exists()
+
+
+def test_lost_majority_needs_no_directory(site):
+    shutil.rmtree(install_previous_release(site))
+    for host in "ab":
+        shutil.rmtree(site.root / host)
+    assert "rotate_authority.yml" in site.deploy("abc", "recover")["next_step"]
+    site.assert_connected()
+    assert site.find_accepting("operator-0123456789abcdef") == "abcd"
+
+
+def test_previous_release_gets_no_secret_that_it_cannot_use(site):
+    site.on_previous_release = "abcd"
+    with pytest.raises(AnsibleError, match=r"a has release 0\.10"):
+        site.deploy()
+    install_previous_release(site)
+    with pytest.raises(AnsibleError, match=r"still have release 0\.10"):
+        site.run("authority_accept")
+
+
+def test_caller_keeps_its_permissions_until_no_agent_needs_them(site):
+    site.groups = {"rocinante": list("abcd"), "rocinante_sticky_sessions": ["lb"]}
+    site.hosts["lb"]["rocinante_affinity_services"] = WEB
+    token = get_agent_token(site.deploy())
+    site.hosts["lb"]["rocinante_affinity_services"] = TCP
+    site.down = "a"
+    assert site.run()["has_surplus"]
+    assert site.list_permissions(token, "b") == ["sessions: write mqtt", "sessions: write web"]
+    assert not site.run("narrow")["has_surplus"]
+    site.down = ""
+    site.run()
+    assert site.list_permissions(token) == ["sessions: write mqtt"]
+    del site.groups["rocinante_sticky_sessions"]
+    site.run("narrow")
+    assert site.find_accepting(token) == ""
 
 
 @pytest.mark.parametrize(
@@ -113,11 +373,11 @@ def test_dry_run_writes_nothing(site):
         (["sniffers"], {}, ["flows: write"]),
     ],
 )
-def test_agent_token_has_the_least_permissions(site, tmp_path, groups, variables, expected):
-    (tmp_path / "services.yaml").write_text("services: {shop: {backends: []}}")
-    site.groups = {"rocinante": ["a", "b"]} | {f"rocinante_{name}": ["lb"] for name in groups}
+def test_agent_token_has_the_least_permissions(site, groups, variables, expected):
+    (site.root / "services.yaml").write_text("services: {shop: {backends: []}}")
+    site.groups = {"rocinante": list("abcd")} | {f"rocinante_{name}": ["lb"] for name in groups}
     site.hosts["lb"] |= {f"rocinante_{name}": value for name, value in variables.items()}
-    assert site.list_permissions(site.run()["hosts"]["lb"]["agent_token"]) == expected
+    assert site.list_permissions(get_agent_token(site.deploy())) == expected
 
 
 @pytest.mark.parametrize(
@@ -130,174 +390,28 @@ def test_agent_token_has_the_least_permissions(site, tmp_path, groups, variables
     ],
 )
 def test_agent_that_no_role_configures_may_have_any_options(site, group, variables, expected):
-    site.groups = {"rocinante": ["a", "b"], group: ["lb"]}
+    site.groups = {"rocinante": list("abcd"), group: ["lb"]}
     site.hosts["lb"] |= variables
-    assert site.list_permissions(site.run()["hosts"]["lb"]["agent_token"]) == expected
+    assert site.list_permissions(get_agent_token(site.deploy())) == expected
 
 
 def test_prometheus_gets_only_the_metrics(site):
     site.groups["rocinante_prometheus"] = ["lb"]
-    assert site.list_permissions(site.run()["hosts"]["lb"]["scrape_token"]) == ["metrics"]
+    assert site.list_permissions(site.deploy()["scrape_token"]) == ["metrics"]
 
 
 def test_own_token_of_an_agent_is_kept(site):
     site.hosts["lb"]["rocinante_agent_token"] = "own-0123456789abcdef"
-    assert "lb" not in site.run()["hosts"]
-
-
-@pytest.mark.parametrize(
-    ("variables", "message"),
-    [
-        ({"rocinante_secure": False}, "for all nodes or for none"),
-        ({"rocinante_tls": False}, "needs TLS"),
-        ({"rocinante_tokens": ["anonymous"]}, "Remove rocinante_tokens"),
-        ({"rocinante_access": [{"name": "ansible-deploy"}]}, "reserved"),
-    ],
-)
-def test_contradicting_variable_is_refused(site, variables, message):
-    site.hosts["b"] |= variables
-    with pytest.raises(AnsibleError, match=message):
-        site.run()
-
-
-@pytest.mark.parametrize("lost", ["*.token", "node.token", "gateway.token"])
-def test_token_of_running_cluster_is_never_generated_again(site, lost):
-    installed = site.deploy()
-    for path in site.path.glob(lost):
-        path.unlink()
-    remaining = site.read_tokens()
-    for options in ({}, {"is_rotation": True}, {"are_lost": True}):
-        with pytest.raises(AnsibleError, match="Copy that directory"):
-            site.run(access_files=installed | {"a": ""}, **options)
-    assert site.read_tokens() == remaining
-    assert site.run(access_files=installed, is_rotation=True, are_lost=True)["may_differ"]
-
-
-def test_silent_node_blocks_the_first_tokens_but_not_that_of_a_new_agent(site):
-    with pytest.raises(AnsibleError, match="unknown whether b already"):
-        site.run(access_files={"a": "", "b": None})
-    installed = site.deploy()
-    site.groups["rocinante_sniffers"] = ["a"]
-    with pytest.raises(AnsibleError, match="unknown whether a, b already"):
-        site.run(access_files={"a": None, "b": None})
-    assert site.run(access_files=installed | {"b": None})["hosts"]["a"]["caller"] == "sniffer"
-
-
-def test_interrupted_rotation_blocks_other_runs_and_continues_with_the_same_tokens(site):
-    site.run()
-    before = site.read_tokens()
-    (site.path / "unused.token").write_text("unused-0123456789abcdef")
-    begun = site.run("rotate", is_rotation=True)["hosts"]
-    assert before.items() < site.read_tokens().items()
-    with pytest.raises(AnsibleError, match="unfinished rotation"):
-        site.run("load")
-    assert site.run("load", is_rotation=True)["may_differ"]
-    assert site.run("rotate", is_rotation=True)["hosts"] == begun
-    site.run("finish", is_rotation=True)
-    assert site.run("load")["hosts"] == begun
-    assert site.read_tokens().keys() == before.keys()
-    assert set(site.read_tokens().values()).isdisjoint(before.values())
-
-
-def test_encrypted_tokens_are_read_and_their_successors_are_encrypted(site):
-    plain = site.run()["hosts"]
-    for path in site.path.glob("*.token"):
-        path.write_bytes(site.vault.encrypt(path.read_bytes()))
-    assert site.run("load")["hosts"] == plain
-    site.run("rotate", is_rotation=True)
-    assert all(text.startswith("$ANSIBLE_VAULT") for text in site.read_tokens().values())
-    site.vault = VaultLib([])
-    with pytest.raises(AnsibleError, match="Pass its vault password"):
-        site.run("load", is_rotation=True)
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("is_encrypted", [False, True])
-def test_token_that_windows_has_saved_is_read(site, encoding, is_encrypted):
-    expected = site.run()["hosts"]
-    for path in site.path.glob("*.token"):
-        content = f"{path.read_text()}\n".replace("\n", "\r\n").encode(encoding)
-        path.write_bytes(site.vault.encrypt(content).replace(b"\n", b"\r\n") if is_encrypted else content)
-    assert site.run("load")["hosts"] == expected
-
-
-def test_damaged_token_is_refused(site):
-    site.run()
-    (site.path / "node.token").write_text("anonymous\n")
-    with pytest.raises(AnsibleError, match="contains no token"):
-        site.run("load")
-
-
-@pytest.mark.parametrize(
-    ("step", "names", "tokens", "may"),
-    [
-        ("widen", ["ansible-gateway", "ansible-retired"], ["new"], ["added", "removed"]),
-        ("accept", ["ansible-gateway", "ansible-retired"], ["new", "old"], ["added", "removed"]),
-        ("revoke", ["ansible-gateway"], ["new"], ["added", "removed"]),
-        ("narrow", ["ansible-gateway"], ["new"], ["added"]),
-    ],
-)
-def test_step_keeps_what_the_agents_still_use(step, names, tokens, may):
-    own = {"name": "deploy", "token": "own", "may": "admin"}
-    old = {"name": "ansible-gateway", "token": ["old"], "may": ["removed"]}
-    text = format_access([own, old, old | {"name": "ansible-retired"}])
-    generated = [{"name": "ansible-gateway", "token": ["new"], "may": ["added"]}]
-    updated = callers.update_callers(generated, text, step)
-    assert [caller["name"] for caller in updated] == ["deploy", *names]
-    assert updated[:2] == [own, {"name": "ansible-gateway", "token": tokens, "may": may}]
-    assert callers.changes_callers(generated, text, step)
-    assert not callers.changes_callers(generated, format_access(updated), step)
-    assert callers.list_outdated_tokens(generated, text) == ["gateway"]
-    assert callers.list_outdated_tokens(generated, format_access(updated)) == []
+    assert "lb" not in site.deploy()["agents"]
 
 
 def test_caller_with_too_many_services_gets_all_of_them(site):
     services = {f"service{number}": {} for number in range(101)}
-    site.groups = {"rocinante": ["a", "b"], "rocinante_sticky_sessions": ["lb"]}
+    site.groups = {"rocinante": list("abcd"), "rocinante_sticky_sessions": ["lb"]}
     site.hosts["lb"]["rocinante_affinity_services"] = services
-    assert site.list_permissions(site.run()["hosts"]["lb"]["agent_token"]) == ["sessions: write"]
+    assert site.list_permissions(get_agent_token(site.deploy())) == ["sessions: write"]
 
 
-def test_readme_and_examples_are_secure():
+def test_steps_of_the_readme_are_valid_commands():
     steps = list_steps((COLLECTION / "README.md").read_text())
     subprocess.run(["bash", "-n"], input=format_script(steps), text=True, check=True)
-    texts = ["".join(path.read_text() for path in each.rglob("*.yml")) for each in COLLECTION.glob("inventories/*")]
-    for text in (*texts, steps[1].inventory):
-        assert "rocinante_secure: true" in text
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", ["application", "example", "routed"])
-def test_example_passes_the_inventory_check_and_shows_no_token(tmp_path, name):
-    inventory = shutil.copytree(COLLECTION / "inventories" / name, tmp_path / "inventory")
-    hosts = inventory / "hosts.yml"
-    hosts.write_text(re.sub(r"192\.0\.2\.|198\.(?=51)", lambda found: "10." + found[0][4:], hosts.read_text()))
-    (inventory / ".certificates").mkdir()
-    for token in ("node", "operator", "gateway", "affinity"):
-        (inventory / f".certificates/{token}.token").write_text(f"{token}-0123456789abcdef\n")
-    (inventory / "group_vars/all").mkdir(parents=True, exist_ok=True)
-    (inventory / "group_vars/all/vault.yml").write_text("vault_deploy_token: deploy-0123456789abcdef\n")
-    variables = json.dumps({"facts_agent_roles": ["affinity", "gateway"]})
-    options = ("-i", str(hosts), "-e", variables, "--diff", "-vvv")
-    result = run_ansible(tmp_path, "ansible-playbook", *options, "playbooks/inventory.yml")
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "0123456789abcdef" not in result.stdout + result.stderr
-    assert result.stdout.splitlines()[-2:] == [
-        f"Login token: {inventory}/.certificates/operator.token",
-        f"CA: {inventory}/.certificates/authority.crt",
-    ]
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(("host", "role", "tasks"), [("a", "facts", "main"), ("lb", "agent", "standalone")])
-def test_role_without_the_playbooks_does_not_ignore_the_variable(tmp_path, host, role, tasks):
-    variables = {"rocinante_secure": True, "rocinante_datacenter": "dc1"}
-    inventory = {"rocinante": {"hosts": {"a": variables}}, "rocinante_gateways": {"hosts": {"lb": None}}}
-    (tmp_path / "hosts.yml").write_text(yaml.safe_dump(inventory))
-    play = {"hosts": host, "tasks": [{"import_role": {"name": role, "tasks_from": tasks}}]}
-    (tmp_path / "play.yml").write_text(yaml.safe_dump([play]))
-    result = run_ansible(tmp_path, "ansible-playbook", "-i", f"{tmp_path}/hosts.yml", f"{tmp_path}/play.yml")
-    assert "lacks node.token, and it is unknown whether a already use one" in result.stdout
-    assert not (tmp_path / ".certificates").exists()

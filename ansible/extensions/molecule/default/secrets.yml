@@ -1,119 +1,92 @@
 ---
-- name: Lose, encrypt and rotate the generated secrets while clients are connected
+- name: Rotate the generated secrets while clients are connected and hosts are down
   hosts: localhost
   gather_facts: false
-  vars:
-    secrets_vault: "--vault-password-file={{ lab_directory }}/password"
-    secrets_copy: "rocinante_tls_directory={{ lab_directory }}/copy"
   tasks:
     - name: Connect the clients
       ansible.builtin.import_tasks: ../tasks/start_clients.yml
 
-    - name: Verify that a run without the secrets stops
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: site.yml
-        run_command: "{{ lab_operator + ['site.yml', '-e', secrets_copy] }}"
-        run_fails: true
-        run_changes: false
-        run_prints: [Copy that directory from the machine that last ran the playbooks]
-
-    - name: Accept plaintext, so that the rotation also has to finish a migration to TLS
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: site.yml
-        run_command: "{{ lab_operator + ['site.yml', '-e', 'rocinante_tls=both'] }}"
-
-    - name: Copy the secrets, and encrypt the originals
-      ansible.builtin.shell:
-        cmd: |
-          set -e
-          test ! -e copy
-          cp -a {{ lab_secrets }} copy
-          echo secret >password
-          {{ lab_clone }}/operator ansible-vault encrypt {{ secrets_vault }} {{ lab_secrets }}/*.token {{ lab_secrets }}/*.key
-        chdir: "{{ lab_directory }}"
-      changed_when: true
-
-    - name: Rotate the tokens
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: rotate_secrets.yml
-        run_command: "{{ lab_operator + ['playbooks/rotate_secrets.yml', secrets_vault, '--diff', '-vvv'] }}"
-
-    - name: Read the previous and the new tokens
-      ansible.builtin.shell:
-        cmd: |
-          set -e
-          cat {{ lab_directory }}/copy/*.token
-          {{ lab_clone }}/operator ansible-vault decrypt {{ secrets_vault }} --output=- {{ lab_secrets }}/gateway.token
-          {{ lab_clone }}/operator ansible-vault decrypt {{ secrets_vault }} --output=- {{ lab_secrets }}/node.token
-          {{ lab_clone }}/operator ansible-vault decrypt {{ secrets_vault }} --output=- {{ lab_secrets }}/operator.token
-      register: secrets_tokens
+    - name: Read the secrets
+      ansible.builtin.shell: &read
+        cmd: cd /etc/rocinante && cat tokens && grep -o 'roc_[^"]*' ansible.json && sed -n '/BEGIN PRIVATE/{n;p}' secret
+      become: true
+      delegate_to: dc1a
+      register: secrets_old
       changed_when: false
-      failed_when: secrets_tokens.stdout_lines | unique | length != 6 or secrets_tokens.stdout_lines | select('in', run_result.stdout) | list | length > 0
 
-    - name: Verify that the nodes accept only the new tokens
-      ansible.builtin.uri:
-        url: "https://10.81.1.{{ item.0 }}:7401/v1/status"
-        headers: {Authorization: "Bearer {{ secrets_tokens.stdout_lines[item.1] }}"}
-        ca_path: "{{ lab_secrets }}/authority.crt"
-        use_proxy: false
-        status_code: "{{ 401 if item.1 < 3 else 200 }}"
-      loop: "{{ [11, 13] | product(range(6)) | list }}"
-
-    - name: Verify that a run with the outdated copy stops
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: "{{ secrets_playbook }}"
-        run_command: "{{ lab_operator + ['playbooks/' ~ secrets_playbook, '-e', secrets_copy] }}"
-        run_fails: true
-        run_changes: false
-        run_prints: [does not accept the tokens of this machine]
-      loop: [site.yml, gateways.yml]
-      loop_control:
-        loop_var: secrets_playbook
-
-    - name: Verify that the hosts match the inventory, and that no output has a secret
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: site.yml
-        run_command: "{{ lab_operator + ['site.yml', secrets_vault, '--diff', '-vvv'] }}"
-        run_changes: false
-        run_omits: "{{ secrets_tokens.stdout_lines + [lookup('ansible.builtin.file', lab_directory ~ '/copy/authority.key').splitlines()[1]] }}"
-
-    - name: Lose all secrets
-      ansible.builtin.file:
-        path: "{{ lab_secrets }}"
-        state: absent
-
-    - name: Power off gateway2, the standby
+    - name: Power off a node and gateway2, the standby
       ansible.builtin.import_tasks: ../tasks/power.yml
       vars:
         power_state: "off"
-        power_hosts: [dc1e]
+        power_hosts: [dc1c, dc1e]
 
-    - name: Replace the tokens without it
+    - name: Replace the tokens and the CA without them
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_playbook: rotate_secrets.yml
-        run_command: "{{ lab_operator + ['playbooks/rotate_secrets.yml', '-e', 'rocinante_secrets_lost=true', '--limit=!gateway2'] }}"
-        run_prints: [run both steps of rotate_authority.yml]
+        run_playbook: "{{ secrets_run.0 }}"
+        run_command: >-
+          {{ lab_operator + ['playbooks/' ~ secrets_run.0, '-e', 'configure_clients_know=' ~ secrets_run.1, '--limit=!dc1c,!gateway2', '--diff', '-vvv'] }}
+        run_omits: "{{ secrets_old.stdout_lines + ['roc_', 'PRIVATE KEY'] }}"
+      loop: [[rotate_secrets.yml, false], [rotate_authority.yml, false], [rotate_authority.yml, true]]
+      loop_control:
+        loop_var: secrets_run
 
-    - name: Start it with its revoked token
+    - name: Start them with their revoked secrets
       ansible.builtin.import_tasks: ../tasks/power.yml
       vars:
         power_state: "on"
-        power_hosts: [dc1e]
+        power_hosts: [dc1c, dc1e]
 
-    - name: Replace the CA, which fails unless that gateway works again
+    - name: Make a current node lose its configuration, as in a reinstallation
+      ansible.builtin.shell:
+        cmd: systemctl disable --now rocinante@dc1b && rm -r /etc/rocinante/* # noqa: command-instead-of-module
+      become: true
+      delegate_to: dc1b
+      changed_when: true
+
+    - name: Deploy only that node
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_playbook: rotate_authority.yml
-        run_command: "{{ lab_operator + ['playbooks/rotate_authority.yml', '-e', 'configure_clients_know=' ~ secrets_is_second_step] }}"
-      loop: [false, true]
+        run_playbook: site.yml
+        run_command: "{{ lab_operator + ['site.yml', '--limit=dc1b'] }}"
+
+    - name: Read the new secrets
+      ansible.builtin.shell: *read
+      become: true
+      delegate_to: dc1b
+      register: secrets_new
+      changed_when: false
+      failed_when: (secrets_old.stdout_lines + secrets_new.stdout_lines) | unique | length != 6
+
+    - name: Get the login token and the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
+    - name: Verify that all nodes accept only the new tokens of the nodes and the gateways
+      ansible.builtin.uri:
+        url: "https://10.81.1.{{ item.0 }}:7401/v1/status"
+        headers: {Authorization: "Bearer {{ item.1 }}"}
+        ca_path: "{{ lab_authority }}"
+        use_proxy: false
+        status_code: "{{ 401 if item.1 in secrets_old.stdout_lines else 200 }}"
+      loop: "{{ [11, 12, 13] | product(secrets_old.stdout_lines[:2] + secrets_new.stdout_lines[:2]) | list }}"
+
+    - name: Update the gateway, and verify that another run changes nothing, and that no output has a secret
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: site.yml
+        run_command: "{{ lab_operator + ['site.yml', '--diff', '-vvv'] }}"
+        run_changes: "{{ secrets_is_first }}"
+        run_omits: "{{ secrets_new.stdout_lines }}"
+      loop: [true, false]
       loop_control:
-        loop_var: secrets_is_second_step
+        loop_var: secrets_is_first
+
+    - name: Verify that the control machine has stored no secret
+      ansible.builtin.command:
+        argv: [grep, -rlF, -e, "{{ secrets_new.stdout_lines | join('\n') }}", "{{ lab_clone }}"]
+      register: secrets_found
+      changed_when: false
+      failed_when: secrets_found.rc != 1
 
     - name: Check the clients
       ansible.builtin.import_tasks: ../tasks/stop_clients.yml

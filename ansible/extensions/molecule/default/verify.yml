@@ -5,17 +5,20 @@
   vars:
     verify_nodes: [10.81.1.11, 10.81.1.12, 10.81.1.13]
   tasks:
+    - name: Get the login token and the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
     - name: Verify that the REST port refuses plaintext and a caller without a token
       ansible.builtin.uri:
         url: "{{ item.1 }}://{{ item.0 }}:7401/v1/backends"
-        ca_path: "{{ lab_secrets }}/authority.crt"
+        ca_path: "{{ lab_authority }}"
         use_proxy: false
         status_code: "{{ 401 if item.1 == 'https' else 400 }}"
       loop: "{{ verify_nodes | product(['http', 'https']) | list }}"
 
     - name: Verify that the gRPC port refuses a caller without a token
       ansible.builtin.command:
-        cmd: "{{ lab_source }}/.venv/bin/rocinante kv put a b --cluster {{ item }}:7400 --cacert {{ lab_secrets }}/authority.crt"
+        cmd: "{{ lab_source }}/.venv/bin/rocinante kv put a b --cluster {{ item }}:7400 --cacert {{ lab_authority }}"
       environment: {ROCINANTE_ERROR_FORMAT: json, ROCINANTE_TOKEN: ""}
       loop: "{{ verify_nodes }}"
       register: verify_refused
@@ -26,9 +29,9 @@
       ansible.builtin.uri:
         url: https://10.81.1.11:7401/v1/login
         method: POST
-        body: {token: "{{ lookup('ansible.builtin.file', lab_secrets ~ '/operator.token') }}"}
+        body: {token: "{{ credentials_token }}"}
         body_format: json
-        ca_path: "{{ lab_secrets }}/authority.crt"
+        ca_path: "{{ lab_authority }}"
         use_proxy: false
 
     - name: Connect the clients

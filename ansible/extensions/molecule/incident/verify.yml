@@ -6,16 +6,19 @@
     run_play_vars: {incident_secrets: new}
     incident_limit: ["--limit=!dc1c,!dc1d,!dc2"]
   tasks:
+    - name: Get the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
     - name: Record the CA
       ansible.builtin.set_fact:
-        access_old_authority: "{{ lookup('ansible.builtin.file', rocinante_tls_directory ~ '/authority.crt') }}"
+        access_old_authority: "{{ lookup('ansible.builtin.file', lab_authority) }}"
 
     - name: Start the writers
       ansible.builtin.include_tasks: ../tasks/start_writers.yml
       vars:
         writers_environment:
           ROCINANTE_TOKEN: writer-caller-0123456789abcdef
-          ROCINANTE_CACERT: "{{ rocinante_tls_directory }}/authority.crt"
+          ROCINANTE_CACERT: "{{ lab_authority }}"
 
     - name: Verify that a host that responds cannot be left out
       ansible.builtin.include_tasks: ../tasks/run.yml
@@ -48,14 +51,10 @@
         run_prints: ["left out dc1c, dc2a, dc1d", "service web: no backend"]
 
     - name: Replace the CA
-      ansible.builtin.include_tasks: ../tasks/run.yml
+      ansible.builtin.include_tasks: ../tasks/rotate_authority.yml
       vars:
-        run_playbook: rotate_authority.yml
         run_options: "{{ incident_limit }}"
-        run_vars: {configure_clients_know: "{{ incident_step == 2 }}"}
         run_prints: ["left out dc1c, dc2a, dc1d"]
-      loop: [1, 2]
-      loop_control: {loop_var: incident_step}
 
     - name: Check the nodes that serve
       ansible.builtin.include_tasks: ../tasks/access.yml

@@ -4,7 +4,6 @@ all:
   vars:
     lab_service: 10.81.1.10
     lab_clone: "{{ lab_directory }}/clone"
-    lab_secrets: "{{ lab_clone }}/.certificates"
     lab_operator: ["{{ lab_clone }}/operator", ansible-playbook, --inventory=../hosts.yml]
     clients_options: [--port=1883, --tcp-only, --visiting=2]
 nodes:

@@ -8,7 +8,6 @@ all:
       balance: connection
       failover: true
       backends: [{group: "{{ rocinante_datacenter }}_app", port: "{{ routed_port | default(7000) }}"}]
-    rocinante_secure: true
 rocinante:
   vars:
     rocinante_access:

@@ -3,6 +3,7 @@
 rocinante:
   vars:
     rocinante_tokens: [first-0123456789abcdef]
+    rocinante_tls: false
     rocinante_access:
       - name: agents
         # Hashes of agents-0123456789abcdef and others-0123456789abcdef, from `rocinante access token agents --of FILE`.

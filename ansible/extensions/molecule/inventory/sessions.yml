@@ -4,6 +4,7 @@ rocinante:
   vars:
     rocinante_datacenter: dc1
     rocinante_allow_downtime: true
+    rocinante_tokens: [anonymous]
     rocinante_access:
       - {name: proxies, secret: proxies-0123456789abcdef, may: "flows: write"}
   hosts:

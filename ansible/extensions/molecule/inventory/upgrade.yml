@@ -1,6 +1,8 @@
 ---
 # Two datacenters: three nodes, and one. The active gateway comes first, and the standby has no node. dc1c is their client.
 rocinante:
+  vars:
+    rocinante_tokens: [anonymous]
   children:
     dc1:
       vars:

@@ -4,7 +4,7 @@ all:
   vars:
     lab_service: 10.81.1.5
 rocinante:
-  vars: {rocinante_datacenter: dc1, rocinante_allow_downtime: true}
+  vars: {rocinante_datacenter: dc1, rocinante_allow_downtime: true, rocinante_tokens: [anonymous]}
   hosts:
     dc1a: {ansible_host: 10.81.1.11}
 rocinante_gateways:

@@ -45,10 +45,13 @@
         run_prints: ["Next: nothing to do", "Web UI of dc2: https://10.81.3.11:7401/"]
         run_omits: [Write the configuration with plaintext disabled]
 
+    - name: Get the login token and the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
     - name: Wait until the links are live
       ansible.builtin.uri:
         url: https://{{ item }}:7401/readyz?links
-        ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+        ca_path: "{{ lab_authority }}"
         use_proxy: false
       loop: [10.81.1.11, 10.81.3.11]
       register: routed_links

@@ -15,7 +15,7 @@
         run_vars:
           deploy_hosts: dc1_app
           deploy_endpoints: [https://10.81.1.11:7401]
-          deploy_ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+          deploy_ca_path: "{{ lab_authority }}"
           deploy_token: deploy-0123456789abcdef
           deploy_tasks: "{{ lab_source }}/ansible/extensions/molecule/tasks/restart_echo.yml"
           deploy_deadline_s: 300

@@ -26,15 +26,14 @@
         run_playbook: gateways.yml
         run_options: [--limit=dc1c]
         run_vars: "{{ procedures_service }}"
-        run_prints: [Write the generated callers to the access file]
+        run_prints: [Update the secrets of each node that lacks them]
 
-    - name: Remove it and its permission, and renew the certificates
+    - name: Remove it and its permission
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_vars: {rocinante_agent_allow_outage: true, rocinante_tls_days: 90}
+        run_vars: {rocinante_agent_allow_outage: true}
         run_prints:
-          - "- Replace the TLS files atomically"
-          - "- Write the generated callers to the access file"
+          - "- Update the secrets of each node that lacks them"
 
     - name: Make a gateway unreachable for SSH
       ansible.builtin.command:

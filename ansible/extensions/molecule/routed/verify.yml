@@ -69,7 +69,7 @@
     - name: Verify that it blocks no drain, also in the other datacenter
       rocinante.cluster.backend:
         endpoints: [https://10.81.3.11:7401]
-        ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+        ca_path: "{{ lab_authority }}"
         token: deploy-0123456789abcdef
         host: 10.81.4.12
         state: draining

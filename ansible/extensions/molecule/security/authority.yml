@@ -5,9 +5,12 @@
   vars:
     run_play_vars: {rocinante_tokens: [second-0123456789abcdef], rocinante_tls: true}
   tasks:
+    - name: Get the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
     - name: Save the old CA certificate for the verification
       ansible.builtin.copy:
-        src: "{{ lab_directory }}/certificates/authority.crt"
+        src: "{{ lab_authority }}"
         dest: "{{ lab_directory }}/old.crt"
         mode: "0644"
 
@@ -22,18 +25,10 @@
     - name: Start TLS writers that reload the CA file automatically
       ansible.builtin.include_tasks: ../tasks/start_writers.yml
       vars:
-        writers_environment: {ROCINANTE_TOKEN: second-0123456789abcdef, ROCINANTE_CACERT: "{{ lab_directory }}/certificates/authority.crt"}
+        writers_environment: {ROCINANTE_TOKEN: second-0123456789abcdef, ROCINANTE_CACERT: "{{ lab_authority }}"}
 
-    - name: Make all nodes and agents trust both CAs
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: rotate_authority.yml
-
-    - name: Switch to the new CA
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: rotate_authority.yml
-        run_vars: {configure_clients_know: true}
+    - name: Run both steps
+      ansible.builtin.import_tasks: ../tasks/rotate_authority.yml
 
     - name: Check the writers
       ansible.builtin.include_tasks: ../tasks/stop_writers.yml
@@ -42,7 +37,7 @@
 
     - name: Verify that the CA has changed
       ansible.builtin.command:
-        argv: [openssl, verify, -CAfile, "{{ lab_directory }}/old.crt", "{{ lab_directory }}/certificates/authority.crt"]
+        argv: [openssl, verify, -CAfile, "{{ lab_directory }}/old.crt", "{{ lab_authority }}"]
       register: verify_old
       changed_when: false
       failed_when: verify_old.rc == 0

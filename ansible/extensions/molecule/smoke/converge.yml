@@ -1,40 +1,42 @@
 ---
-- name: Deploy the previous release
+- name: Deploy an open cluster of the previous release, and upgrade it
   hosts: localhost
   gather_facts: false
+  vars:
+    run_play_vars: {rocinante_tokens: [anonymous]}
   tasks:
     - name: Deploy the node
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: site.yml
+        run_prints: [is open]
 
     - name: Deploy the agent
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: rate_limits.yml
 
-- name: Upgrade, and enable TLS
+    - name: Upgrade the node and the agent
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: upgrade.yml
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
+        run_prints: [Restart or reload the outdated agents]
+
+- name: Secure the cluster
   hosts: localhost
   gather_facts: false
   vars:
     run_play_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb"}
   tasks:
-    - name: Upgrade the node and the agent
+    - name: Run one playbook
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
-        run_playbook: upgrade.yml
-        run_prints: [Restart or reload the outdated agents]
+        run_playbook: rotate_secrets.yml
 
-    - name: Enable TLS
+    - name: Verify that site.yml changes nothing
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: site.yml
-        run_vars: {rocinante_tls: true}
-
-    - name: Verify that a second run changes nothing
-      ansible.builtin.include_tasks: ../tasks/run.yml
-      vars:
-        run_playbook: site.yml
-        run_vars: {rocinante_tls: true}
         run_changes: false
-        run_prints: ["Set rocinante_secure: true"]
+        run_omits: [is open]

@@ -9,10 +9,14 @@
         name: rocinante@dc1a
         state: restarted
 
+    - name: Get the login token and the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
+
     - name: Verify that REST reports a ready node
       ansible.builtin.uri:
         url: https://10.81.1.11:7401/v1/status
         ca_path: /etc/rocinante/authority.crt
+        headers: {Authorization: "Bearer {{ credentials_token }}"}
       register: smoke_status
       until: smoke_status.json.ready | default(false)
       retries: 30
@@ -22,7 +26,7 @@
       ansible.builtin.uri:
         url: https://10.81.1.11:7401/
         ca_path: /etc/rocinante/authority.crt
-        headers: {Accept: text/html}
+        headers: {Accept: text/html, Authorization: "Bearer {{ credentials_token }}"}
         return_content: true
       register: smoke_page
       failed_when: smoke_page.status != 200 or smoke_page.content is not search('<title>.*Rocinante')

@@ -5,7 +5,7 @@
     method: PUT
     body: "1"
     headers: "{{ {'Authorization': 'Bearer ' ~ item.1 ~ '-0123456789abcdef'} if item.1 else {} }}"
-    ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+    ca_path: "{{ lab_authority }}"
     use_proxy: false
     status_code: "{{ 200 if item.1 is match('new') else 401 }}"
   loop: "{{ access_hosts | product(['', 'old-node', 'old-caller', 'new-node', 'new-caller']) | list }}"

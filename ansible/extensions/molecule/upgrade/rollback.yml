@@ -15,6 +15,15 @@
   hosts: localhost
   gather_facts: false
   tasks:
+    - name: Verify that an open cluster is rejected before any change, unless the inventory allows it
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_playbook: upgrade.yml
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_now.deb", rocinante_tokens: []}
+        run_fails: true
+        run_changes: false
+        run_prints: [The cluster is open, rotate_secrets.yml, "rocinante_tokens: [anonymous]"]
+
     - name: Verify that a small datacenter is rejected before any change
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:

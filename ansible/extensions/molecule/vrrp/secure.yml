@@ -16,18 +16,21 @@
       vars:
         clients_options: [--visiting=2]
 
-    - name: Set the variable, and run one playbook
+    - name: Unset rocinante_tokens, and run one playbook
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:
         run_playbook: rotate_secrets.yml
-        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_secure: true}
+        run_vars: {rocinante_package: "{{ lab_packages }}/rocinante_raised.deb", rocinante_tokens: []}
         run_prints: ["Web UI of dc1: https://10.81.1.11:7401/"]
         run_omits: [is open]
+
+    - name: Get the login token and the CA
+      ansible.builtin.import_tasks: ../tasks/credentials.yml
 
     - name: Verify that the node refuses plaintext and a caller without a token
       ansible.builtin.uri:
         url: "{{ item }}://10.81.1.11:7401/v1/backends"
-        ca_path: "{{ rocinante_tls_directory }}/authority.crt"
+        ca_path: "{{ lab_authority }}"
         use_proxy: false
         status_code: "{{ 401 if item == 'https' else 400 }}"
       loop: [http, https]

@@ -6,7 +6,7 @@
     run_playbook: gateways.yml
     run_play_vars:
       rocinante_package: "{{ lab_packages }}/rocinante_raised.deb"
-      rocinante_secure: true
+      rocinante_tokens: []
       rocinante_gateway_unicast_peers: [10.81.1.12, 10.81.1.13]
   tasks:
     - name: Connect the clients

@@ -1,5 +1,5 @@
 ---
-# Your own callers. rocinante_secure adds those of the operator and the agents.
+# Your own callers. The collection adds those of the agents.
 rocinante_access:
   - name: deploy
     secret: "{{ vault_deploy_token }}"

@@ -187,7 +187,6 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "has_package": (ROOT / PACKAGE).exists(),
         "config": read_text(CONFIG),
         "authority": read_text(AUTHORITY),
-        "access": read_text("etc/rocinante/access.yaml"),
         "files_are_public": all(has_mode(path, 0o644) for path in (CONFIG, AUTHORITY) if (ROOT / path).exists()),
         "private_token_file": digests([read_text(TOKEN)])[0] if has_mode(TOKEN, 0o600) else "",
         "accepted_tokens": digests(read_tokens("etc/rocinante/tokens")),

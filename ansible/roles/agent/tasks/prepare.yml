@@ -22,14 +22,6 @@
   ansible.builtin.import_tasks: source.yml
   when: not agent_has_node or agent_token | length > 0
 
-- name: Update the generated callers of the nodes
-  ansible.builtin.include_role:
-    name: configure
-    tasks_from: grant
-  vars:
-    configure_grant_hosts: "{{ agent_peers }}"
-  when: agent_needs_grant
-
 - name: Write the cluster configuration and the CA
   ansible.builtin.include_tasks: cluster.yml
   when: not agent_has_node and agent_source | length > 0 and agent_version_matches and not agent_follows_source

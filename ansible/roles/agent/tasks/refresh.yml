@@ -3,21 +3,13 @@
   ansible.builtin.include_tasks: source.yml
   when: not agent_has_node or agent_update_token and agent_token | length > 0
 
-- name: Update the generated callers of the nodes
-  ansible.builtin.include_role:
-    name: configure
-    tasks_from: grant
-  vars:
-    configure_grant_hosts: "{{ agent_peers }}"
-  when: agent_update_token and agent_needs_grant
-
 - name: Write the cluster configuration and the CA
   ansible.builtin.include_tasks: cluster.yml
   when: not agent_has_node and agent_source | length > 0 and not agent_follows_source
 
 - name: Install the access token
   ansible.builtin.include_tasks: token.yml
-  when: agent_update_token and agent_token | length > 0 and not agent_token_is_early
+  when: agent_update_token and agent_used_token | length > 0 and not agent_token_is_early
 
 - name: Find the outdated agents
   ansible.builtin.command:

@@ -24,8 +24,12 @@
   vars:
     ansible_ssh_timeout: 10
 
+# That node may have missed a rotation of the CA.
 - name: Select the node whose files the agents follow
   ansible.builtin.set_fact:
-    agent_source: >-
+    agent_source: "{{ agent_node | combine({'authority': agent_authority} if agent_authority and agent_node.authority | default('') else {}) }}"
+  vars:
+    agent_authority: "{{ hostvars['localhost'].configure_secrets.nodes[(agent_peers + [''])[0]].authority | default('') }}"
+    agent_node: >-
       {{ (agent_peer_states + agent_outside.results | default([]) | map(attribute='stdout', default='') | select
           | map('from_json') | selectattr('has_node') | list + [{}]) | first }}

@@ -11,15 +11,7 @@
     patterns: agents.env
     contains: "{{ agent_written_by }}"
   register: agent_written
-  when: agent_token | length == 0
-
-- name: Check the removal of a generated token
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: secrets_ignored
-  when:
-    - agent_token | length == 0 and agent_written.matched > 0
-    - (agent_source | default({}) or agent_state | default({})).get('access', '') is search('(?m)^- name. ansible-operator$')
+  when: agent_used_token | length == 0
 
 # Without a token only the header remains. The file is kept, because its change triggers the restart of each agent.
 - name: Write the access token of the agents
@@ -31,4 +23,4 @@
     mode: "0600"
   no_log: true
   register: agent_token_written
-  when: agent_token | length > 0 or agent_written.matched > 0
+  when: agent_used_token | length > 0 or agent_written.matched > 0

@@ -3,7 +3,12 @@ agent_directory: /etc/rocinante
 agent_written_by: "# Written by Ansible from agent_token: it will be replaced."
 agent_token_text: |
   {{ agent_written_by }}
-  {{ 'ROCINANTE_TOKEN=' ~ agent_token if agent_token | length > 0 else '' }}
+  {{ 'ROCINANTE_TOKEN=' ~ agent_used_token if agent_used_token | length > 0 else '' }}
+# The generated caller of this host. An agent of a cluster outside the inventory must not get its token.
+agent_caller: "{{ hostvars['localhost'].configure_secrets.agents[inventory_hostname] | default({}) if agent_peers else {} }}"
+# Other collections use the name agent_token too.
+agent_used_token: "{{ agent_caller.token if agent_caller and not rocinante_agent_token | default('') else agent_token }}"
+agent_lacks_permissions: "{{ agent_caller | length > 0 and agent_permissions | default([]) | difference(agent_caller.may) | length > 0 }}"
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
 agent_virtual_addresses: >-
   {{ ((gateway_addresses | default([]) if facts_group_prefix ~ 'gateways' in group_names else [])
@@ -42,15 +47,10 @@ agent_peer_states: >-
 agent_follows_source: >-
   {{ agent_state.files_are_public and agent_state.authority == agent_source.authority
      and (not agent_owns_config or agent_state.config == lookup('ansible.builtin.template', 'rocinante.yaml.j2')) }}
-agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].rocinante_tokens | default(['anonymous']) }}"
+agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].rocinante_tokens | default([]) }}"
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
   {{ agent_source | length > 0 and agent_token in agent_inventory_tokens and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
-# Whether a node may lack the generated token of this host, or one of its permissions. A dry run has not updated them.
-agent_needs_grant: >-
-  {{ facts_caller is defined and not ansible_check_mode and agent_source | length > 0
-     and (agent_peer_states | length < agent_peers | length or agent_peer_states | map(attribute='access') | unique | list | length > 1
-          or facts_callers | rocinante.cluster.changes_callers(agent_source.access, 'accept')) }}
 agent_is_running_gateway: "{{ 'rocinante-conntrack' in agent_state.units and not ansible_check_mode }}"
 agent_kinds:
   - {group: gateways, role: gateway, unit: rocinante-conntrack}

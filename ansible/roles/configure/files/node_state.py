@@ -56,15 +56,13 @@ def has_loaded(config: Path, unit: dict[str, str]) -> bool:
 def read_state(name: str, directory: Path) -> dict[str, object]:
     unit = read_unit(name)
     config = directory / "rocinante.yaml"
-    names = (".", config.name, f"{name}.env", f"{name}.settings", "access.yaml", "authority.crt", "tls/authority.crt")
+    names = (".", config.name, f"{name}.env", f"{name}.settings", "authority.crt", "tls/authority.crt")
     return {
         "unit_state": unit.get("ActiveState", ""),
         "is_enabled": unit.get("UnitFileState") == "enabled",
         "runs_with_settings": runs_with(directory / f"{name}.settings", unit),
         "has_loaded_files": has_loaded(config, unit),
-        "has_tokens": (directory / "tokens").exists(),
         "has_leftovers": any(path.suffix in (".next", ".previous") for path in directory.glob("*")),
-        "accepts_plaintext": not config.is_file() or b"plain: false" not in config.read_bytes(),
         "files": {each: describe(directory / each) for each in names},
     }
 

@@ -22,11 +22,10 @@ argument_specs:
         type: list
         elements: str
         no_log: true
-        default: "{{ rocinante_tokens | default(['anonymous']) }}"
+        default: "{{ rocinante_tokens | default([]) }}"
         description: >-
-          The access tokens that the nodes accept. They present the first one to each other. The value C(anonymous)
-          admits clients without a token. The tokens are written only to a host that has none; use C(rotate_secrets.yml)
-          to change them.
+          Your own access tokens, instead of generated ones. The nodes present the first one to each other. The value
+          C(anonymous) admits clients without a token. Only a new cluster gets them; use C(rotate_secrets.yml) to change them.
       configure_access:
         type: list
         elements: dict
@@ -37,20 +36,16 @@ argument_specs:
           all permissions. Applied by a reload.
       configure_tls:
         type: str
-        default: "{{ rocinante_tls | default(false) }}"
+        default: "{{ rocinante_tls | default('') }}"
         description: >-
           Whether nodes and clients use TLS: true, false, or C(both), which also accepts plaintext. A running cluster is
-          migrated one node at a time.
+          migrated one node at a time. By default, a new cluster uses TLS unless it is open, and a running one does not change.
       configure_tls_directory:
         type: str
-        default: "{{ rocinante_tls_directory | default(configure_tls_default_directory) }}"
+        default: "{{ rocinante_tls_directory | default('') }}"
         description: >-
-          The directory of the collection's CA on the control machine: C(.certificates) next to the inventory, or
-          C(certificates) if that contains a CA. A CA is created only while no host trusts one. Its key stays there.
-      configure_tls_days:
-        type: int
-        default: "{{ rocinante_tls_days | default(397) }}"
-        description: The lifetime of the certificates that the collection signs, 30 to 3650 days. A change re-issues them.
+          The directory in which release 0.10 kept the CA and the tokens, by default C(.certificates) next to the
+          inventory. It is read only until the nodes have them.
       configure_tls_names:
         type: list
         elements: str
@@ -59,7 +54,7 @@ argument_specs:
       configure_tls_authority:
         type: str
         default: "{{ rocinante_tls_authority | default('') }}"
-        description: The certificate of your own CA, on the control machine. With it the collection signs nothing.
+        description: The certificate of your own CA, on the control machine. With it the nodes sign nothing.
       configure_tls_certificate:
         type: str
         default: "{{ rocinante_tls_certificate | default('') }}"
@@ -72,10 +67,6 @@ argument_specs:
         type: str
         default: "{{ rocinante_tls_chain | default('') }}"
         description: The intermediate certificates, if they are in a separate file.
-      configure_clients_know:
-        type: bool
-        default: false
-        description: Confirms that all clients trust the next CA, so nodes may present certificates that it signed.
       configure_join:
         type: bool
         default: false
@@ -102,18 +93,6 @@ argument_specs:
     short_description: Removes the previous and the staged configuration
     description: Run once the node is serving with the inventory's settings.
     options: *options
-  accept:
-    short_description: Makes a running node accept the inventory's access tokens in addition to its current ones
-    description: Run by the roll role, one host at a time. It must finish on all hosts before the next step.
-    options: *options
-  present:
-    short_description: Makes the node present the inventory's first token to its peers
-    description: The second step of a token rotation.
-    options: *options
-  drop:
-    short_description: Revokes the tokens that are not in the inventory
-    description: The last step of a token rotation. Clients that still present a revoked token are rejected.
-    options: *options
   reload:
     short_description: Reloads the links and the other datacenters from the configuration file
     description: Run after C(main). A node that is down is not started.
@@ -130,31 +109,7 @@ argument_specs:
     short_description: Restarts the node
     description: Run by the roll role, one host at a time.
     options: *options
-  next_authority:
-    short_description: Creates the next CA on the control machine, and writes both CAs to authority.crt
-    description: The first step of a CA rotation.
-    options: *options
-  next_known:
-    short_description: Verifies that a step of a CA rotation does not disconnect a node
-    description: Run on all hosts before each step. In the second step every node must already trust the next CA.
-    options: *options
   check:
-    short_description: Verifies that a TLS change does not partition the cluster
+    short_description: Verifies the tokens and the certificates, and that a change of TLS does not partition the cluster
     description: Run on all hosts before any change.
-    options: *options
-  tls_check:
-    short_description: Verifies that the hosts trust the local CA and that the certificates are valid
-    description: Changes nothing. It also reads the hosts outside the play. Part of C(check) and C(main).
-    options: *options
-  certify:
-    short_description: Installs a certificate from the next CA on a running node
-    description: Run by the roll role, one host at a time, once all nodes and clients trust that CA.
-    options: *options
-  believe:
-    short_description: Makes a running node trust both CAs, or only the next CA once all clients trust it
-    description: Run by the roll role, one host at a time.
-    options: *options
-  replace_authority:
-    short_description: Promotes the next CA to the current CA on the control machine
-    description: The last step of a CA rotation.
     options: *options

@@ -8,9 +8,11 @@
   vars:
     configure_data_directory: "{{ configure_settings.storage.dataDir | default('/var/lib/rocinante') }}"
 
-- name: Validate the tokens of the inventory
-  ansible.builtin.import_tasks: token_format.yml
+- name: Record the options
+  ansible.builtin.import_tasks: options.yml
 
-- name: Validate the CA and the certificates, or their absence
-  ansible.builtin.include_tasks:
-    file: "{{ 'plaintext_check.yml' if configure_tls_mode == 'false' else 'tls_check.yml' }}"
+- name: Validate the tokens and the certificates
+  ansible.builtin.import_tasks: secrets.yml
+  vars:
+    configure_step: check
+    configure_only_plans: true

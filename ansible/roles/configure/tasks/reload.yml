@@ -4,6 +4,4 @@
 - name: Reload the node if it is running # noqa: command-instead-of-module  (the module would start it)
   ansible.builtin.command:
     argv: [systemctl, try-reload-or-restart, "rocinante@{{ facts_node.name }}"]
-  changed_when: >-
-    configure_reload_changes | bool if configure_reload_changes is defined
-    else configure_written is changed or configure_access_written is changed
+  changed_when: configure_written is changed

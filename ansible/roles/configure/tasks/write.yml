@@ -8,61 +8,21 @@
     group: root
     mode: "0755"
 
-- name: Read the installed access tokens
-  ansible.builtin.import_tasks: tokens.yml
-
-- name: Check for an existing configuration, which may predate access tokens
+- name: Check for an existing configuration
   ansible.builtin.stat:
     path: /etc/rocinante/rocinante.yaml
     get_checksum: false
   register: configure_before
   check_mode: false
 
-- name: Read the tokens and the configuration of the peers if this host is new
-  ansible.builtin.include_tasks: peers.yml
-  when: configure_is_new
+# With `both`, site.yml does this once the nodes accept plaintext again.
+- name: Configure the clients for plaintext
+  ansible.builtin.import_tasks: plaintext_clients.yml
+  when: configure_tls_mode == 'false' or configure_tls_mode == 'both' and configure_join | bool
 
-- name: Write the initial access tokens
-  ansible.builtin.copy:
-    # In an existing cluster without tokens, the other nodes present none until the rotation.
-    content: "{{ configure_first_tokens if configure_is_new else 'anonymous\n' }}"
-    dest: /etc/rocinante/tokens
-    owner: root
-    group: rocinante
-    mode: "0640"
-  no_log: true
-  vars:
-    configure_first_tokens: "{{ configure_peer_tokens | b64decode or configure_tokens | join('\n') ~ '\n' }}"
-  # Skipped in check mode, because the group does not exist until the package is installed.
-  when: (configure_join | bool or not configure_tokens_file.stat.exists) and not ansible_check_mode
-
-- name: Catch up with a token rotation that left this host out
-  ansible.builtin.include_tasks: catch_up.yml
-  when: facts_identity.token_source | default('') | length > 0 and not configure_is_new
-
-- name: Validate the access file in check mode
-  ansible.builtin.include_role:
-    name: facts
-    tasks_from: valid
-  vars:
-    facts_valid_command: [rocinante, access, check]
-    facts_valid_text: "{{ {'callers': configure_callers} | to_yaml }}"
-  when: configure_callers | length > 0 and ansible_check_mode
-
-- name: Write the access file
-  ansible.builtin.copy:
-    content: "{{ configure_access_text }}"
-    dest: /etc/rocinante/access.yaml
-    owner: root
-    group: rocinante
-    mode: "0640"
-    validate: rocinante access check %s
-  register: configure_access_written
-  # Until the package is installed, the host has neither the group nor the command.
-  when: configure_callers | length > 0 and (configure_tokens_file.stat.exists or not ansible_check_mode)
-
-- name: Configure TLS
-  ansible.builtin.import_tasks: tls.yml
+- name: Configure the clients for TLS if the nodes require it
+  ansible.builtin.import_tasks: tls_clients.yml
+  when: configure_tls_mode == 'true' and not configure_tls_plain and not ansible_check_mode
 
 - name: Validate the cluster configuration in check mode
   ansible.builtin.include_role:

@@ -53,9 +53,7 @@ class Node:
         report = json.loads(entry["report"] or "{}")
         self.units: list[str] = report.get("units", [])
         self.directories: list[dict[str, Any]] = report.get("directories", [])
-        self.tokens_written_s: float = report.get("tokens", {}).get("written_s", 0)
-        self.left_out: list[str] = report.get("tokens", {}).get("left_out", [])
-        """The hosts that the last token rotation on this host left out."""
+        self.has_tokens: bool = report.get("has_tokens", False)
         self.is_managed: bool = (report.get("yaml") or MANAGED_HEADER).startswith(MANAGED_HEADER)
         self.configured: dict[str, Any] = {}
         self.controllers: dict[str, tuple[str, int]] = {}
@@ -200,7 +198,7 @@ def forget_unformed_clusters(nodes: list[Node]) -> dict[str, dict[str, list[str]
     }
     leftovers = {}
     for node in nodes:
-        if node.datacenter not in kept and (node.configured or node.tokens_written_s):
+        if node.datacenter not in kept and (node.configured or node.has_tokens):
             paths = [each["path"] for each in node.directories if each["is_new"] and each["in_place"]]
             leftovers[node.host] = {"units": node.units, "directories": paths}
             node.units = []
@@ -208,12 +206,6 @@ def forget_unformed_clusters(nodes: list[Node]) -> dict[str, dict[str, list[str]
             node.configured = {}
             node.controllers = {}
     return leftovers
-
-
-def find_token_source(node: Node, nodes: list[Node]) -> str:
-    """Returns the host with the tokens of the last rotation that left a node out, or "" if it has missed none."""
-    sources = [each for each in nodes if node.host in each.left_out and each.tokens_written_s > node.tokens_written_s]
-    return max(sources, key=lambda each: each.tokens_written_s).host if sources else ""
 
 
 def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
@@ -241,7 +233,6 @@ def compare(nodes: list[Node]) -> dict[str, dict[str, Any]]:
             "doubt": bootstrap_blocker(node, nodes, data),
             "is_new": node.host in data and data[node.host]["is_new"],
             "leftovers": leftovers.get(node.host, {}),
-            "token_source": find_token_source(node, nodes),
         }
     return results
 

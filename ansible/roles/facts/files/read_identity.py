@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-LEFT_OUT_PREFIX = "# left out: "
 ENABLED_UNITS = Path("/etc/systemd/system/multi-user.target.wants")
 RUNNING_UNITS = Path("/run/systemd/units")
 
@@ -50,15 +49,6 @@ def read_directory(path: Path) -> dict[str, Any] | None:
         return None
 
 
-def read_token_file(path: Path) -> dict[str, Any]:
-    """Returns when the tokens were written, and the hosts that their rotation left out. Never returns a token."""
-    header = next((line for line in read_text(path).splitlines() if line.startswith(LEFT_OUT_PREFIX)), "")
-    return {
-        "written_s": path.stat().st_mtime if path.exists() else 0,
-        "left_out": header[len(LEFT_OUT_PREFIX) :].split(),
-    }
-
-
 def list_units(*directories: Path) -> list[str]:
     """Returns the names of the nodes whose unit has a link in one of systemd's directories."""
     units = (link.name.removeprefix("invocation:") for path in directories for link in list_directory(path))
@@ -69,11 +59,10 @@ def main() -> None:
     configuration, data = map(Path, sys.argv[1:])
     report = {
         "yaml": read_text(configuration / "rocinante.yaml"),
-        "access": read_text(configuration / "access.yaml"),
         "directories": [found for path in list_directory(data) if (found := read_directory(path))],
         "units": list_units(ENABLED_UNITS, RUNNING_UNITS),
         "enabled_units": list_units(ENABLED_UNITS),
-        "tokens": read_token_file(configuration / "tokens"),
+        "has_tokens": (configuration / "tokens").exists(),
     }
     print(json.dumps(report))
 

@@ -31,12 +31,4 @@
   when: facts_problems | length > 0
   vars:
     facts_problems: >-
-      {{ ([inventory_hostname] + facts_limited_out) | map('extract', facts_compared.stdout | from_json, 'problems') | flatten
-         + (['%s does not accept the tokens of this machine (%s). %s' | format(inventory_hostname, facts_outdated_tokens | join(', '), facts_outdated_advice)]
-            if facts_outdated_tokens else []) }}
-
-- name: Check a secured node against an inventory without rocinante_secure
-  ansible.builtin.include_tasks: secrets_ignored.yml
-  when:
-    - facts_callers is undefined and not facts_identity.leftovers and facts_joining != inventory_hostname
-    - (facts_stored.stdout | from_json).access is search('(?m)^- name. ansible-operator$')
+      {{ ([inventory_hostname] + facts_limited_out) | map('extract', facts_compared.stdout | from_json, 'problems') | flatten }}

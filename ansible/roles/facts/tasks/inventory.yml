@@ -24,11 +24,6 @@
   when: facts_agent_groups | length > 0 and not facts_group_prefix
   run_once: true
 
-- name: Load the generated secrets
-  ansible.builtin.include_tasks: secrets.yml
-  when: facts_needs_secrets | default(true) and facts_is_secure
-  run_once: true
-
 # The playbooks that deploy agents name their roles. The others, such as backup.yml, must not depend on these settings.
 - name: Check the services and the tokens of the agents
   ansible.builtin.include_role:

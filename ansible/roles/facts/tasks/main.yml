@@ -5,11 +5,6 @@
   when: facts_invalid_nodes | length > 0
   run_once: true
 
-- name: Load the generated secrets in a play that uses the roles without the playbooks
-  ansible.builtin.include_tasks: secrets.yml
-  when: rocinante_secure | default(false) | bool and facts_summary is undefined and facts_callers is undefined
-  run_once: true
-
 - name: Check for misspelled variables
   ansible.builtin.include_tasks: unknown.yml
   when: facts_unknown | length > 0

@@ -10,4 +10,5 @@
   failed_when: facts_valid.rc not in [0, 127]
   vars:
     facts_valid_script: |
-      file=$(mktemp) && trap 'rm -f "$file"' EXIT && cat >"$file" && "$@" "$file"
+      file=$(mktemp) && tokens=$(mktemp) && trap 'rm -f "$file" "$tokens"' EXIT && echo anonymous >"$tokens" &&
+          sed "s|TEMPORARY_TOKEN_FILE|$tokens|" >"$file" && "$@" "$file"

@@ -20,14 +20,11 @@ facts_known:
   - rocinante_package_checksum
   - rocinante_port
   - rocinante_rest_port
-  - rocinante_secrets_lost
-  - rocinante_secure
   - rocinante_settings
   - rocinante_tls
   - rocinante_tls_authority
   - rocinante_tls_certificate
   - rocinante_tls_chain
-  - rocinante_tls_days
   - rocinante_tls_directory
   - rocinante_tls_key
   - rocinante_tls_names
@@ -175,13 +172,11 @@ facts_invalid_nodes: >-
   {%- endif -%}
   {%- endfor -%}
   {{ found }}
-# For tasks/secrets.yml.
-facts_is_secure: >-
-  {{ groups['rocinante'] | default([]) | map('extract', hostvars) | map(attribute='rocinante_secure', default=false) | map('bool') is any }}
-facts_secrets: "{{ facts_secrets_generated if facts_secrets_loaded.missing is defined else facts_secrets_loaded }}"
-facts_outdated_advice: >-
-  Copy {{ facts_secrets_directory }} from the machine that last ran rotate_secrets.yml. If that rotation left this node out, run site.yml without --limit.
-# A node that a rotation left out has older tokens than the control machine.
-facts_outdated_tokens: >-
-  {{ [] if facts_callers is undefined or facts_secrets.may_differ or facts_identity.token_source or facts_joining == inventory_hostname
-     else facts_callers | rocinante.cluster.list_outdated_tokens((facts_stored.stdout | from_json).access) }}
+# The result of the configure role's tasks/secrets.yml, which all hosts share.
+facts_secrets: "{{ hostvars['localhost'].configure_secrets | default({}) }}"
+# By itself, the command sends the node token in plaintext only to the addresses in the host's configuration.
+facts_command:
+  - sh
+  - -c
+  - '[ ! -r "$0" ] || set -- "$@" --token-file "$0"; exec rocinante "$@"'
+  - /etc/rocinante/tokens

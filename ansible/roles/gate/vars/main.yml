@@ -41,7 +41,7 @@ gate_problems: >-
         if responding and responding | selectattr('applied', 'lt', (responding | map(attribute='commit') | max) - gate_lag_max)
         else [])
      + (['alarms: ' ~ alarms | join('; ')
-         ~ (' (site.yml renews certificates)' if alarms | select('search', 'the certificate ends') else '')]
+         ~ (' (site.yml replaces the certificates)' if alarms | select('search', 'the certificate ends') else '')]
         if alarms and not gate_allow_alarms else [])
      + (['only ' ~ peers | length ~ ' of ' ~ facts_peers | length ~ ' nodes serve and are in this run. If a host has returned after a'
          ~ ' rotation left it out, run site.yml first']

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Checks that an older release accepts this host's configuration files: check_older_release.sh PACKAGE
+# Checks that an older release accepts this host's configuration files: check_older_release.sh PACKAGE [CONFIG]
+# CONFIG is the cluster configuration that the rollback will install.
 # Prints that release's errors, and exits with 1 if there are any.
 set -eu
 
@@ -11,16 +12,24 @@ dpkg-deb --extract "$package" "$tree"
 sed --in-place "s|^/|$tree/|" "$tree"/opt/rocinante/lib/python3.*/site-packages/rocinante.pth
 
 status=0
+check_older() {
+    "$tree/opt/rocinante/bin/python3" -I "$tree/usr/bin/rocinante" "$@" >/dev/null || status=1
+}
+
 check() {
     file=/etc/rocinante/$1
     shift
     # A file that the installed release rejects too is no reason to prevent a rollback.
     if [ -e "$file" ] && rocinante "$@" "$file" >/dev/null 2>&1; then
-        "$tree/opt/rocinante/bin/python3" -I "$tree/usr/bin/rocinante" "$@" "$file" >/dev/null || status=1
+        check_older "$@" "$file"
     fi
 }
 
-check rocinante.yaml config check
+if [ -n "${2:-}" ]; then
+    check_older config check "$2"
+else
+    check rocinante.yaml config check
+fi
 check access.yaml access check
 check services.yaml proxy check --services
 # shellcheck disable=SC2046  # the options are split as by systemd, because an older agent lacks --return-address

@@ -7,7 +7,7 @@
 
 - name: List the members if the cluster is running
   ansible.builtin.command:
-    argv: [rocinante, members, list, --timeout, "5", --output, json, --cluster, "{{ facts_endpoints }}"]
+    argv: "{{ facts_command + ['members', 'list', '--timeout=5', '--output=json', '--cluster', facts_endpoints] }}"
   register: membership_responses
   changed_when: false
   failed_when: false

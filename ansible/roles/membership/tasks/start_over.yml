@@ -14,9 +14,8 @@
   register: membership_moved
   changed_when: membership_moved.stdout | length > 0
 
-# Tokens that the inventory does not set were written by the operator.
-- name: Remove its configuration
+- name: Remove its configuration and its secrets
   ansible.builtin.file:
     path: "/etc/rocinante/{{ item }}"
     state: absent
-  loop: "{{ ['rocinante.yaml', 'rocinante.yaml.next'] + (['tokens'] if rocinante_tokens is defined else []) }}"
+  loop: [rocinante.yaml, rocinante.yaml.next, ansible.json, secret, tokens, tls, authority.crt]

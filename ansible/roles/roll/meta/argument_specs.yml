@@ -21,16 +21,6 @@ argument_specs:
         type: str
         default: restart
         description: The name of the action in messages.
-      roll_degraded:
-        type: bool
-        default: false
-        description: >-
-          Whether the health checks ignore alarms, and the nodes that were down at an earlier check with C(gate_majority).
-          For changes that restart no node.
-      roll_hand_over:
-        type: bool
-        default: true
-        description: Whether the action stops the node. A leader then transfers leadership first, and the recovery command is printed.
       roll_revert:
         type: str
         default: ""

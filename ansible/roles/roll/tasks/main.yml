@@ -5,21 +5,18 @@
       ansible.builtin.include_role:
         name: gate
       vars:
-        gate_except: "{{ gate_down if roll_degraded else [] }}"
-        gate_allow_alarms: "{{ roll_degraded }}"
-        gate_spare: "{{ roll_hand_over and not rocinante_allow_downtime | default(false) | bool }}"
+        gate_spare: "{{ not rocinante_allow_downtime | default(false) | bool }}"
 
     - name: Transfer leadership
       ansible.builtin.command:
         argv: [rocinante, leader, transfer, --cluster, "{{ facts_endpoints }}"]
       changed_when: true
-      when: roll_hand_over and gate_leader == facts_node.name and facts_peers | length > 1
+      when: gate_leader == facts_node.name and facts_peers | length > 1
 
     # Ansible runs no rescue after a lost connection or Ctrl-C, so this is then the last message.
     - name: Print the recovery command
       ansible.builtin.debug:
         msg: "{{ roll_hint_interrupted }}"
-      when: roll_hand_over
 
     - name: Record that the node may need recovery from here on
       ansible.builtin.set_fact:
@@ -33,9 +30,6 @@
     - name: Wait until the datacenter is healthy again
       ansible.builtin.include_role:
         name: gate
-      vars:
-        gate_except: "{{ gate_down if roll_degraded else [] }}"
-        gate_allow_alarms: "{{ roll_degraded }}"
 
     - name: Record that the node needs no recovery
       ansible.builtin.set_fact:

@@ -1,7 +1,7 @@
 ---
 - name: Verify that the node may be restarted
   ansible.builtin.import_tasks: check_size.yml
-  when: roll_hand_over and roll_wanted
+  when: roll_wanted
 
 - name: Decide whether to update this node
   ansible.builtin.set_fact:

@@ -9,47 +9,25 @@
     msg: Nothing was done. The run includes no host of the group rocinante. Add at least one to --limit.
   when: scrape_nodes | length == 0
 
+- name: Update the generated callers, and read the CAs that the nodes trust
+  ansible.builtin.include_role:
+    name: configure
+    tasks_from: secrets
+  when: facts_secrets.nodes is undefined
+  run_once: true
+
+# A dry run has not enabled TLS on the nodes.
+- name: Verify that a CA was found for TLS
+  ansible.builtin.fail:
+    msg: Nothing was done. No node has a CA. Check that they are reachable, and run site.yml first.
+  when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0 and not ansible_check_mode
+
 - name: Validate the scrape token
   ansible.builtin.fail:
     msg: >-
       Nothing was done. scrape_token must be a token of 16 to 128 letters, digits and -._~+/. Create one with
       `openssl rand -base64 32`, add it to rocinante_access as the secret of a caller with `may: metrics`, and run site.yml.
-  when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
-
-- name: Find the nodes that are down
-  ansible.builtin.import_role:
-    name: facts
-    tasks_from: probe
-  vars:
-    facts_probe_hosts: "{{ scrape_tls_hosts }}"
-  run_once: true
-
-# The nodes have the right CAs in every case: the collection's, the operator's, or both during a rotation.
-- name: Read the CAs that the nodes trust
-  ansible.builtin.slurp:
-    src: "{{ scrape_node_authority }}"
-  loop: "{{ scrape_tls_hosts | reject('in', facts_probe_known.facts_down) | list }}"
-  delegate_to: "{{ item }}"
-  register: scrape_trusted
-  run_once: true
-  failed_when: false
-  ignore_unreachable: true
-  # Otherwise run_once still aborts the play on an unreachable host.
-  ignore_errors: true
-
-# A dry run has not enabled TLS on the nodes.
-- name: Verify that a CA was found for TLS
-  ansible.builtin.fail:
-    msg: Nothing was done. Cannot read {{ scrape_node_authority }} on any node. Check that they are reachable, and run site.yml first.
-  when: scrape_tls_hosts | length > 0 and scrape_authorities | length == 0 and not ansible_check_mode
-
-- name: Update the generated callers of the nodes
-  ansible.builtin.include_role:
-    name: configure
-    tasks_from: grant
-  vars:
-    configure_grant_hosts: "{{ groups['rocinante'] }}"
-  when: facts_scrapes is defined and not ansible_check_mode
+  when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_used_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
 
 - name: Create the directory
   ansible.builtin.file:
@@ -59,17 +37,17 @@
 
 - name: Write the token
   ansible.builtin.copy:
-    content: "{{ scrape_token }}"
+    content: "{{ scrape_used_token }}"
     dest: "{{ scrape_directory }}/token"
     owner: "{{ scrape_owner }}"
     mode: "0600"
   no_log: true
   diff: false
-  when: scrape_token | length > 0
+  when: scrape_used_token | length > 0
 
 - name: Write the CA file
   ansible.builtin.copy:
-    content: "{{ scrape_authorities | join('\n') }}\n"
+    content: "{{ scrape_authorities }}"
     dest: "{{ scrape_directory }}/authority.crt"
     mode: "0644"
   when: scrape_tls_hosts | length > 0

@@ -1,18 +1,13 @@
 ---
-scrape_node_authority: /etc/rocinante/tls/authority.crt
+scrape_used_token: "{{ scrape_token or facts_secrets.scrape_token }}"
 scrape_nodes: >-
   {{ groups['rocinante'] | map('extract', hostvars) | selectattr('facts_nodes', 'defined') | map(attribute='facts_nodes')
      | first | default([]) }}
-scrape_tls_hosts: >-
-  {%- set hosts = [] -%}
-  {%- for host in groups['rocinante'] if hostvars[host].rocinante_tls | default(false) | string | lower != 'false' -%}
-  {%- set _ = hosts.append(host) -%}
-  {%- endfor -%}
-  {{ hosts }}
+scrape_tls_hosts: "{{ facts_secrets.nodes | dict2items | rejectattr('value.tls', 'equalto', 'false') | map(attribute='key') | list }}"
 # Nodes that have no anonymous caller.
 scrape_token_hosts: >-
   {%- set hosts = [] -%}
-  {%- for host in groups['rocinante'] if 'anonymous' not in hostvars[host].rocinante_tokens | default(['anonymous'])
+  {%- for host in groups['rocinante'] if 'anonymous' not in hostvars[host].rocinante_tokens | default([])
         + hostvars[host].rocinante_access | default([]) | map(attribute='name') | list -%}
   {%- set _ = hosts.append(host) -%}
   {%- endfor -%}
@@ -24,6 +19,4 @@ scrape_agents:
   - {name: ipvs, group: directors, options: director_options}
   - {name: ratelimit, group: rate_limits, options: ratelimit_options}
   - {name: affinity, group: sticky_sessions, options: affinity_options}
-scrape_authorities: >-
-  {{ scrape_trusted.results | selectattr('content', 'defined') | map(attribute='content') | map('b64decode') | join('\n')
-     | regex_findall('-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----') | unique | list }}
+scrape_authorities: "{{ facts_secrets.nodes.values() | map(attribute='authority') | unique | join }}"

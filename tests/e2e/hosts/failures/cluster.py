@@ -46,7 +46,7 @@ def eventually(check: Callable[[], object]) -> None:
 
 
 class LabCluster:
-    """A TLS-enabled datacenter in a lab. The operator's inventory, CA and backups are stored in the lab's directory."""
+    """A TLS-enabled datacenter in a lab. The operator's inventory and backups are stored in the lab's directory."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
@@ -60,6 +60,7 @@ class LabCluster:
             "rocinante_package": str(package),
             "rocinante_settings": settings,
             "rocinante_tls": True,
+            "rocinante_tokens": ["anonymous"],
             "rocinante_tls_directory": str(self.certificates),
             "rocinante_backups": str(self.backups),
             "ansible_user": USER,
@@ -109,7 +110,7 @@ class LabCluster:
         `InvariantViolation`."""
         url = f"https://{self.lab.machine(host).address}:{REST_PORT}{path}"
         curl = ["curl", "-sS", "--fail-with-body", "--noproxy", "*", "--max-time", "10"]
-        command = [*self.lab.prefix, *curl, "--cacert", str(self.certificates / "authority.crt"), *options, url]
+        command = [*self.lab.prefix, *curl, "--insecure", *options, url]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         if result.returncode:
             raise InvariantViolation(f"{host}: {path}: {' '.join((result.stderr + result.stdout).split())[:200]}")

@@ -8,9 +8,10 @@ lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
 # A scenario that needs the previous release starts on it.
 lab_package_options: >-
-  {{ {'smoke': ['--previous'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'],
+  {{ {'smoke': ['--previous'], 'adoption': ['--previous', '--raised'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'],
       'sessions': ['--previous', '--raised', '--next'], 'upgrade': ['--previous', '--raised', '--bad']}.get(lab_scenario, []) }}
 lab_inventories: "{{ {'recovery': ['one', 'recovery'], 'vrrp': ['vrrp', 'vrrp_active']}.get(lab_scenario, [lab_scenario]) }}"
+lab_authority: "{{ lab_directory }}/authority.crt"
 lab_report: "{{ lab_source }}/.molecule/{{ lab_scenario }}.json"
 lab_namespace: /run/netns/rocl-{{ lab_name }}-operator
 # A background load must not end before its scenario, so this is the time limit of a scenario.
@@ -22,5 +23,4 @@ ansible_user: >-
 ansible_python_interpreter: /usr/bin/python3
 ansible_ssh_transfer_method: piped
 rocinante_backups: "{{ lab_directory }}/backups"
-rocinante_tls_directory: "{{ lab_directory }}/certificates"
 rocinante_ratelimit_limits: "{{ lab_source }}/ansible/extensions/molecule/files/limits.yaml"

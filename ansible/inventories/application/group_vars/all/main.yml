@@ -4,4 +4,3 @@
 rocinante_cluster: example
 rocinante_datacenter: dc1
 rocinante_package: "{{ inventory_dir }}/rocinante.deb"
-rocinante_secure: true
