@@ -64,7 +64,8 @@ def format_backend_name(service: ServiceConfig) -> str:
 
 def format_cookie_name(service: ServiceConfig) -> str:
     """Includes the service, so that two services of one site do not overwrite each other's cookie."""
-    return f"{service.cookie.decode() if service.is_issued else 'route'}-{service.name}"
+    name = service.cookie.decode().removesuffix(f"_{service.name}") if service.is_issued else "route"
+    return f"{name}-{service.name}"
 
 
 def format_tag(service: ServiceConfig, backend: BackendConfig) -> str:
