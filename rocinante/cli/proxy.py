@@ -48,13 +48,14 @@ _OutputOption = Annotated[
         "a signing key. The name of a format, such as json, prints in that format.",
     ),
 ]
-_ServiceOption = Annotated[str, option("--service NAME", "Only this service. Envoy requires it if there are several.")]
+_ServiceOption = Annotated[str, option("--service NAME", "Only this service.")]
 _AgentOption = Annotated[str, option("--agent IP:PORT|PATH", "The address at which the agent listens.")]
 _RoutesOption = Annotated[
     Path | None, option("--routes-dir DIR", f"The agent's --routes-dir (default {constants.DEFAULT_ROUTES_DIRECTORY}).")
 ]
 _PartOption = Annotated[
-    StreamPart | None, option("--part PART", "nginx: stream or script, the two files for TCP and UDP services.")
+    StreamPart | None,
+    option("--part PART", "nginx: stream or script, the two files for TCP and UDP services. Envoy: script."),
 ]
 _RelayOption = Annotated[
     str,
@@ -62,15 +63,12 @@ _RelayOption = Annotated[
         "--relay IP:PORT|PATH",
         "nginx: the address from which those of the internal listeners are derived. They use its port at other "
         f"loopback addresses, or its path with a suffix (default {constants.DEFAULT_RELAY_ADDRESS}, or --agent if "
-        "that is IP:PORT).",
+        "that is IP:PORT). Caddy: the IP:PORT of the server that responds in place of an absent agent (default "
+        f"{':'.join(map(str, constants.CADDY_STANDBY_ADDRESS))}).",
     ),
 ]
 _HandoverOption = Annotated[
-    bool,
-    option(
-        "--handover",
-        "Generate the lines with which a site moves to or from the agent without a logout.",
-    ),
+    bool, option("--handover", "Generate the lines with which a site moves to or from the agent without a logout.")
 ]
 _UpstreamOption = Annotated[
     list[str] | None,
@@ -89,9 +87,6 @@ _NoQueueOption = Annotated[
         "nginx: let a UDP service reach backends on any port. Datagrams that arrive during the lookup are then lost.",
     ),
 ]
-_BindOption = Annotated[
-    str, option("--bind IP:PORT", f"Envoy: the address for HTTP clients (default {constants.DEFAULT_PROXY_ADDRESS}).")
-]
 
 
 @subcommand(
@@ -99,7 +94,8 @@ _BindOption = Annotated[
     "config",
     "rocinante proxy config nginx --output /etc/nginx/conf.d/rocinante.conf",
     "rocinante proxy config caddy --output /etc/caddy/rocinante.caddy",
-    "rocinante proxy config envoy --output envoy.yaml",
+    "rocinante proxy config envoy --output /etc/envoy/rocinante.yaml",
+    "rocinante proxy config envoy --part script --output /etc/envoy/rocinante.lua",
     "rocinante proxy config nginx --handover --upstream app --output /etc/nginx/conf.d/rocinante.conf",
     cls=CliCommand,
 )
@@ -111,7 +107,6 @@ def generate_config(
     service: _ServiceOption = "",
     handover: _HandoverOption = False,
     upstream: _UpstreamOption = None,
-    bind: _BindOption = "",
     part: _PartOption = None,
     agent: _AgentOption = constants.DEFAULT_LISTEN_ADDRESS,
     routes_dir: _RoutesOption = None,
@@ -122,32 +117,30 @@ def generate_config(
 ) -> None:
     """Generate the configuration with which a proxy uses the affinity agent.
 
-    For nginx and Caddy, the result is a part that your site includes, and its first lines show how. For Envoy, it is a
-    complete configuration. HAProxy loads its backends as a second file, and uses the HAProxy agent.
+    The result is a part that your site includes, and its first lines show how. HAProxy loads its backends as a second
+    file, and uses the HAProxy agent.
 
-    While the agent is down, the proxy sends an issued cookie to the backend that it names. Requests of other services
-    then fail, because a wrong backend would end the login."""
+    While the agent is down, the proxy sends an issued cookie to the backend that it names, and Envoy also hashes a
+    known key as the agent would. Other requests then fail, because a wrong backend would end the login."""
     from rocinante.agents.affinity.cookie_check import check_cookies
     from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import caddy, haproxy
+    from rocinante.agents.affinity.proxy_config import envoy, haproxy
     from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 
     is_nginx = proxy is ProxyKind.NGINX
     _check_options(
-        ("--part", part, is_nginx, "to nginx"),
-        ("--relay", relay, is_nginx, "to nginx"),
-        ("--bind", bind, proxy is ProxyKind.ENVOY, "to envoy"),
+        ("--part", part, is_nginx or (proxy, part) == (ProxyKind.ENVOY, "script"), "to nginx, or as script to envoy"),
+        ("--relay", relay, is_nginx or proxy is ProxyKind.CADDY, "to nginx and caddy"),
         ("--keepalive", keepalive, proxy is ProxyKind.CADDY, "to caddy; the other proxies always reuse connections"),
         ("--agent", agent != constants.DEFAULT_LISTEN_ADDRESS, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
         ("--routes-dir", routes_dir, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
         ("--upstream", upstream, handover and is_nginx, "to nginx with --handover"),
-        ("--handover", handover, proxy is not ProxyKind.ENVOY, "to nginx, caddy and haproxy"),
         ("--handover", handover, not (part or routes_dir), "without --part and --routes-dir"),
     )
-    named = _select_named(services, service, proxy)
+    named = _select_named(services, service)
     if is_nginx and not (part or handover) and all(config.protocol.is_layer4 for config in named):
         part = StreamPart.STREAM
-    has_leases = proxy in (ProxyKind.NGINX, ProxyKind.ENVOY) and not (part or handover)
+    has_leases = not handover and (proxy is ProxyKind.ENVOY or (is_nginx and not part))
     _check_options(
         ("--no-leases", no_leases, has_leases, "to the HTTP services of nginx and envoy"),
         ("--no-queue", no_queue, part is StreamPart.STREAM, "to nginx with --part stream"),
@@ -165,9 +158,9 @@ def generate_config(
         elif is_nginx:
             text = _render_nginx(selected, options, part, relay, has_leases=not no_leases, has_queue=not no_queue)
         elif proxy is ProxyKind.CADDY:
-            text = caddy.render_snippets(selected, options, has_keepalive=keepalive)
+            text = _render_caddy(selected, options, relay, has_keepalive=keepalive)
         else:
-            text = _render_envoy(selected[0], options, bind, has_leases=not no_leases)
+            text = (envoy.render_script if part else envoy.render_part)(selected, options, has_leases=not no_leases)
     except AgentError as error:
         raise report_agent_error("affinity", error) from None
     for warning in warnings + cookies.warnings:
@@ -262,12 +255,12 @@ def _check_options(*rules: tuple[str, object, bool, str]) -> None:
             raise InvalidArgument(name, f"applies only {condition}")
 
 
-def _select_named(file: Path, service: str, proxy: ProxyKind) -> list[ServiceConfig]:
+def _select_named(file: Path, service: str) -> list[ServiceConfig]:
     from rocinante.agents.services.config import load_services
 
     configs = load_services(file)
     selected = [config for name, config in configs.items() if service in ("", name)]
-    if not selected or (proxy is ProxyKind.ENVOY and len(selected) > 1):
+    if not selected:
         raise InvalidArgument("--service", f"must be one of {', '.join(configs)}")
     return selected
 
@@ -301,11 +294,11 @@ def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart
         return "which belongs in the file without --part" if part else "which requires --part stream"
     if service.protocol is Protocol.UDP or (service.protocol is Protocol.TCP and proxy is ProxyKind.CADDY):
         return f"for which {proxy.title()} cannot call the agent; use nginx, or the conntrack agent with --services"
-    return ""
+    return "which needs no script" if part and service.protocol.is_layer4 else ""
 
 
 def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams: list[str]) -> str:
-    from rocinante.agents.affinity.proxy_config import caddy, nginx_router
+    from rocinante.agents.affinity.proxy_config import caddy, envoy, nginx_router
     from rocinante.backends.settings import BackendName
 
     if not (services := [service for service in services if service.is_issued]):
@@ -313,8 +306,8 @@ def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams:
     for item in (item for service in services for item in service.backends):
         if isinstance(item.address, BackendName):
             raise InvalidArgument("--handover", f"requires IP addresses: replace {item.address} in a copy of the file")
-    if proxy is ProxyKind.CADDY:
-        return caddy.render_handover(services)
+    if proxy in (ProxyKind.CADDY, ProxyKind.ENVOY):
+        return caddy.render_handover(services) if proxy is ProxyKind.CADDY else envoy.render_handover(services)
     names = {service or services[0].name: name for service, _, name in (text.rpartition("=") for text in upstreams)}
     expected = [service.name for service in services]
     if names.keys() != set(expected) or not all(re.fullmatch(r"[-\w.]+", name, re.ASCII) for name in names.values()):
@@ -322,16 +315,14 @@ def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams:
     return nginx_router.render_handover(services, names)
 
 
-def _render_envoy(service: ServiceConfig, options: ProxyOptions, bind: str, *, has_leases: bool) -> str:
-    from rocinante.agents.affinity.proxy_config import envoy
-    from rocinante.agents.control_server import parse_address_option
+def _render_caddy(services: list[ServiceConfig], options: ProxyOptions, relay: str, *, has_keepalive: bool) -> str:
+    from rocinante.agents.affinity.listeners import parse_local_address
+    from rocinante.agents.affinity.proxy_config import caddy
 
-    if not service.protocol.is_layer4:
-        address = parse_address_option(bind or constants.DEFAULT_PROXY_ADDRESS, "--bind")
-        return envoy.render_config(service, options, address, has_leases=has_leases)
-    if bind:
-        raise InvalidArgument("--bind", f"applies only to HTTP services; {service.name} uses its listen addresses")
-    return envoy.render_tcp_config(service, options)
+    standby = parse_local_address(relay, "--relay") if relay else constants.CADDY_STANDBY_ADDRESS
+    if isinstance(standby, Path) or standby == options.agent:
+        raise InvalidArgument("--relay", "must be IP:PORT for caddy, and not the agent's address")
+    return caddy.render_snippets(services, options, standby, has_keepalive=has_keepalive)
 
 
 def _render_nginx(

@@ -145,8 +145,8 @@ def start_native(site: Site, row: str, backends: Sequence[str]) -> Setup:
 
 
 def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends: Sequence[str]) -> Iterator[Setup]:
-    def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = (), recipe: str = "") -> Setup:
-        proxy = start_generated(site, kind, agent, service, options=options, recipe=recipe)
+    def start(name: str, kind: str, service: str = "issued", options: Sequence[str] = ()) -> Setup:
+        proxy = start_generated(site, kind, agent, service, options=options)
         return Setup(row, name, proxy, agent)
 
     yield start_native(site, row, backends)
@@ -160,13 +160,19 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
         yield start("issued cookie", "envoy")
     else:
         yield start("issued cookie", "current-caddy")
-        yield start("own reverse_proxy", "current-caddy", recipe="caddy/Caddyfile")
         yield start("with --keepalive", "current-caddy", options=["--keepalive"])
-    kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
-    with mock.patch.object(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE)):
-        service = "learned" if row == "learned" else "issued"
-        proxy = start_generated(site, kind, previous, service)
-    yield Setup(row, f"release {PREVIOUS_RELEASE}", proxy, previous)
+    yield Setup(row, f"release {PREVIOUS_RELEASE}", start_previous_proxy(site, row, previous), previous)
+
+
+def start_previous_proxy(site: Site, row: str, agent: Agent) -> Proxy:
+    generate = partial(generated.generate_with_release, PREVIOUS_RELEASE)
+    if row == "envoy":  # its file is a complete configuration
+        directory, port = site.allocate()
+        options = "--service=issued", f"--agent={agent.address}", f"--bind=127.0.0.1:{port}"
+        return site.start_envoy(directory, port, generate(agent.directory / "services.yaml", "envoy", *options))
+    with mock.patch.object(generated, "generate", generate):
+        kind, service = ("nginx", "learned") if row == "learned" else (f"current-{row}", "issued")
+        return start_generated(site, kind, agent, service)
 
 
 def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> Iterator[Setup]:

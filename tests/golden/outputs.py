@@ -30,16 +30,14 @@ _PROXY_ARGUMENTS: Final = {
     "nginx/api.conf": "--service=api",
     "nginx/handover.conf": "--service=web --handover --upstream=app",
     "nginx/stream.conf": "--part=stream",
-    "caddy/web.caddy": "--service=web",
-    "caddy/blog.caddy": "--service=blog --keepalive",
-    "caddy/tools.caddy": "--service=tools",
+    "caddy/web.caddy": "--service=web --relay=127.0.0.1:8083",
+    "caddy/blog.caddy": "--service=blog --relay=127.0.0.1:8083 --keepalive",
+    "caddy/tools.caddy": "--service=tools --relay=[::1]:8083",
     "caddy/handover.caddy": "--service=web --handover",
     "haproxy/web.cfg": "--service=web",
     "haproxy/handover.cfg": "--service=web --handover",
-    "envoy/web.yaml": "--service=web",
-    "envoy/rpc.yaml": "--service=rpc --no-leases",
-    "envoy/tools.yaml": "--service=tools",
-    "envoy/mqtt.yaml": "--service=mqtt",
+    "envoy/part.yaml": "",
+    "envoy/handover.lua": "--service=web --handover",
 }
 _ROUTED: Final = ReturnPaths(
     frozenset({ip_address("10.0.1.1").packed}), frozenset({ip_address("10.0.1.2").packed}), frozenset({3})

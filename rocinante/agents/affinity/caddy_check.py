@@ -19,8 +19,8 @@ _RULES: Final = {
 }
 """The directives that Caddy runs after a `handle` block, by the name of their handler."""
 _ERROR_PAGE_HANDLERS: Final = ("rewrite", "static_response", "error", "file_server", "reverse_proxy")
-_GATEWAY_ERROR: Final = re.compile(r"status_code\}.*(?:(?:==|[\[,]) *50[234]\b|>= *500\b)")
-"""Finds an expression that selects the status of a failed lookup, such as that of `handle_errors 5xx`."""
+_GATEWAY_ERROR: Final = re.compile(r"status_code\}.*(?:(?:==|[\[,]) *502\b|>= *500\b)")
+"""Finds an expression that selects the status of a refused connection, such as that of `handle_errors 5xx`."""
 
 
 def check_site(stream: IO[bytes]) -> list[str]:
@@ -43,11 +43,11 @@ def _check_server(server: Any) -> Iterator[str]:
         errors = {"routes": [item for item in server.get("errors", {}).get("routes", ()) if _list_hosts(item) == hosts]}
         services, recovered = _list_services(site, "step"), _list_services(errors, "attempt")
         for service in sorted(services - recovered):
-            yield f"{name}: retries and the fallback need `import rocinante_{service}:recover` in handle_errors"
+            yield f"{name}: retries need `import rocinante_{service}:recover` in handle_errors"
         if services & recovered and _has_early_error_page(errors):
             yield (
-                f"{name}: an error page runs before the retry and the fallback: move it to the end of the `route` "
-                "block that imports `recover`"
+                f"{name}: an error page runs before the retry: move it to the end of the `route` block "
+                "that imports `recover`"
             )
 
 
@@ -56,7 +56,7 @@ def _list_hosts(route: Any) -> list[str]:
 
 
 def _has_early_error_page(errors: Any) -> bool:
-    """Returns whether a failed lookup gets a response or another URI before it reaches `:recover`."""
+    """Returns whether a refused request gets a response or another URI before it reaches `:recover`."""
     for handler in _list_gateway_error_handlers(errors):
         if handler["handler"] == "vars" and _list_services(handler, "step"):
             break

@@ -40,7 +40,10 @@ FALLBACK_WAIT_MS: Final = 800
 FALLBACK_RESPONSE_S: Final = 0.5
 """Time after which the agent gives such a proxy the session's current backend, instead of waiting for a verdict."""
 DEFAULT_ROUTES_DIRECTORY: Final = "/var/cache/rocinante-routes"
-DEFAULT_PROXY_ADDRESS: Final = "127.0.0.1:8080"
+FALLBACK_RETRIES: Final = 7
+"""Number of other backends that the fallback of Caddy or Envoy tries if one accepts no connection."""
+CADDY_STANDBY_ADDRESS: Final = ("127.0.0.1", 8083)
+"""A port needs no directory, and several Caddy processes can share it. The server only sends empty responses."""
 DEFAULT_RELAY_ADDRESS: Final = "/run/rocinante-proxy/nginx/relay"
 RESOLVER_PORT: Final = 8083
 """The port of nginx's internal DNS servers, which cannot use a Unix socket."""

@@ -31,8 +31,12 @@ class ProxyFallback:
         self._ran_s = self._unseen_until_s = -math.inf
 
     @property
+    def exists(self) -> bool:
+        return self._listener is not None
+
+    @property
     def routes_cookies(self) -> bool:
-        return self._listener is not None and self._pool.config.is_issued
+        return self.exists and self._pool.config.is_issued
 
     def record_request(self, listener: bytes) -> None:
         if self._listener is None and self._pool.config.is_issued:

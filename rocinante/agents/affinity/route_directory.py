@@ -1,4 +1,4 @@
-"""Publishes the last plan of each service with an issued cookie as files, which a proxy reads without the agent.
+"""Publishes the last plan of each service that has a fallback as files, which a proxy reads without the agent.
 
 `DIRECTORY/SERVICE` has these *keys*, each of which leads to a backend:
 
@@ -19,7 +19,7 @@ import math
 import shutil
 import tempfile
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -77,27 +77,28 @@ def _get_tag(service: str, backend: Backend) -> str:
 
 def plan_routes(pool: BackendPool, now_s: float, known: KnownBackends) -> Routes:
     """Returns the backend of each key."""
-    targets = []
+    weights = {}
     with suppress(Unavailable):
-        targets = sorted(list_candidates(pool), key=lambda record: record.address)
-    addresses = [record.address for record in targets]
+        weights = {record.backend: record.weight for record in list_candidates(pool)}
     ending = find_ending(pool, now_s).all
-    sums = list(accumulate(record.weight for record in targets))
-    routes = {
-        f"new-{digit:x}": targets[bisect_right(sums, sums[-1] * (digit + 0.5) / _DIGITS)].backend
-        for digit in range(_DIGITS if targets else 0)
-    }
     usable = {*pool.records, *filter(pool.config.allows_guest, known.listed)}
-    for backend in (*usable, *known.listed - usable, *known.list_removed(pool)):
-        if backend in ending and pool.may_serve_elsewhere(backend):
-            continue  # its cookies are then unknown, and so are kept
-        tag = _get_tag(pool.config.name, backend)
-        if targets:
-            successor = targets[bisect_right(addresses, str(backend)) % len(targets)]
-            routes[tag] = routes[f"not-{backend}"] = successor.backend
-        if backend in usable and backend not in ending:
-            routes[tag] = backend
+    named = {*usable, *known.listed, *known.list_removed(pool)}
+    named -= set(filter(pool.may_serve_elsewhere, ending))  # their cookies are then unknown, and so are kept
+    routes = plan_choices(weights, named)
+    for backend in named:
+        if route := backend if backend in usable and backend not in ending else routes.get(f"not-{backend}"):
+            routes[_get_tag(pool.config.name, backend)] = route
     return routes
+
+
+def plan_choices(weights: Mapping[Backend, int], backends: Iterable[Backend]) -> dict[str, Backend]:
+    """Returns the keys for new users, and the successors of `backends`. Both lead to the targets in `weights`."""
+    if not (targets := sorted(weights, key=str)):
+        return {}
+    sums = list(accumulate(weights[target] for target in targets))
+    return {
+        f"new-{digit:x}": targets[bisect_right(sums, sums[-1] * (digit + 0.5) / _DIGITS)] for digit in range(_DIGITS)
+    } | {f"not-{item}": targets[bisect_right(targets, str(item), key=str) % len(targets)] for item in backends}
 
 
 class RouteDirectory:

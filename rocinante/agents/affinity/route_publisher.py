@@ -30,7 +30,7 @@ class RoutePublisher:
 
     async def update(self, routers: Collection[RequestRouter]) -> None:
         """Writes the routes if a pool may have changed."""
-        services = [router.service for router in routers if router.service.config.is_issued]
+        services = [router.service for router in routers if router.service.config.is_issued or router.fallback.exists]
         if services != list(self._known):
             self._known = {item: self._known.get(item) or await self._restore(item.config.name) for item in services}
             self._revisions = None

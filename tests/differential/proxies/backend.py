@@ -5,16 +5,18 @@ from __future__ import annotations
 import http.client
 import socket
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from io import BufferedIOBase
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import NamedTuple
 
+from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 
 Headers = Sequence[tuple[str, str]]
+HEALTH_PATH = "/health-check"
 
 
 class Request(NamedTuple):
@@ -71,7 +73,11 @@ class _Handler(StreamRequestHandler):
         application = self.server.application
         reply = application.replies.get(target.partition("?")[0], Reply())
         body = self._read_body(headers)
-        application.requests.append(Request(method, target, version, headers.items(), body, self.server.address))
+        if target == HEALTH_PATH:
+            self.server.checks += 1
+        else:
+            application.requests.append(Request(method, target, version, headers.items(), body, self.server.address))
+        self.server.is_idle.wait(2 * TIMEOUT_S)
         if reply.before:
             reply.before()
         is_persistent = version == "HTTP/1.1" and headers["Connection"] != "close" and not reply.stream
@@ -114,19 +120,33 @@ class _Server(ThreadingTCPServer):
         self.application = application
         self.address = f"127.0.0.1:{port}"
         self.connections: set[socket.socket] = set()
+        self.checks = 0
+        self.is_idle = threading.Event()
+        self.is_idle.set()
 
 
 class Backend:
     def __init__(self, application: Application) -> None:
         self._application = application
-        self._port = free_port()
-        self.address = f"127.0.0.1:{self._port}"
+        self.port = free_port()
+        self.address = f"127.0.0.1:{self.port}"
         self.start()
 
     def start(self) -> None:
-        self._server = _Server(self._application, self._port)
+        self._server = _Server(self._application, self.port)
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.05,), name="test-backend")
         self._thread.start()
+
+    @contextmanager
+    def be_busy(self, checks: int) -> Iterator[None]:
+        """Accepts connections, but responds to nothing. Enters once so many health checks have arrived."""
+        self._server.is_idle.clear()
+        try:
+            checks += self._server.checks
+            wait_until(lambda: self._server.checks >= checks)
+            yield
+        finally:
+            self._server.is_idle.set()
 
     def stop(self) -> None:
         self._server.shutdown()

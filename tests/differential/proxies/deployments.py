@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante.net.ca import create_ca, issue_certificate
 from tests.differential.proxies.backend import Application, Backend
 from tests.integration.agents.affinity.generated import PATIENT_S, find_current, generate
-from tests.integration.agents.affinity.harness import Proxy, Site
+from tests.integration.agents.affinity.harness import Proxy, Site, load_recipe
 from tests.support.ports import free_port
 
 SERVICES: Final[Mapping[str, Mapping[str, object]]] = {
@@ -42,15 +42,16 @@ server {
     location /shop/ { proxy_pass http://$rocinante_shop; }
 }
 """
-_CADDY_LOGIN: Final = """
-http://login.test:<port> {
-    handle /shop/* {
-        import rocinante_shop:route
-    }
-    handle {
-        import rocinante_web:route
-    }
-}
+_CADDY_PROXY: Final = "import rocinante_{0}:choose\nreverse_proxy {{\nimport rocinante_{0}:backend\n}}"
+_CADDY_LOGIN: Final = f"""
+http://login.test:<port> {{
+    handle /shop/* {{
+        {_CADDY_PROXY.format("shop")}
+    }}
+    handle {{
+        {_CADDY_PROXY.format("web")}
+    }}
+}}
 """
 _CADDY_NATIVE: Final = """
 (rocinante_<name>:choose) {
@@ -65,14 +66,6 @@ _CADDY_NATIVE: Final = """
 (rocinante_<name>:backend) {
     to <backends>
     lb_policy cookie <cookie>
-}
-(rocinante_<name>:route) {
-    reverse_proxy {
-        import rocinante_<name>:backend
-    }
-}
-(rocinante_<name>) {
-    import rocinante_<name>:route
 }
 """
 Test = TypeVar("Test", bound=Callable[..., None])
@@ -219,7 +212,11 @@ def _format_caddy_sites(sites: Sequence[SiteConfig]) -> str:
     text = "".join(site.definitions for site in sites) + _CADDY_LOGIN
     for site in sites:
         address = f"https://{site.host}:<tls_port>" if site.host == TLS_HOST else f"http://{site.host}:<port>"
-        text += f"{address} {{\nroot * <root>\n{site.server}\n}}\n"
+        routes, _, error_page = site.server.partition("# Error page")
+        tls = "\ntls <certificate>.crt <certificate>.key" * (site.host == TLS_HOST)
+        own = load_recipe("caddy/Caddyfile").partition("www.example.com {")[2].replace("routes", site.host)
+        own = own.replace("# Your error page belongs here.", error_page)
+        text += f"({site.host}) {{\nhandle {{\nroot * <root>\n{routes}\n}}\n}}\n{address} {{{tls}{own}"
     return text
 
 

@@ -8,6 +8,10 @@ from tests.differential.proxies.client import ClientRequest
 
 SHORT_HOST: Final = "short.test"
 """The same site with a short timeout for the response."""
+FILES_HOST: Final = "files.test"
+"""The same site, whose proxy serves /logo.txt itself. In Caddy, that follows the service's `reverse_proxy`."""
+REWRITE: Final = "/public/report?tenant=secret", "/report?tenant=public"
+"""A target, and what each site makes of it."""
 
 NGINX_HTTP: Final = """
 limit_req_zone $server_port zone=once:32k rate=1r/m;
@@ -36,6 +40,9 @@ location /access/any { satisfy any; deny all; auth_basic staff; <pass> }
 location /access/method { limit_except POST { deny all; } <pass> }
 location /precontent { try_files /missing =404; <pass> }
 location = /refuse { return 401; }
+location /public/ { rewrite ^ /report?tenant=public? break; <pass> }
+location /other/ { proxy_pass http://<refuser>; }
+location = /logo.txt {}
 """
 """In the order of nginx's phases."""
 
@@ -49,6 +56,7 @@ request_body /request-body {
 }
 redir /redir /login
 rewrite /rewrite /respond
+rewrite /public/report /report?tenant=public
 uri /uri/* strip_prefix /uri
 basicauth /basicauth {
     staff $2a$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW
@@ -76,6 +84,7 @@ reverse_proxy @named <refuser>
 file_server /later
 """
 """In Caddy's directive order. The last one follows `reverse_proxy`, so it never applies."""
+CADDY_RETRIES: Final = "lb_try_duration 1m\nlb_try_interval 10ms\nfail_duration 200ms"
 CADDY_PROXY: Final = "header_up -X-Internal\nheader_down -X-Powered-By"
 
 _TYPES: Final = "type.googleapis.com/envoy.extensions.filters.http"
@@ -84,6 +93,9 @@ ENVOY_FILTERS: Final = (
     f'{{name: rbac, typed_config: {{"@type": {_TYPES}.rbac.v3.RBAC, rules: {{action: DENY, policies: '
     f"{{admin: {{permissions: [{{url_path: {{path: {{prefix: /filter}}}}}}], {_ANYONE}}}}}}}}}}}",
     f'{{name: per_route, typed_config: {{"@type": {_TYPES}.rbac.v3.RBAC}}}}',
+    f'{{name: rewrite, typed_config: {{"@type": {_TYPES}.lua.v3.Lua, inline_code: "function envoy_on_request(handle) '
+    "local headers = handle:headers() if headers:get(':path'):find('^/public/') then "
+    "headers:replace(':path', '/report?tenant=public') end end function envoy_on_response() end\"}}",
 )
 ENVOY_HOST: Final = (
     "response_headers_to_add: [{header: {key: X-Frame-Options, value: DENY}}]",
@@ -95,6 +107,8 @@ ENVOY_HOST: Final = (
 ENVOY_ROUTES: Final = (
     "{match: {prefix: /direct}, direct_response: {status: 410}}",
     "{match: {prefix: /redirect}, redirect: {path_redirect: /login, response_code: FOUND}}",
+    "{match: {path: /logo.txt}, direct_response: {status: 200}}",
+    "{match: {prefix: /other/}, route: {cluster: other}}",
 )
 
 
@@ -118,6 +132,8 @@ REFUSALS: Final = {
             "/rewrite/link": 403,
             "/preaccess": 503,
             "/access/deny": 403,
+            "//access/deny": 403,
+            "/./access/deny": 403,
             "/access/basic": 401,
             "/access/request": 401,
             "/access/any": 401,
@@ -138,11 +154,15 @@ REFUSALS: Final = {
             "/abort": ABORTED,
             "/error": 404,
             "/respond": 403,
+            "//respond": 403,
+            "/./respond": 403,
             "/metrics": 200,
             "/other/a": 401,
             "/named": 401,
         }
     ),
-    "envoy": _list_requests({"/filter": 403, "/per-route": 403, "/direct": 410, "/redirect": 302}),
+    "envoy": _list_requests(
+        {"/filter": 403, "/per-route": 403, "/direct": 410, "//direct": 410, "/./direct": 410, "/redirect": 302}
+    ),
 }
 """The requests that no backend may receive, each with its status."""

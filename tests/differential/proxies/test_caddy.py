@@ -20,14 +20,12 @@ VARIANTS = [
 pytestmark = [pytest.mark.slow, needs_proxies, pytest.mark.parametrize("site", VARIANTS, indirect=True, ids=str)]
 
 SITES = SiteCatalog()
-PROXY = "import rocinante_web"
-ROUTE = "import rocinante_web:route"
 LOGIN = list(PASSWORD.items())
 STAFF = "staff $2a$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"
 
 
 def format_own_block(settings: str = "", transport: str = "") -> str:
-    """Returns the manual's form for a site that has settings in its `reverse_proxy` block."""
+    """Returns the manual's `reverse_proxy` block with the site's settings."""
     return f"""
     import rocinante_web:choose
     reverse_proxy {{
@@ -39,6 +37,9 @@ def format_own_block(settings: str = "", transport: str = "") -> str:
         import rocinante_web:backend
     }}
     """
+
+
+PROXY = format_own_block()
 
 
 @SITES.define(PROXY)
@@ -123,7 +124,7 @@ header @allowed Access-Control-Allow-Origin https://app.example.com
 handle {{
     @other not method OPTIONS
     route @other {{
-        {ROUTE}
+        {PROXY}
     }}
 }}
 """)
@@ -164,7 +165,7 @@ handle /logo.txt {{
     file_server
 }}
 handle {{
-    {ROUTE}
+    {PROXY}
 }}
 """)
 def test_front_controller_gets_what_is_not_a_file(site):
@@ -174,22 +175,14 @@ def test_front_controller_gets_what_is_not_a_file(site):
 
 @SITES.define(f"""
 handle_path /app/* {{
-    {ROUTE}
+    {PROXY}
 }}
 """)
 def test_prefix_is_stripped(site):
     assert site.send("/app/a%20b?x=1").request.target == "/a%20b?x=1"
 
 
-@SITES.define(f"""
-{ROUTE}
-handle_errors {{
-    route {{
-        import rocinante_web:recover
-        respond "the site's error page" {{http.error.status_code}}
-    }}
-}}
-""")
+@SITES.define(PROXY + """# Error page\nrespond "the site's error page" {http.error.status_code}""")
 def test_error_page_is_shown_for_a_crash(site):
     site.replies["/crash"] = Reply(before=scenarios.crash)
     response = site.send("/crash", "POST", body=b"order")
@@ -256,17 +249,17 @@ def test_odd_uris_and_headers_pass_unchanged(site):
 
 @SITES.define(f"""
 handle /shop/* {{
-    import rocinante_shop:route
+    {PROXY.replace("_web", "_shop")}
 }}
 handle {{
-    {ROUTE}
+    {PROXY}
 }}
 """)
 def test_two_services_keep_their_own_sessions(site):
     scenarios.check_two_services(site)
 
 
-@SITES.define(f"tls <certificate>.crt <certificate>.key\n{PROXY}", host=TLS_HOST)
+@SITES.define(PROXY, host=TLS_HOST)
 def test_tls_site_reports_its_scheme(site):
     response = site.send("/form", "POST", body=b"a=1")
     assert response.request.header("X-Forwarded-Proto") == "https"

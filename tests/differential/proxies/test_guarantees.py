@@ -1,16 +1,18 @@
-"""One table of guarantees for every form that the manual shows. The same site without Rocinante passes it too."""
+"""One table of guarantees for every form in the manual. The same site with the proxy's own cookie is the control."""
 
 from __future__ import annotations
 
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from rocinante.cli.main import run
+from rocinante.client import Client
 from tests.differential.proxies import rules
 from tests.differential.proxies.advice import check_advice
-from tests.differential.proxies.backend import Reply
+from tests.differential.proxies.backend import HEALTH_PATH, Reply
 from tests.differential.proxies.client import ClientRequest
 from tests.differential.proxies.forms import LIMITED, Form, FormLab, Mode, User
 from tests.differential.proxies.scenarios import crash
@@ -29,8 +31,7 @@ FORMS = [
         for mode in (*COMMON, Mode.LEASE, Mode.HANDOVER, *LIMITED)
     ),
     *(Form(name, mode) for name in ("caddy", "current-caddy") for mode in (*COMMON, Mode.HANDOVER)),
-    *(Form(name, mode, "caddy/Caddyfile.route") for name in ("caddy", "current-caddy") for mode in COMMON[1:]),
-    *(Form("envoy", mode) for mode in (*COMMON, Mode.LEASE, Mode.LIMITED_AGENT)),
+    *(Form("envoy", mode) for mode in (*COMMON, Mode.LEASE, Mode.HANDOVER, Mode.LIMITED_AGENT)),
 ]
 CURRENT_IN_CI = [Form("current-caddy", Mode.FALLBACK)]
 """The other forms with current releases run in `make proxy-guarantees`."""
@@ -39,8 +40,8 @@ USERS_MAX = 200
 """A backend that gets a quarter of the users is missed once in 10**24 runs."""
 
 
-def each_form(*modes, where=lambda form: True, also=()):
-    forms = [form for form in FORMS if (not modes or form.mode in modes) and where(form)] + list(also)
+def each_form(*modes, where=lambda form: True):
+    forms = [form for form in FORMS if (not modes or form.mode in modes) and where(form)]
     marks = {
         form: [pytest.mark.extended] * (form.program != form.proxy and form not in CURRENT_IN_CI) for form in forms
     }
@@ -59,6 +60,16 @@ def shared_lab(tmp_path_factory):
 def lab(shared_lab):
     shared_lab.application.replies.clear()
     return shared_lab
+
+
+@pytest.fixture
+def own_lab(tmp_path):
+    """A lab that the test may damage. Its agent finds a busy backend dead within a second."""
+    with Cluster(tmp_path / "cluster", 1) as cluster, Site(tmp_path) as site:
+        cluster.start()
+        yield FormLab(
+            site, cluster.endpoints(), {"path": HEALTH_PATH, "interval": "0.1s", "timeout": "0.4s", "fall": 2}
+        )
 
 
 def list_users(lab, form):
@@ -82,9 +93,7 @@ def log_in_everywhere(lab, form):
 # --- the site's rules
 
 
-@each_form(
-    also=[Form("caddy", Mode.AGENT, "Caddyfile.short"), Form("caddy", Mode.HANDOVER, "Caddyfile.short-handover")]
-)
+@each_form()
 def test_refused_request_stays_refused(lab, form):
     User(lab).send(form, "/preaccess")  # uses up nginx's limit of one request per minute
     for user in list_users(lab, form):
@@ -94,10 +103,7 @@ def test_refused_request_stays_refused(lab, form):
             exchange = user.send(form, request)
             if request.target == "/preaccess" and exchange.status == 200:  # that minute has passed
                 exchange = user.send(form, request)
-            # Caddy 2.6 reports a large body as 502. So does the fallback for an `error` rule, as the manual says.
-            is_502 = form.proxy == "caddy" and (
-                status == 413 or (request.target == "/error" and form.mode in (Mode.AGENT, Mode.FALLBACK))
-            )
+            is_502 = form.program == "caddy" and status == 413  # also without Rocinante
             assert exchange.status in (status, 502 if is_502 else status), request.target
             assert not exchange.received, request.target
 
@@ -128,6 +134,35 @@ def test_response_with_the_route_cookie_is_private(lab, form):
     assert "private" in exchange.header("Cache-Control")
 
 
+@each_form()
+def test_rewritten_query_reaches_the_backend(lab, form):
+    for user in list_users(lab, form):
+        assert user.send(form, rules.REWRITE[0]).request.target == rules.REWRITE[1]
+
+
+def check_other_routes(user, form):
+    for path, cache_control in ("/logo.txt", None), ("/other/public", "public"):
+        exchange = user.send(form, path, rules.FILES_HOST)
+        assert (exchange.status, exchange.header("Cache-Control")) == (200, cache_control), path
+        assert not exchange.cookies
+        assert not exchange.received
+
+
+@each_form()
+def test_other_routes_are_unchanged(lab, form):
+    for user in list_users(lab, form):
+        check_other_routes(user, form)
+
+
+@each_form(Mode.AGENT)
+def test_other_routes_work_if_all_backends_are_disabled(own_lab, form):
+    with Client(own_lab.endpoints) as client:
+        for backend in own_lab.backends:
+            client.backends.set_state(backend.address, "disabled", service="web", force=True)
+    wait_until(lambda: User(own_lab).send(form).status in (502, 503))
+    check_other_routes(User(own_lab), form)
+
+
 @each_form(*LIMITED)
 def test_limit_applies_to_each_location(lab, form):
     for path in "/", "/short":
@@ -156,7 +191,7 @@ def test_post_arrives_once(lab, form):
             assert [request.body for request in exchange.received] == [body]
 
 
-@each_form(where=lambda form: not form.recipe)
+@each_form()
 def test_timeout_of_the_site_applies(lab, form):
     is_done = threading.Event()
     lab.application.replies["/short"] = Reply(before=lambda: is_done.wait(2 * TIMEOUT_S))
@@ -164,8 +199,7 @@ def test_timeout_of_the_site_applies(lab, form):
         for user in list_users(lab, form):
             request = ClientRequest("/short", "POST", body=b"order", awaits_backend=True)
             exchange = user.send(form, request, rules.SHORT_HOST)
-            # The manual names these two. Caddy's agent form also takes the fallback if the agent is slow.
-            is_502 = form.mode in {"nginx": LIMITED, "caddy": (Mode.AGENT, Mode.FALLBACK)}.get(form.proxy, ())
+            is_502 = form.proxy == "nginx" and form.mode in LIMITED  # as the manual says
             assert exchange.status in (504, 502 if is_502 else 504)
             assert len(exchange.received) == 1
     finally:
@@ -192,6 +226,41 @@ def test_users_are_spread_and_keep_their_backend(lab, form):
     for backend, user in log_in_everywhere(lab, form).items():
         for request in "/", "/missing", ClientRequest("/form", "POST", body=b"a=1"), "/":
             assert user.send(form, request).request.backend == backend
+
+
+@each_form()
+def test_cookies_can_be_in_two_headers(lab, form):
+    for backend, user in log_in_everywhere(lab, form).items():
+        request = ClientRequest(headers=[("Cookie", "theme=dark")])
+        assert [user.send(form, request).request.backend for _ in range(2)] == [backend] * 2
+
+
+@each_form(Mode.CONTROL, Mode.AGENT)
+def test_users_stay_on_a_busy_backend(own_lab, form):
+    busy = own_lab.backends[0]
+    user = log_in_everywhere(own_lab, form)[busy.address]
+    with ThreadPoolExecutor(1) as pool, busy.be_busy(checks=4):
+        own_lab.application.requests.clear()
+        waiting = pool.submit(user.send, form)
+        wait_until(lambda: own_lab.application.requests)
+    assert waiting.result().request.backend == user.send(form).request.backend == busy.address
+
+
+@each_form(Mode.CONTROL, Mode.AGENT, Mode.HANDOVER)
+def test_dead_backends_fail_no_request_without_the_agent(own_lab, form):
+    users = log_in_everywhere(own_lab, form)
+    own_lab.agent.kill()
+    own_lab.agent.held_sockets[0].close()
+    *dead, alive = own_lab.backends
+    for backend in dead:
+        backend.stop()
+    for user in *users.values(), *(User(own_lab) for _ in range(12)):
+        request = user.send(form, rules.REWRITE[0]).request
+        assert (request.backend, request.target) == (alive.address, rules.REWRITE[1])
+    for backend in dead:
+        backend.start()
+    if form.program != "nginx" or form.mode is not Mode.CONTROL:  # ip_hash moves its users back
+        assert {user.send(form).request.backend for user in users.values()} == {alive.address}
 
 
 @each_form(Mode.HANDOVER, Mode.LIMITER)
@@ -240,21 +309,6 @@ def test_fallback_keeps_an_unknown_cookie_and_gives_it_one_backend(lab, form):
 def test_fallback_ignores_a_directory_that_knows_no_backend_of_its_file(lab, proxy):
     exchange = User(lab).send(Form(proxy, Mode.OUTDATED))
     assert exchange.request.backend == lab.newer.address
-    assert exchange.header("X-Affinity-Guess") is None
-
-
-@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
-def test_caddy_fallback_skips_a_dead_backend_only_with_the_generated_proxy(lab, form):
-    user = User(lab, lab.newer)
-    lab.deploy(form)
-    lab.newer.stop()
-    try:
-        exchange = user.send(form, ClientRequest("/form", "POST", body=b"order"))
-    finally:
-        lab.newer.start()
-    bodies = [request.body for request in exchange.received]
-    assert (exchange.status, bodies) == ((200, [b"order"]) if form.recipe else (502, []))
-    assert user.send(form).request.backend == (exchange.request.backend if form.recipe else lab.newer.address)
 
 
 def test_envoy_falls_back_without_repeating_its_call(lab):
@@ -272,8 +326,8 @@ def test_location_with_the_old_upstream_replaces_no_cookie(lab, form):
     user = User(lab)
     own = user.send(form._replace(mode=Mode.CONTROL)).request.backend
     user.cookies = User(lab, next(backend for backend in lab.backends if backend.address != own)).cookies
-    assert not user.send(form, "/old/favicon.ico").cookies
-    assert User(lab).send(form, "/old/favicon.ico").cookies
+    assert user.send(form, "/old/favicon.ico").cookies.keys() <= {"own"}
+    assert User(lab).send(form, "/old/favicon.ico").cookies.keys() - {"own"}
 
 
 def test_log_of_the_manual_finds_the_clients_without_cookies(lab):
@@ -305,7 +359,7 @@ def test_check_accepts_the_caddy_sites_of_the_manual(lab, form, capsys):
     assert check_caddy(lab, form, lambda text: text) == 0, capsys.readouterr().err
 
 
-@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy" and not form.recipe)
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
 def test_check_finds_caddy_rules_that_never_apply_and_a_missing_handler(lab, capsys, form):
     def edit(text):
         return text.replace("    import routes\n", "import routes\nabort /secret\n", 1).replace(
@@ -318,7 +372,7 @@ def test_check_finds_caddy_rules_that_never_apply_and_a_missing_handler(lab, cap
     assert "rocinante_web:recover" in problems
 
 
-@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy" and not form.recipe)
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
 def test_check_finds_a_caddy_error_page_that_runs_before_the_retry(lab, capsys, form):
     def is_found(place, lines):
         status = check_caddy(lab, form, lambda text: text.replace(place, f"{lines}\n{place}", 1))

@@ -122,7 +122,7 @@ def _select_proxy_files(files: Files) -> Files:
 def _check_settings(settings: Json) -> None:
     """Raises HostProblem if the files cannot be written, or if no request could test them."""
     paths = select_paths(settings)
-    if not [parse_probe_url(url) for url in settings["probe"]] and "caddy" in paths:
+    if not [parse_probe_url(url) for url in settings["probe"]] and paths.keys() & {"caddy", "lua"}:
         raise HostProblem(
             "these files have no listener of their own: set rocinante_affinity_probe to a URL of the site"
         )

@@ -16,27 +16,31 @@ DEFAULT_PATHS: Final = {
     "script": "/etc/nginx/rocinante-stream.js",
     "caddy": "/etc/caddy/rocinante.caddy",
     "envoy": "/etc/envoy/rocinante.yaml",
+    "lua": "/etc/envoy/rocinante.lua",
 }
 NGINX_PARTS: Final = ("upstreams", "stream", "script")
-_PARTS_BY_OPTION: Final = {"--no-leases": ("upstreams", "envoy"), "--no-queue": ("stream",)}
+_PARTS_BY_OPTION: Final = {"--no-leases": ("upstreams", "envoy", "lua"), "--no-queue": ("stream",)}
 PROXIES: Final = ("nginx", "caddy", "envoy")
 
 
 def select_paths(settings: Json) -> dict[str, str]:
-    """Returns the path of each generated file by its part. Caddy and Envoy have one part, with their name."""
+    """Returns the path of each generated file by its part."""
     proxy = settings["proxy"]
-    parts: tuple[str, ...] = NGINX_PARTS if proxy == "nginx" else (proxy,)
+    parts: tuple[str, ...] = {"nginx": NGINX_PARTS, "envoy": ("envoy", "lua")}.get(proxy, (proxy,))
     for part, path in settings["files"].items():
         if part not in parts or not str(path).startswith("/"):
             raise HostProblem(f"the files of {proxy} must map {' or '.join(parts)} to absolute paths, not {part}")
-    if proxy == "nginx":
-        has_layer4 = [protocol in ("tcp", "udp") for protocol in settings["protocols"]]
+    has_layer4 = [protocol in ("tcp", "udp") for protocol in settings["protocols"]]
+    if proxy == "envoy" and all(has_layer4):
+        parts = ("envoy",)
+    elif proxy == "nginx":
         parts = ("upstreams",) * (not all(has_layer4)) + ("stream", "script") * any(has_layer4)
     return dict(settings["files"]) or {part: DEFAULT_PATHS[part] for part in parts}
 
 
 def generate(part: str, services: str, *arguments: str) -> str:
-    selection = [part] if part in PROXIES else ["nginx"] if part == "upstreams" else ["nginx", f"--part={part}"]
+    selections = {"upstreams": ["nginx"], "lua": ["envoy", "--part=script"]} | {name: [name] for name in PROXIES}
+    selection = selections.get(part, ["nginx", f"--part={part}"])
     with temporary_file(services) as path:
         return run("rocinante", "proxy", "config", *selection, *arguments, f"--services={path}")
 

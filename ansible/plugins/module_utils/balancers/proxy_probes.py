@@ -76,9 +76,8 @@ def list_probes(settings: Json, planned: Files | None = None) -> list[Probe]:
                     kind = "udp" if udp else "tcp"
                     probes.append(Probe(f"{kind} {address}", kind, format_target(*split_address(address))))
         elif part == "envoy":
-            kind = "http" if "- name: site\n" in text else "tcp"
             for host, port in re.findall(r'(?m)^    address: .*address: "(.+)", port_value: (\d+)', text):
-                probes.append(Probe(f"{kind} {host}:{port}", kind, format_target(host, port)))
+                probes.append(Probe(f"tcp {host}:{port}", "tcp", format_target(host, port)))
     return probes
 
 

@@ -16,7 +16,7 @@ def validate(proxy: str, files: Files) -> None:
         "nginx": ["nginx", "-t", "-q"],
         # `caddy validate` would create the site's log files for root. Caddy keeps its configuration if a reload fails.
         "caddy": ["caddy", "adapt", "--adapter=caddyfile", f"--config={locate('/etc/caddy/Caddyfile')}"],
-        "envoy": ["envoy", "--mode", "validate", "-c", *(str(locate(path)) for path in files if files[path])],
+        "envoy": ["envoy", "--mode", "validate", *_list_envoy_sources(files)],
     }
     previous = {path: read_file(path) for path in files}
     try:
@@ -24,6 +24,13 @@ def validate(proxy: str, files: Files) -> None:
         run(*commands[proxy])
     finally:
         write_files(previous)
+
+
+def _list_envoy_sources(files: Files) -> list[str]:
+    """Only HTTP services, which have a script, need the site's configuration."""
+    texts = list(filter(None, files.values()))
+    part = next((text for text in texts if text.startswith("#")), "")
+    return [*["-c", str(locate("/etc/envoy/envoy.yaml"))] * (len(texts) > 1), "--config-yaml", part]
 
 
 def list_nginx_workers() -> dict[str, bool]:

@@ -32,7 +32,7 @@ argument_specs:
         type: dict
         default: {}
         description: >-
-          The path of each generated file, by nginx's part (upstreams, stream, script), or by caddy or envoy.
+          The path of each generated file, by nginx's part (upstreams, stream, script), by caddy, or by envoy and lua.
           If empty, the role writes the files that the services need to their default paths.
       affinity_proxy_options:
         type: str

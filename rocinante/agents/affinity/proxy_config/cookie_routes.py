@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from rocinante.agents.affinity.cookies import encode_service_part, format_marker, get_backend_tag
 from rocinante.agents.affinity.issued_cookies import list_cookie_names
+from rocinante.agents.affinity.route_directory import plan_choices
 from rocinante.backends.settings import ServiceConfig
 from rocinante.flows import Backend
 
@@ -32,6 +33,16 @@ def list_cookie_routes(service: ServiceConfig) -> list[CookieRoute]:
     backends = sorted((item.address for item in service.backends if isinstance(item.address, Backend)), key=str)
     markers = ((backend, format_marker(service.name, backend)) for backend in backends)
     return [CookieRoute(get_backend_tag(marker), backend, marker) for backend, marker in markers]
+
+
+def plan_file_routes(service: ServiceConfig) -> dict[str, CookieRoute]:
+    """Returns the keys of the route directory (route_directory.py) for the IP addresses in the file."""
+    routes = {route.backend: route for route in list_cookie_routes(service)}
+    listed = [item for item in service.backends if isinstance(item.address, Backend)]
+    enabled = [item for item in listed if not item.is_draining] or listed
+    weights = {backend: item.weight for item in enabled if isinstance(backend := item.address, Backend)}
+    plan = {route.tag: route.backend for route in routes.values()} | plan_choices(weights, routes)
+    return {key: routes[backend] for key, backend in plan.items()}
 
 
 def list_cookie_patterns(service: ServiceConfig) -> list[CookiePattern]:

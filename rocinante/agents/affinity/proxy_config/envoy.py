@@ -1,18 +1,28 @@
-"""Generates a complete Envoy configuration for one service from `templates/envoy`."""
+"""Generates the two files that a site's Envoy configuration includes, from `templates/envoy` and `scripts`."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from rocinante.agents.affinity import constants
+from rocinante.agents.affinity.browsers import list_marker_attributes
 from rocinante.agents.affinity.cookies import encode_service_part
 from rocinante.agents.affinity.issued_cookies import list_cookie_names
-from rocinante.agents.affinity.proxy_config.options import ProxyOptions, get_request_header
+from rocinante.agents.affinity.logouts import ends_by_delete
+from rocinante.agents.affinity.proxy_config.cookie_routes import list_cookie_routes, plan_file_routes
+from rocinante.agents.affinity.proxy_config.options import (
+    SHARED_CACHE_HEADERS,
+    ProxyOptions,
+    compute_fingerprint,
+    get_request_header,
+    get_response_header,
+)
 from rocinante.agents.affinity.proxy_config.rendering import render_template
-from rocinante.agents.services.leases import LEASE_HEADER, LEASE_KEY_HEADER
-from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.settings import BackendName, ServiceConfig
+from rocinante.flows.session import SESSION_KEY_BYTES_MAX
 from rocinante.limits import MIB
 
 _LEASED_BYTES_MAX: Final = 8 * MIB
@@ -20,33 +30,97 @@ _LEASED_BYTES_MAX: Final = 8 * MIB
 _BROWSER_HEADERS: Final = ("x-forwarded-for", "user-agent", "origin", "sec-fetch-site", "sec-fetch-dest")
 """What the agent needs to decide on a cookie."""
 
+_LuaTable = dict[str, object]
 
-def render_config(
-    service: ServiceConfig, options: ProxyOptions, listen: tuple[str, int], *, has_leases: bool = True
-) -> str:
-    """Returns the bootstrap configuration of an HTTP service. Raises InvalidArgument."""
-    browser_headers = _BROWSER_HEADERS if service.cookie else ()
+
+def render_part(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True) -> str:
+    """Returns the clusters and listeners of HTTP and TCP services. Raises InvalidArgument."""
+    http_services = [service for service in services if not service.protocol.is_layer4]
     return render_template(
-        "envoy/http.yaml.j2",
-        (encode_service_part, format_address, format_lua_list, list_cookie_names),
-        service=service,
+        "envoy/part.yaml.j2",
+        (format_address,),
+        http_services=http_services,
+        tcp_services=[service for service in services if service.protocol.is_layer4],
         options=options,
-        listen=listen,
-        has_leases=has_leases,
-        request_headers=(get_request_header(service), "x-forwarded-proto", *browser_headers),
-        LEASE_HEADER=LEASE_HEADER,
-        LEASE_KEY_HEADER=LEASE_KEY_HEADER,
-        LEASED_BYTES_MAX=_LEASED_BYTES_MAX,
+        script=render_script(http_services, options, has_leases=has_leases) if http_services else "",
     )
 
 
-def render_tcp_config(service: ServiceConfig, options: ProxyOptions) -> str:
-    """Returns the bootstrap configuration of a TCP service."""
-    return render_template("envoy/tcp.yaml.j2", (format_address,), service=service, options=options)
+def render_script(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True) -> str:
+    """Returns the script for the routes of HTTP services. Raises InvalidArgument."""
+    settings: _LuaTable = {
+        "WAIT_MS": 1000 * options.wait_s,
+        "COOKIE_WAIT_MS": options.cookie_wait_ms,
+        "FALLBACK_RETRIES": constants.FALLBACK_RETRIES,
+        "HAS_LEASES": has_leases,
+        "LEASED_BYTES_MAX": _LEASED_BYTES_MAX,
+        "KEY_BYTES_MAX": SESSION_KEY_BYTES_MAX,
+    }
+    has_known_keys = not all(service.is_issued or service.is_learned for service in services)
+    tables = {service.name: _describe_service(service, options) for service in services}
+    return _render_lua(tables, settings, [*["envoy_hash.lua"] * has_known_keys, "envoy.lua"], "--part script")
 
 
-def format_lua_list(texts: Iterable[str]) -> str:
-    return "{" + ", ".join(map(json.dumps, texts)) + "}"
+def render_handover(services: Sequence[ServiceConfig]) -> str:
+    """Returns the script with which a site's own clusters set and follow route cookies."""
+    tables = {
+        service.name: _describe_cookie(service) | {"routes": {item.tag: item.backend for item in routes}}
+        for service, routes in zip(services, map(list_cookie_routes, services), strict=True)
+    }
+    return _render_lua(tables, {}, ["envoy_handover.lua"], "--handover")
+
+
+def _render_lua(services: Mapping[str, _LuaTable], settings: _LuaTable, scripts: list[str], option: str) -> str:
+    return render_template(
+        "envoy/script.lua.j2",
+        (format_lua,),
+        services=services,
+        settings=settings | {"SHARED_CACHE_HEADERS": [name.lower() for name in SHARED_CACHE_HEADERS]},
+        scripts=["envoy_cookies.lua", *scripts],
+        option=option,
+    )
+
+
+def _describe_service(service: ServiceConfig, options: ProxyOptions) -> _LuaTable:
+    headers = _BROWSER_HEADERS if service.cookie else (get_request_header(service),)
+    table: _LuaTable = {
+        "name": service.name,
+        "fingerprint": compute_fingerprint(service),
+        "cookie": service.cookie and f"; {service.cookie.decode()}=",
+        "request_headers": [*headers, "x-forwarded-proto"],
+        "is_grpc": service.protocol.is_grpc,
+    }
+    if service.is_learned:
+        return table | {"issuing_header": get_response_header(service), "ends_by_delete": ends_by_delete(service)}
+    table["directory"] = options.format_routes_path(service)
+    table["routes"] = {key: route.backend for key, route in plan_file_routes(service).items()}
+    if service.is_issued:
+        return table | _describe_cookie(service)
+    named = (item.weight for item in service.backends if isinstance(item.address, BackendName))
+    weights = {str(item.address): item.weight for item in service.backends}
+    return table | {"markers": _list_markers(service), "weights": weights, "resolved_weight": next(named, 1)}
+
+
+def _describe_cookie(service: ServiceConfig) -> _LuaTable:
+    return {
+        "is_issued": True,
+        "cookie_names": list_cookie_names(service),
+        "pattern": encode_service_part(service.name).decode().replace("-", "%-"),
+        "attributes": list(list_marker_attributes(service)),
+        "markers": _list_markers(service),
+    }
+
+
+def _list_markers(service: ServiceConfig) -> dict[str, str]:
+    return {str(route.backend): route.marker for route in list_cookie_routes(service)}
+
+
+def format_lua(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + "".join(f"\n      [{format_lua(key)}] = {format_lua(item)}," for key, item in value.items()) + "}"
+    if isinstance(value, list):
+        return "{" + ", ".join(map(format_lua, value)) + "}"
+    return json.dumps(value if isinstance(value, int) else str(value), ensure_ascii=False)
 
 
 def format_address(address: tuple[str, int] | Path) -> str:

@@ -23,7 +23,7 @@ class Browser:
     def open(self, port: int, path: str = "/", body: str | None = None) -> Response:
         response = send(port, path, self.headers, "GET" if body is None else "POST", body)
         for line in response.headers.get_all("Set-Cookie", []):
-            name, value = line.partition(";")[0].split("=")
+            name, value = line.partition(";")[0].split("=", 1)
             self.cookies[name] = value
         return response
 

@@ -292,10 +292,11 @@ class Site(ExitStack):
             return self.start_nginx(directory, port, http=text)
         return (self.start_envoy if kind == "envoy" else self.start_caddy)(directory, port, text)
 
-    def start_envoy(self, directory: Path, port: int, text: str) -> Proxy:
+    def start_envoy(self, directory: Path, port: int, text: str, part: str = "") -> Proxy:
         config = directory / "envoy.yaml"
         config.write_text(text)
         arguments = ["-c", config, "--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"]
+        arguments += ["--config-yaml", part] * bool(part)
         self.run(proxy := Proxy(directory, port, find_envoy() or "envoy", arguments))
         return proxy
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 
-from tests.integration.agents.affinity.generated import find_current, generate
+import yaml
+
+from tests.integration.agents.affinity.generated import describe_envoy_cluster, find_current, generate, load_envoy_site
 from tests.integration.agents.affinity.harness import load_recipe
 
 TYPES = "type.googleapis.com/envoy.extensions"
@@ -16,7 +18,10 @@ def start_own(site, kind, method, backends, handover=None):
     """`handover` is the path of a services file."""
     directory, port = site.allocate()
     if kind == "envoy":
-        return site.start_envoy(directory, port, _format_envoy(port, backends))
+        if handover:
+            (directory / "rocinante.lua").write_text(generate(handover, "envoy", "--handover"))
+        config = load_own_envoy(directory, port, [item.port for item in backends], has_handover=bool(handover))
+        return site.start_envoy(directory, port, json.dumps(config))
     if kind == "caddy":
         text = load_recipe("caddy/Caddyfile.handover", backend_ports=[item.port for item in backends])
         text = text.replace("www.example.com", f"http://:{port}").replace("lb_policy cookie", f"lb_policy {method}")
@@ -43,24 +48,32 @@ def remove_caddy_handover(text):
     return re.sub(r"(?m)reverse_proxy /\{_\} \{[^}]*\}|import .*rocinante.*$", "", text)
 
 
-def _format_envoy(port, backends):
-    def format_address(port):
-        return {"address": {"socket_address": {"address": "127.0.0.1", "port_value": port}}}
+def load_own_envoy(directory, port, backend_ports, *, has_handover):
+    """Returns the manual's site with `stateful_session`, and a cluster of its own whose backends it tries in turn."""
+    config = yaml.safe_load(load_envoy_site(directory, port))
+    config["static_resources"]["clusters"] = [describe_envoy_cluster("app", backend_ports)]
+    manager = get_envoy_manager(config)
+    (route,) = manager["route_config"]["virtual_hosts"][0]["routes"] = yaml.safe_load(
+        load_recipe("envoy/handover.yaml")
+    )
+    predicate = {"@type": f"{TYPES}.retry.host.previous_hosts.v3.PreviousHostsPredicate"}
+    route["route"]["retry_policy"] = {
+        "retry_on": "connect-failure",
+        "num_retries": len(backend_ports),
+        "host_selection_retry_max_attempts": len(backend_ports),
+        "retry_host_predicate": [{"name": "previous", "typed_config": predicate}],
+    }
+    if not has_handover:
+        del route["metadata"], route["response_headers_to_add"], manager["http_filters"][0]
+    cookie = {"@type": f"{TYPES}.http.stateful_session.cookie.v3.CookieBasedSessionState", "cookie": {"name": "own"}}
+    state = {"name": "envoy.http.stateful_session.cookie", "typed_config": cookie}
+    session = {"@type": f"{TYPES}.filters.http.stateful_session.v3.StatefulSession", "session_state": state}
+    route["typed_per_filter_config"] = {
+        "session": {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "config": {}}
+    }
+    manager["http_filters"].insert(0, {"name": "session", "typed_config": session, "disabled": True})
+    return config
 
-    route = {"cluster": "app", "hash_policy": [{"cookie": {"name": "own", "ttl": "3600s"}}]}
-    manager = {
-        "@type": f"{TYPES}.filters.network.http_connection_manager.v3.HttpConnectionManager",
-        "stat_prefix": "app",
-        "route_config": {
-            "virtual_hosts": [{"name": "app", "domains": ["*"], "routes": [{"match": {"prefix": "/"}, "route": route}]}]
-        },
-        "http_filters": [{"name": "router", "typed_config": {"@type": f"{TYPES}.filters.http.router.v3.Router"}}],
-    }
-    listener = format_address(port) | {"filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}]}
-    endpoints = [{"lb_endpoints": [{"endpoint": format_address(item.port)} for item in backends]}]
-    cluster = {
-        "name": "app",
-        "lb_policy": "RING_HASH",
-        "load_assignment": {"cluster_name": "app", "endpoints": endpoints},
-    }
-    return json.dumps({"static_resources": {"listeners": [listener], "clusters": [cluster]}})
+
+def get_envoy_manager(config):
+    return config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0]["typed_config"]

@@ -77,17 +77,6 @@ def test_caddy_retries_with_the_routes_and_settings_of_the_site(site, client, ki
 
 
 @each_caddy
-def test_caddy_applies_a_deferred_header_to_a_retry_of_the_generated_proxy(site, client, kind):
-    first, spare = site.start_apps(2)
-    backends = [first.address, {"address": spare.address, "draining": True}]
-    services = web_service([], backends=backends, check={"interval": "1h", "timeout": "30s"}, issued=True)
-    port = start_generated(site, kind, site.start_agent(client.endpoints, services)).port
-    first.stop()
-    headers = send(port).headers
-    assert (headers["X-Served-By"], headers["Server"]) == (spare.address, None)
-
-
-@each_caddy
 def test_caddy_passes_small_bodies_and_repeats_no_received_request(site, client, kind):
     app, login = site.start_apps(2)
     agent = site.start_agent(client.endpoints, web_service([app], issued=True))
@@ -123,6 +112,15 @@ def test_caddy_keeps_services_apart_and_falls_back_with_own_settings(site, clien
     assert send(port, "/app/", {"Cookie": "x" * 65_536})[:2] == ERROR_PAGE
     agent.kill()
     assert send(port, "/app/a").text == "GET /a 0"
+
+
+def test_caddy_serves_its_own_routes_without_the_agent_of_a_learned_service(site, client):
+    agent = site.start_agent(client.endpoints, web_service(site.start_apps(1), learned=True))
+    text = load_own_block("file_server\nroot * /etc/caddy").replace("reverse_proxy {", "reverse_proxy /api {")
+    port = start_caddy(site, "current-caddy", agent, text)
+    agent.kill()
+    assert send(port, "/log").status == 200
+    assert send(port, "/api")[:2] == ERROR_PAGE
 
 
 def test_caddy_learns_from_the_response_handler_of_the_site(site, client):
@@ -205,6 +203,33 @@ def test_fallback_does_not_override_the_agent(site, client, tmp_path, kind, stat
     port = start_generated(site, kind, site_files).port
     assert send(port, "/", {"Transfer-Encoding": "chunked"}, "POST", "0\r\n\r\n").status == status
     assert other.paths == []
+
+
+@pytest.mark.parametrize("has_routes", [False, True])
+def test_envoy_hashes_a_known_key_like_the_absent_agent(site, client, tmp_path, has_routes):
+    apps = site.start_apps(3)
+    weighted = [{"address": app.address, "weight": weight} for weight, app in enumerate(apps, 1)]
+    weighted[0]["address"] = f"[::ffff:127.0.0.1]:{apps[0].port}"
+    services = {"web": {"header": "X-Tenant", "backends": weighted}}
+    routes = [f"--routes-dir={tmp_path}"] * has_routes
+    agent = site.start_agent(client.endpoints, services, *routes)
+    port = start_generated(site, "envoy", agent, options=routes).port
+    keys = ["k" * size for size in (*range(1, 70), 4096, 4097)]
+
+    def list_backends():
+        return {key: send(port, "/", {"X-Tenant": key}).headers["X-Served-By"] for key in keys}
+
+    backends = list_backends()
+    assert set(backends.values()) == {app.address for app in apps}
+    if has_routes:
+        wait_until((tmp_path / "web" / "new-0").exists)
+    agent.kill()
+    assert list_backends() == backends
+    apps[1].stop()
+    moved = list_backends()
+    assert {backends[key] for key in keys if moved[key] != backends[key]} == {apps[1].address}
+    agent.start()
+    assert list_backends() == moved
 
 
 def wait_for_lease(agent, user, port):

@@ -119,6 +119,19 @@ def test_session_is_sticky_at_all_proxies_until_its_backend_dies(site, own_clien
     agent.wait_status(ready=False, backends_up=0)
 
 
+def test_grpc_calls_keep_their_backend_in_envoy_without_the_agent(site, client, tmp_path):
+    backends = [GrpcBackend() for _ in range(3)]
+    for backend in backends:
+        site.callback(backend.stop)
+    user = GrpcUser(site, ca := CertificateAuthority(tmp_path))
+    service = {"backends": [backend.address for backend in backends], "protocol": "grpc"} | user.settings
+    agent = site.start_agent(client.endpoints, {"web": service})
+    proxy = start_generated(site, "envoy", agent, tls=ca.files("site").key.with_suffix(""))
+    address = user.find_backend(proxy)
+    agent.kill()
+    assert {user.find_backend(proxy) for _ in range(6)} == {address}
+
+
 def test_stale_files_are_reported_until_they_are_replaced(site, client):
     apps = site.start_apps(1)
     agent = site.start_agent(client.endpoints, web_service(apps, issued=True))

@@ -230,6 +230,7 @@ def test_agent_withdraws_once_its_proxy_has_gone(site, client):
     [
         ("nginx", "sticky cookie own"),
         ("caddy", "cookie"),
+        ("envoy", "cookie"),
     ],
 )
 def test_users_stay_logged_in_while_a_site_moves_in_and_out(site, client, kind, method):

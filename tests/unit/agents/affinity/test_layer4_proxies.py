@@ -79,7 +79,7 @@ def test_stream_output_has_only_layer4_services(generate):
     [
         ("caddy --service=mqtt", "Caddy cannot"),
         ("envoy --service=game", "Envoy cannot"),
-        ("envoy --service=mqtt --bind=127.0.0.1:80", "uses its listen addresses"),
+        ("envoy --service=mqtt --part=script", "needs no script"),
         ("nginx --service=web --part=stream", "without --part"),
         ("nginx --no-queue", "only to nginx with --part stream"),
     ],

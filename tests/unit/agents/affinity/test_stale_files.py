@@ -76,7 +76,7 @@ def test_fingerprint_changes_exactly_if_the_generated_files_do(config, change):
     def render(service):
         options = ProxyOptions(("127.0.0.1", 8082))
         files = nginx_router.render_upstreams_part([service], options, options.agent, "0" * KEY_DIGITS)
-        files += caddy.render_snippets([service], options) + envoy.render_config(service, options, ("::1", 80))
+        files += caddy.render_snippets([service], options) + envoy.render_part([service], options)
         return files.replace(compute_fingerprint(service), "")
 
     config = replace(config, backends=(BackendConfig(A),))
