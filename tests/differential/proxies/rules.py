@@ -111,6 +111,27 @@ ENVOY_ROUTES: Final = (
     "{match: {prefix: /other/}, route: {cluster: other}}",
 )
 
+HAPROXY: Final = r"""
+http-request set-path %[path,regsub(^[/.]+,/)]
+http-request deny if { path_beg /deny }
+http-request auth if { path /auth }
+http-request redirect location /login if { path /redirect }
+http-request return status 200 if { path /logo.txt }
+http-request set-uri /report?tenant=public if { path_beg /public/ }
+http-request del-header X-Internal
+http-response del-header X-Powered-By
+http-after-response set-header X-Frame-Options DENY
+use_backend other if { path_beg /other/ }
+"""
+HAPROXY_DEFAULTS: Final = f"""
+defaults backends
+mode http
+timeout connect 1m
+timeout server 1m
+option redispatch 1
+http-request set-timeout server <timeout> if {{ req.hdr(host) {SHORT_HOST} }}
+"""
+
 
 def _list_requests(statuses: dict[str, int]) -> list[tuple[ClientRequest, int]]:
     return [
@@ -160,6 +181,9 @@ REFUSALS: Final = {
             "/other/a": 401,
             "/named": 401,
         }
+    ),
+    "haproxy": _list_requests(
+        {"/deny": 403, "//deny": 403, "/./deny": 403, "/auth": 401, "/redirect": 302, "/other/a": 401}
     ),
     "envoy": _list_requests(
         {"/filter": 403, "/per-route": 403, "/direct": 410, "//direct": 410, "/./direct": 410, "/redirect": 302}

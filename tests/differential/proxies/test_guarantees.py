@@ -20,8 +20,9 @@ from tests.integration.agents.affinity.generated import find_current, needs_prox
 from tests.integration.agents.affinity.harness import Site
 from tests.support.cluster import Cluster
 from tests.support.polling import TIMEOUT_S, wait_until
+from tests.support.tools import requires
 
-pytestmark = [pytest.mark.slow, needs_proxies]
+pytestmark = [pytest.mark.slow, needs_proxies, requires("haproxy")]
 
 COMMON = (Mode.CONTROL, Mode.AGENT, Mode.FALLBACK)
 FORMS = [
@@ -32,10 +33,12 @@ FORMS = [
     ),
     *(Form(name, mode) for name in ("caddy", "current-caddy") for mode in (*COMMON, Mode.HANDOVER)),
     *(Form("envoy", mode) for mode in (*COMMON, Mode.LEASE, Mode.HANDOVER, Mode.LIMITED_AGENT)),
+    *(Form("haproxy", mode) for mode in (*COMMON, Mode.HANDOVER)),
 ]
 CURRENT_IN_CI = [Form("current-caddy", Mode.FALLBACK)]
 """The other forms with current releases run in `make proxy-guarantees`."""
 PROXIES = ("nginx", "caddy", "envoy")
+"""The proxies that use the affinity agent and its cookie."""
 USERS_MAX = 200
 """A backend that gets a quarter of the users is missed once in 10**24 runs."""
 
@@ -239,7 +242,7 @@ def test_cookies_can_be_in_two_headers(lab, form):
 def test_users_stay_on_a_busy_backend(own_lab, form):
     busy = own_lab.backends[0]
     user = log_in_everywhere(own_lab, form)[busy.address]
-    with ThreadPoolExecutor(1) as pool, busy.be_busy(checks=4):
+    with ThreadPoolExecutor(1) as pool, busy.be_busy(checks=8 if form.proxy == "haproxy" else 4):  # it checks too
         own_lab.application.requests.clear()
         waiting = pool.submit(user.send, form)
         wait_until(lambda: own_lab.application.requests)
@@ -249,7 +252,8 @@ def test_users_stay_on_a_busy_backend(own_lab, form):
 @each_form(Mode.CONTROL, Mode.AGENT, Mode.HANDOVER)
 def test_dead_backends_fail_no_request_without_the_agent(own_lab, form):
     users = log_in_everywhere(own_lab, form)
-    own_lab.agent.kill()
+    for agent in own_lab.agent, *own_lab.haproxy_agents:
+        agent.kill()
     own_lab.agent.held_sockets[0].close()
     *dead, alive = own_lab.backends
     for backend in dead:
@@ -289,7 +293,7 @@ def test_files_of_the_previous_release_work_with_this_agent(lab, proxy):
 # --- the fallback
 
 
-@each_form(Mode.FALLBACK)
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy in PROXIES)
 def test_fallback_follows_a_cookie_to_any_listed_backend(lab, form):
     for backend in lab.remote, lab.newer:
         exchange = User(lab, backend).send(form)
@@ -297,7 +301,7 @@ def test_fallback_follows_a_cookie_to_any_listed_backend(lab, form):
         assert not exchange.cookies
 
 
-@each_form(Mode.FALLBACK)
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy in PROXIES)
 def test_fallback_keeps_an_unknown_cookie_and_gives_it_one_backend(lab, form):
     user = User(lab, lab.unlisted)
     exchanges = [user.send(form) for _ in range(12)]
