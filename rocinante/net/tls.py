@@ -43,6 +43,8 @@ _HANDSHAKE_ROUNDS_MAX: Final = 10
 """Maximum round trips of the in-memory handshake, which normally needs three."""
 _DAY_S: Final = 86_400.0
 _FILE_BYTES_MAX: Final = 1 << 20
+_UNKNOWN_CA_CODES: Final = (19, 20)
+"""OpenSSL's X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN and X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
 _DAMAGED_TOKEN: Final = "the CA certificate in the token is damaged: copy the token again"
 
 
@@ -326,7 +328,8 @@ def describe_verification_error(error: ssl.SSLCertVerificationError) -> str:
 def describe_tls_error(error: BaseException) -> str:
     """Returns a human-readable reason why a TLS connection failed, or "" if the error is not a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate failed verification: {error.verify_message}"
+        hint = " (it has another secret or CA)" if error.verify_code in _UNKNOWN_CA_CODES else ""
+        return f"its certificate failed verification: {error.verify_message}{hint}"
     if isinstance(error, ssl.SSLError):
         reason = (error.reason or str(error)).lower().replace("_", " ")
         if "wrong version number" in reason or "record layer failure" in reason:

@@ -83,7 +83,7 @@ def plan_routes(pool: BackendPool, now_s: float, known: KnownBackends) -> Routes
     ending = find_ending(pool, now_s).all
     usable = {*pool.records, *filter(pool.config.allows_guest, known.listed)}
     named = {*usable, *known.listed, *known.list_removed(pool)}
-    named -= set(filter(pool.may_serve_elsewhere, ending))  # their cookies are then unknown, and so are kept
+    named -= {backend for backend in ending if pool.may_serve_elsewhere(backend)}  # an unknown cookie is kept
     routes = plan_choices(weights, named)
     for backend in named:
         if route := backend if backend in usable and backend not in ending else routes.get(f"not-{backend}"):

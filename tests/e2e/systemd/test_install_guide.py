@@ -41,7 +41,7 @@ def test_manual_installs_a_secure_cluster_an_agent_and_a_second_datacenter(packa
         for host in hosts:
             host.install(package)
         for source, target in ("key", "id_ed25519"), ("known_hosts", "known_hosts"):
-            script = f"umask 077; mkdir -p /root/.ssh; cat > /root/.ssh/{target}"
+            script = f"umask 077; mkdir -p ~root/.ssh; cat > ~root/.ssh/{target}"
             first.machine.run("sh", "-c", script, stdin=(lab.directory / source).read_text())
 
         example = (ROOT / "docs/examples/cluster/rocinante.yaml").read_text().replace("10.1.0.", "10.81.1.")
@@ -54,7 +54,7 @@ def test_manual_installs_a_secure_cluster_an_agent_and_a_second_datacenter(packa
         first.sh("systemctl start rocinante-backup")
 
         proxy.sh(f"cat > {CONFIG} <<E\n{example}E")
-        assert "this port speaks TLS" in proxy.sh("rocinante snapshot save /root/copy 2>&1 || true")
+        assert "this port speaks TLS" in proxy.sh("rocinante snapshot save /var/tmp/copy 2>&1 || true")
 
         (issue,) = read_blocks("access.md", "Give a caller a token")
         token = re.search(r"token for proxy .*: (\S+)", first.sh(f"exec 2>&1\n{issue}"))[1]

@@ -172,6 +172,17 @@ def test_datacenters_with_separate_secrets_link_by_one_token_each(transport, tmp
             dc2.wait_until(lambda: second.kv.get("a") is not None, "the key has arrived")
 
 
+def test_node_with_its_own_secret_is_reported(tmp_path):
+    with Cluster(tmp_path, 2) as cluster:
+        install_secret(cluster, create_secret())
+        cluster.start(1)
+        other = cluster.nodes[2].config = tmp_path / "other.yaml"
+        cluster.write_config(other)
+        assert run_command("secret", "create", other.with_suffix(".secret")).returncode == 0
+        cluster.start(2, wait=False)
+        cluster.wait_until(lambda: "it has another secret" in str(cluster.status(1)["alarms"]), "the cause is named")
+
+
 def test_node_beyond_loopback_runs_only_with_authentication(tmp_path):
     with Cluster(tmp_path, 1) as cluster:
         node = cluster.nodes[1]
