@@ -17,6 +17,7 @@ from rocinante.client import Client
 from tests.compatibility.released import PREVIOUS_RELEASE, export_release, extract_release
 from tests.integration.agents.affinity import generated, harness
 from tests.integration.agents.affinity.harness import Site, load_recipe, send, web_service
+from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 from tests.support.tools import requires
@@ -31,6 +32,16 @@ def release(tmp_path, monkeypatch):
     monkeypatch.setattr(harness, "read_example", lambda name: (tmp_path / "docs/examples" / name).read_text())
     monkeypatch.setattr(generated, "generate", partial(generated.generate_with_release, PREVIOUS_RELEASE))
     return extract_release(PREVIOUS_RELEASE)
+
+
+def start_released_haproxy(site, agent, peer_port, apps):
+    text = load_recipe("haproxy/haproxy.cfg", backend_ports=[app.port for app in apps])
+    frontend = "frontend web\n  bind {address}:{port}\n  default_backend app\n"
+    text = frontend + text.replace("35011", str(agent.port), 1)
+    haproxy = LoadBalancer(site.allocate()[0], f"lb{peer_port}", peer_port, text, {})
+    site.callback(haproxy.stop)
+    haproxy.start()
+    return haproxy
 
 
 def has_connections(pid, ports):
@@ -49,7 +60,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         def add_hosts():
             agent = site.start_agent(client.endpoints, services, is_managed=True)
             checks, peer_port = site.start_haproxy_agent(client.endpoints)
-            haproxy = site.start_haproxy(checks, peer_port, services)
+            haproxy = start_released_haproxy(site, checks, peer_port, apps)
             return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
 
         with chdir(release):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -39,10 +40,12 @@ def test_relay_passes_luacheck():
 
 @requires("luacheck")
 def test_envoy_scripts_pass_luacheck(tmp_path):
-    for path in (DIRECTORY / "envoy").iterdir():
-        listener = yaml.safe_load(path.read_text())["static_resources"]["listeners"][-1]
-        script, _ = listener["filter_chains"][0]["filters"][0]["typed_config"]["http_filters"]
-        (tmp_path / f"{path.stem}.lua").write_text(script["typed_config"]["default_source_code"]["inline_string"])
+    scripts = [(DIRECTORY / "envoy/handover.lua").read_text()]
+    events = list(yaml.parse((DIRECTORY / "envoy/part.yaml").read_text()))
+    scripts += [value.value for key, value in pairwise(events) if getattr(key, "value", "") == "inline_string"]
+    assert len(scripts) > 1
+    for number, text in enumerate(scripts):
+        (tmp_path / f"{number}.lua").write_text(text)
     entry_points = "envoy_on_request", "envoy_on_response"
     lint("luacheck", "--no-color", "--std=luajit", "--no-max-line-length", "--globals", *entry_points, "--", tmp_path)
 

@@ -109,6 +109,7 @@ OPTIONAL: Final = {
     "molecule-vrrp": Suite("make molecule SCENARIO=vrrp", "the gateway role or its keepalived configuration"),
     "molecule-incident": Suite("make molecule SCENARIO=incident", "inventories, revocation or unreachable hosts"),
     "molecule-security": Suite("make molecule SCENARIO=security", "the roles for TLS, tokens or agents"),
+    "molecule-adoption": Suite("make molecule SCENARIO=adoption", "the move of 0.10's secrets to the nodes"),
     "molecule-recovery": Suite("make molecule SCENARIO=recovery", "the playbooks for backups or membership"),
     "failure-test": Suite(
         "make failure-test ARGS='--sample 2 --seed {seed}'", "the order or error handling of Ansible tasks"

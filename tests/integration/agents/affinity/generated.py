@@ -21,7 +21,14 @@ from rocinante.cli.main import run
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from tests.compatibility.released import extract_release
 from tests.integration.agents.affinity.apps.echo import App
-from tests.integration.agents.affinity.harness import NGINX_MODULES, Agent, Proxy, Site, load_recipe
+from tests.integration.agents.affinity.harness import (
+    NGINX_MODULES,
+    Agent,
+    Proxy,
+    Site,
+    describe_envoy_cluster,
+    load_recipe,
+)
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, in_ci, requires
 
@@ -107,12 +114,6 @@ def start_generated(
 def load_envoy_site(directory: Path, port: int) -> str:
     text = load_recipe("envoy/envoy.yaml").replace("/etc/envoy", str(directory))
     return text.replace("0.0.0.0, port_value: 80", f"127.0.0.1, port_value: {port}")
-
-
-def describe_envoy_cluster(name: str, ports: Sequence[int]) -> dict[str, object]:
-    addresses = ({"socket_address": {"address": "127.0.0.1", "port_value": port}} for port in ports)
-    endpoints = [{"lb_endpoints": [{"endpoint": {"address": address}} for address in addresses]}]
-    return {"name": name, "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
 
 
 def _insert_access(text: str, access: str) -> str:

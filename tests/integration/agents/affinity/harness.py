@@ -206,6 +206,20 @@ def load_recipe(file: str, port: int = 0, agent_port: int = 0, backend_ports: Se
     return re.sub(r"\b808[02]\b", lambda match: str(port if match[0] == "8080" else agent_port), text)
 
 
+def describe_envoy_cluster(name: str, ports: Sequence[int]) -> dict[str, object]:
+    addresses = ({"socket_address": {"address": "127.0.0.1", "port_value": port}} for port in ports)
+    endpoints = [{"lb_endpoints": [{"endpoint": {"address": address}} for address in addresses]}]
+    return {"name": name, "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
+
+
+def add_login_cluster(recipe: str) -> str:
+    """Defines the cluster of a login service, if the access rules in a recipe for Envoy name one."""
+    for port in re.findall(r'"cluster": "login(\d+)"', recipe):
+        cluster = json.dumps(describe_envoy_cluster(f"login{port}", [int(port)]))
+        recipe = recipe.replace("\n  clusters:\n", f"\n  clusters:\n  - {cluster}\n")
+    return recipe
+
+
 def extend_timeouts(recipe: str) -> str:
     """Keeps a proxy from giving up on an agent that a busy machine delays."""
     return re.sub(r"(timeout:?) 1s", r"\1 30s", recipe).replace('"", 1000)', '"", 30000)')
@@ -287,7 +301,7 @@ class Site(ExitStack):
         assert count == 1
         router = "          - name: router\n"
         text = text.replace(router, indent(load_recipe("learn.yaml"), " " * 10) + router)
-        text = text if keeps_timeouts else extend_timeouts(text)
+        text = add_login_cluster(text if keeps_timeouts else extend_timeouts(text))
         if kind == "nginx":
             return self.start_nginx(directory, port, http=text)
         return (self.start_envoy if kind == "envoy" else self.start_caddy)(directory, port, text)

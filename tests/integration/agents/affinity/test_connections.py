@@ -105,7 +105,7 @@ def test_sessions_outlive_streams_of_three_ttls_behind_each_proxy(site, client) 
         "lean": {"header": "Mcp-Session-Id", "learned": True, "mirror": False},
         "issued": {"cookie": "route", "issued": True},
         "known": {"cookie": "user", "learned": False},
-        "game": {},
+        "game": {"header": "X-Affinity-Key"},
     }
     apps = {name: site.start_apps(2) for name in settings}
     services = {
@@ -116,7 +116,7 @@ def test_sessions_outlive_streams_of_three_ttls_behind_each_proxy(site, client) 
     kinds = {"mcp": "nginx", "lean": "envoy", "issued": "nginx", "known": "caddy"}
     ports = {name: start_generated(site, kind, agent, name).port for name, kind in kinds.items()}
     unused = site.start_apps(1)[0].address
-    other_agent = site.start_agent(client.endpoints, {"game": {"backends": [unused], "ttl": f"{TTL_S}s"}})
+    other_agent = site.start_agent(client.endpoints, {"game": services["game"] | {"backends": [unused]}})
     first, second = (start_stream_proxy(site, item) for item in (agent, other_agent))
 
     sessions = {}
@@ -180,7 +180,7 @@ def test_drain_counts_streams_but_not_idle_pooled_connections(site, own_client) 
 def test_sessions_outlive_reload_and_restarts_until_their_connections_close(site, client, tmp_path_factory) -> None:
     backends = {"web": listen(site), "lean": listen(site)}
     services = {
-        name: {"backends": [address], "ttl": f"{TTL_S}s", "mirror": name == "web", "check": False}
+        name: {"backends": [address], "ttl": f"{TTL_S}s", "mirror": name == "web", "check": False, "header": "X-Key"}
         for name, address in backends.items()
     }
     directory = tmp_path_factory.mktemp("agent")

@@ -165,7 +165,7 @@ def test_nginx_stream_routes_tcp_and_udp_by_source(site: Site, client: Client) -
     backends = [f"127.0.0.1:{port}" for port in ports]
     servers = "".join(f"server {{ listen {name}; listen {name} udp; return {name}; }}" for name in backends)
     site.start_nginx(directory, port, main=f"stream {{ {servers} }}", modules=["ngx_stream"])
-    agent = site.start_agent(client.endpoints, {"game": {"backends": backends}})
+    agent = site.start_agent(client.endpoints, {"game": {"header": "X-Affinity-Key", "backends": backends}})
     directory, port = site.allocate()
     (directory / "affinity.js").write_text(load_recipe("affinity.js", port, agent.port))
     recipe = extend_timeouts(load_recipe("nginx.conf", port, agent.port, ports)).replace("/etc/nginx", str(directory))
@@ -187,7 +187,9 @@ def test_udp_client_keeps_its_source_port_behind_several_nginx_workers(site: Sit
     directory, port = site.allocate()
     backend = f"stream {{ server {{ listen 127.0.0.1:{port}; listen 127.0.0.1:{port} udp; return $remote_port; }} }}"
     site.start_nginx(directory, port, main=backend, modules=["ngx_stream"])
-    agent = site.start_agent(client.endpoints, {"game": {"backends": [f"127.0.0.1:{port}"]}})
+    agent = site.start_agent(
+        client.endpoints, {"game": {"header": "X-Affinity-Key", "backends": [f"127.0.0.1:{port}"]}}
+    )
     directory, proxy_port = site.allocate()
     (directory / "affinity.js").write_text(load_recipe("affinity.js", proxy_port, agent.port))
     recipe = load_recipe("nginx.conf", proxy_port, agent.port, [port, port]).replace("/etc/nginx", str(directory))
