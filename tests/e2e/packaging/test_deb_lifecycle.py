@@ -154,3 +154,31 @@ echo purged
 
 def test_package_lifecycle_on_offline_host(host: ChrootHost) -> None:
     assert host.run(LIFECYCLE_SCRIPT).split() == ["installed", "upgraded", "removed", "purged"]
+
+
+OPEN_CLUSTER_SCRIPT = """
+ip link set lo up
+ip address add 10.1.0.11/32 dev lo
+mkdir -p /etc/rocinante /etc/systemd/system/multi-user.target.wants /run/systemd/system
+printf '#!/bin/sh\\necho "$*" >>/tmp/systemctl.log; [ "$1" = daemon-reload ]' >/usr/bin/systemctl
+echo 'artifact: {cluster: {name: shop, controllers: [{address: 10.1.0.11, port: 7400, rest: 7401}]}}' \\
+    >/etc/rocinante/rocinante.yaml
+dpkg --install /tmp/rocinante.deb 2>&1
+echo ---
+ln -s /lib/systemd/system/rocinante@.service /etc/systemd/system/multi-user.target.wants/rocinante@node1.service
+dpkg --install --force-confold /tmp/next.deb 2>&1
+echo ---
+rocinante secret create --anonymous
+/var/lib/dpkg/info/rocinante.postinst configure 2>&1
+echo ---
+cat /tmp/systemctl.log
+"""
+
+
+def test_upgrade_of_an_open_node_names_the_remedy_and_restarts_nothing(host: ChrootHost) -> None:
+    without_node, upgrade, secured, systemctl = host.run(OPEN_CLUSTER_SCRIPT).split("\n---\n")
+    assert "Do not restart it" in upgrade
+    assert "rocinante secret create" in upgrade
+    assert "--anonymous" in upgrade
+    assert "WARNING" not in without_node + secured
+    assert not re.search("start|stop", systemctl)
