@@ -269,7 +269,7 @@ failure-test: setup-dev ## Fail each state-changing Ansible task once and check 
 	@$(MAKE) --no-print-directory package ARGS=
 	$(PY) -m tests.e2e.hosts.failures --package $$(ls -t dist/rocinante_*.deb | head -n 1) $(ARGS)
 
-containers: setup-dev ## Test the Kubernetes manifests with real containers (root; after `make image`; ARGS=secured)
+containers: setup-dev ## Test the Kubernetes manifests with real containers (root; after `make image`)
 	@$(BOOTSTRAP) apt podman runc haproxy iproute2
 	nice $(PY) -m tests.e2e.containers $(ARGS)
 

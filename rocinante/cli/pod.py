@@ -90,7 +90,7 @@ def _build_pod_supervisor(
     assert node_config is not None, "the pod was added to the configuration"
     node_client = NodeClient(pod_config, node_config, os.environ.get("ROCINANTE_LISTEN", ""))
     own_addresses = (node_config.address,) if is_ip(node_config.address) else ()
-    tls = TlsManager(pod_config.tls.files) if pod_config.tls.files else None
+    tls = TlsManager(pod_config.tls_files) if pod_config.tls_files else None
     probe_server = StartupProbeServer(node_config.rest, tls, hosts=node_client.listen or own_addresses)
 
     def set_not_ready_reason(reason: str) -> None:
@@ -139,9 +139,8 @@ def _prepare_config_file(
     file = cluster_config.storage.data_dir / f"{name}.yaml"
     file.parent.mkdir(parents=True, exist_ok=True)
     names = {node_config.name for node_config in cluster_config.controllers}
-    file.write_text(
-        add_nodes_to_yaml(config, find_unlisted_pods(names, stateful_set.name, stateful_set.ordinal, address))
-    )
+    unlisted = find_unlisted_pods(names, stateful_set.name, stateful_set.ordinal, address)
+    file.write_text(add_nodes_to_yaml(config, unlisted, cluster_config.auth.secret_file))
     return file
 
 

@@ -1,7 +1,7 @@
 # The cluster configuration. See docs/operations.md and packaging/rocinante.example.yaml for all options.
 #
 # `controllers` lists the bootstrap members. Do not change it when you scale: additional pods join automatically. A
-# node's ID is derived from its address, so the address is permanent.
+# node's ID is derived from its address and port, so both are permanent.
 artifact:
   cluster:
     name: rocinante
@@ -14,3 +14,5 @@ artifact:
       maxBytes: 1073741824
     rest:
       allowedHosts: [rocinante-clients, rocinante-clients.rocinante, rocinante-clients.rocinante.svc]
+    auth:
+      secretFile: /etc/rocinante/rocinante.secret

@@ -16,6 +16,7 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8001"
+        prometheus.io/scheme: https
         prometheus.io/path: /metrics
     spec:
       serviceAccountName: rocinante
@@ -65,19 +66,19 @@ spec:
           # /livez responds immediately, even while the node loads its data, which takes minutes for many millions of
           # flows.
           startupProbe:
-            httpGet: {path: /livez, port: rest}
+            httpGet: {path: /livez, port: rest, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 900
           # A node that is catching up is live, but not ready.
           livenessProbe:
-            httpGet: {path: /livez, port: rest}
+            httpGet: {path: /livez, port: rest, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
           # Ready only once the node has caught up, because readiness allows the next pod to be restarted.
           readinessProbe:
-            httpGet: {path: "/readyz?caught_up", port: rest}
+            httpGet: {path: "/readyz?caught_up", port: rest, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
@@ -97,10 +98,12 @@ spec:
       volumes:
         - name: config
           projected:
-            # Tokens and keys must not be world-readable.
+            # The secret must not be world-readable.
             defaultMode: 0440
             sources:
               - configMap: {name: rocinante-config}
+              # The pods wait until you have created it: see docs/kubernetes.md.
+              - secret: {name: rocinante, items: [{key: rocinante.secret, path: rocinante.secret}]}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

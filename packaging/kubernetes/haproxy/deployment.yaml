@@ -14,8 +14,6 @@ spec:
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        # Grants read access to the secrets.
-        fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -35,6 +33,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: ROCINANTE_CLUSTER
               value: rocinante-clients.$(NAMESPACE).svc:35001
+            - name: ROCINANTE_TOKEN
+              valueFrom: {secretKeyRef: {name: rocinante-agents, key: token}}
           # HAProxy starts once the agent has the cluster's tables, or without them after 15 s.
           lifecycle:
             postStart:
@@ -48,7 +48,6 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: run, mountPath: /run/rocinante-haproxy}
-            - {name: secrets, mountPath: /etc/rocinante, readOnly: true}
       containers:
         - name: haproxy
           image: haproxy:3.0
@@ -69,13 +68,6 @@ spec:
       volumes:
         - name: run
           emptyDir: {}
-        # These secrets exist only with ../secured. The agent checks for both files.
-        - name: secrets
-          projected:
-            defaultMode: 0440
-            sources:
-              - secret: {name: rocinante-tls, optional: true, items: [{key: ca.crt, path: authority.crt}]}
-              - secret: {name: rocinante-tokens, optional: true, items: [{key: tokens, path: tokens}]}
         - name: config
           configMap: {name: haproxy}
 ---

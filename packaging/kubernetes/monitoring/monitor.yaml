@@ -8,4 +8,8 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: rocinante}
   podMetricsEndpoints:
-    - {port: rest, path: /metrics}
+    - port: rest
+      path: /metrics
+      scheme: https
+      tlsConfig: {ca: {secret: {name: rocinante-tls, key: ca.crt}}, serverName: rocinante-clients.rocinante.svc}
+      authorization: {credentials: {name: rocinante-metrics, key: token}}

@@ -63,9 +63,9 @@ spec:
             defaultMode: 0440
             sources:
               - configMap: {name: pre-stop}
-              # These secrets exist only with ../secured. The token needs the permission `backends: read web`.
-              - secret: {name: rocinante-tls, optional: true, items: [{key: ca.crt, path: authority.crt}]}
-              - secret: {name: rocinante-pre-stop, optional: true, items: [{key: token, path: token}]}
+              # The token needs the permission `backends: read web`.
+              - secret: {name: rocinante-tls, items: [{key: ca.crt, path: authority.crt}]}
+              - secret: {name: rocinante-pre-stop, items: [{key: token, path: token}]}
         - name: demo
           configMap: {name: demo}
         - name: tmp

@@ -1,5 +1,5 @@
-# Example: an application behind two nginx pods, whose rolling updates log nobody out. It uses the cluster in ../base or
-# ../secured. See docs/kubernetes.md.
+# Example: an application behind two nginx pods, whose rolling updates log nobody out. It uses the cluster in ../base.
+# See docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: rocinante

@@ -4,7 +4,7 @@
 #   pre-stop.sh SERVICE PORT LOG
 #
 # POD_IPS has the pod's addresses, and ROCINANTE_REST the HOST:PORT of the cluster's REST API. The files authority.crt
-# and token are used if they are next to this script. Each new response is appended to LOG.
+# and token must be next to this script. Each new response is appended to LOG.
 #
 # An error or an unreachable cluster says nothing about the users, so only a 200 ends the wait. The deadline is the pod's
 # terminationGracePeriodSeconds.
@@ -12,18 +12,13 @@ service=$1 port=$2 log=$3 directory=${0%/*}
 
 # Prints the body of the response or curl's error, and then the status.
 ask() {
-    set -- --data-urlencode "service=$service" --data-urlencode "address=$1"
-    if [ -e "$directory/authority.crt" ]; then
-        set -- "$@" --cacert "$directory/authority.crt" "https://$ROCINANTE_REST/v1/backends/safe-to-stop"
-    else
-        set -- "$@" "http://$ROCINANTE_REST/v1/backends/safe-to-stop"
-    fi
-    token=
-    [ ! -e "$directory/token" ] || read -r token <"$directory/token"
+    read -r token <"$directory/token"
     # Other processes can read a command line, so the token goes through a pipe.
-    printf '%s\n' "${token:+Authorization: Bearer $token}" |
+    printf 'Authorization: Bearer %s\n' "$token" |
         curl --disable --silent --show-error --noproxy '*' --connect-timeout 3 --max-time 15 --header @- \
-            --write-out 'status %{http_code}' --get "$@" 2>&1
+            --cacert "$directory/authority.crt" --write-out 'status %{http_code}' \
+            --get --data-urlencode "service=$service" --data-urlencode "address=$1" \
+            "https://$ROCINANTE_REST/v1/backends/safe-to-stop" 2>&1
 }
 
 IFS=,

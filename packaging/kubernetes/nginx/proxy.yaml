@@ -18,7 +18,7 @@ spec:
       terminationGracePeriodSeconds: 3600
       securityContext:
         runAsNonRoot: true
-        # Grants read access to the secrets.
+        # The agent's files in the shared volumes belong to this group.
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
@@ -60,6 +60,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: ROCINANTE_CLUSTER
               value: rocinante-clients.$(NAMESPACE).svc:35001
+            - name: ROCINANTE_TOKEN
+              valueFrom: {secretKeyRef: {name: rocinante-agents, key: token}}
           # nginx starts once the agent has the cluster's sessions, or without them after 30 s.
           lifecycle:
             postStart:
@@ -105,13 +107,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: agent
-          projected:
-            defaultMode: 0440
-            sources:
-              - configMap: {name: affinity}
-              # These secrets exist only with ../secured. The agent checks for both files.
-              - secret: {name: rocinante-tls, optional: true, items: [{key: ca.crt, path: authority.crt}]}
-              - secret: {name: rocinante-tokens, optional: true, items: [{key: tokens, path: tokens}]}
+          configMap: {name: affinity}
         - name: site
           configMap: {name: nginx}
         - {name: generated, emptyDir: {}}

@@ -23,7 +23,6 @@ REQUIRED_TOOLS: Final = ("podman", "runc", "haproxy", "ip", "nsenter", "unshare"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("overlays", nargs="*", default=["base"], help="overlays to test: base (default), secured")
     parser.add_argument("--keep", action="store_true", help="keep the pods' volumes and logs")
     options = parser.parse_args()
     missing = [f"{name} is not installed" for name in REQUIRED_TOOLS if not shutil.which(name)]
@@ -34,23 +33,16 @@ def main() -> int:
     ):
         print(reason, file=sys.stderr)
         return 1
-    for overlay in options.overlays:
-        if status := _run_overlay(overlay, keep=options.keep):
-            return status
-    return 0
-
-
-def _run_overlay(overlay: str, *, keep: bool) -> int:
     directory = Path(tempfile.mkdtemp(prefix="rocinante-containers-"))
     hub = create_hub()
-    print(f"{overlay}: logs are in {directory}", flush=True)
+    print(f"logs are in {directory}", flush=True)
     try:
         command = ["unshare", "--mount", "--propagation", "slave", "nsenter", f"--net=/run/netns/{hub}"]
-        command += [sys.executable, "-m", "tests.e2e.containers.scenario", hub, str(directory), overlay]
+        command += [sys.executable, "-m", "tests.e2e.containers.scenario", hub, str(directory)]
         status = subprocess.run(command, check=False).returncode
     finally:
         delete_namespace(hub)
-    if keep or status:
+    if options.keep or status:
         print(f"kept volumes and logs in {directory}", flush=True)
     else:
         shutil.rmtree(directory)

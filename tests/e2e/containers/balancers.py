@@ -27,19 +27,14 @@ def check_shared_table(pods: FakeStatefulSet) -> None:
     config.write_text(find_object(objects, "ConfigMap", "haproxy")["data"]["haproxy.cfg"])
     pod = find_object(objects, "Deployment", "haproxy")["spec"]["template"]["spec"]
     agent = pod["initContainers"][0]
-    (secrets,) = (
-        pods.write_projected_volume("secrets", volume["projected"])
-        for volume in pod["volumes"]
-        if "projected" in volume
-    )
-    run_path, secrets_path = (mount["mountPath"] for mount in agent["volumeMounts"])
+    (run_path,) = (mount["mountPath"] for mount in agent["volumeMounts"])
     network.names["rocinante-clients.rocinante.svc"] = network.addresses[pods.host_name(0)]
     balancers: list[subprocess.Popen[bytes]] = []
     try:
         for name in BALANCER_NAMES:
             namespace = network.attach(name)
             options = ["--read-only", f"--mount=type=tmpfs,destination={run_path},tmpfs-mode=1777"]
-            options += [f"--volume={network.hosts}:/etc/hosts:ro", f"--volume={secrets}:{secrets_path}:ro"]
+            options += [f"--volume={network.hosts}:/etc/hosts:ro"]
             pods.run_container(name, namespace, agent, options)
             run_command(*PODMAN, "exec", pods.container_name(name), *agent["lifecycle"]["postStart"]["exec"]["command"])
             extra_config = pods.directory / f"{name}.cfg"

@@ -189,7 +189,10 @@ class FakeStatefulSet:
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
         variables = dict(self._api.environment)
         for variable in container["env"]:
-            value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            if secret := variable.get("valueFrom", {}).get("secretKeyRef"):
+                value = self._secrets[secret["name"]][secret["key"]]
+            else:
+                value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
         return variables
 
@@ -216,7 +219,7 @@ class FakeStatefulSet:
 
     def _volume_source(self, ordinal: int, volume: dict[str, Any]) -> Path:
         if "projected" in volume:
-            return self.write_projected_volume(volume["name"], volume["projected"])
+            return self._write_projected_volume(volume["name"], volume["projected"])
         assert "emptyDir" in volume, volume
         empty = self.directory / f"{volume['name']}-{self.pod_name(ordinal)}"
         shutil.rmtree(empty, ignore_errors=True)
@@ -224,7 +227,7 @@ class FakeStatefulSet:
         empty.chmod(0o777)
         return empty
 
-    def write_projected_volume(self, name: str, volume: dict[str, Any]) -> Path:
+    def _write_projected_volume(self, name: str, volume: dict[str, Any]) -> Path:
         """Creates the directory `name` with the files of a projected volume, readable only by the pod's group."""
         directory = self.directory / name
         directory.mkdir(exist_ok=True)
@@ -232,11 +235,9 @@ class FakeStatefulSet:
         for source in volume["sources"]:
             if "configMap" in source:
                 files = find_object(self.objects, "ConfigMap", source["configMap"]["name"])["data"]
-            elif (secret := source["secret"])["name"] in self._secrets:
-                files = {item["path"]: self._secrets[secret["name"]][item["key"]] for item in secret["items"]}
             else:
-                assert secret["optional"], f"required secret {secret['name']} is missing"
-                continue
+                secret = source["secret"]
+                files = {item["path"]: self._secrets[secret["name"]][item["key"]] for item in secret["items"]}
             for file, text in files.items():
                 path = directory / file
                 if not path.exists():

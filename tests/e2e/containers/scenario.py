@@ -7,7 +7,6 @@ the pod network, with an /etc/hosts that resolves the pod names."""
 from __future__ import annotations
 
 import os
-import secrets
 import subprocess
 import sys
 import time
@@ -16,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from rocinante.client import Client, RestClient
-from rocinante.net.ca import create_ca, issue_certificate
+from rocinante.net.secret import create_secret
 from tests.e2e.containers.balancers import check_shared_table
 from tests.e2e.containers.network import GATEWAY, PodNetwork
 from tests.e2e.containers.pods import FakeStatefulSet, build_manifests, find_object
@@ -24,10 +23,10 @@ from tests.unit.kubernetes.fake_api import FakeKubernetesApi
 
 
 def main() -> int:
-    hub, directory, overlay = sys.argv[1], Path(sys.argv[2]), sys.argv[3]
+    hub, directory = sys.argv[1], Path(sys.argv[2])
     network = PodNetwork(hub, directory / "hosts")
     subprocess.run(["mount", "--bind", str(network.hosts), "/etc/hosts"], check=True)
-    objects = build_manifests(overlay)
+    objects = build_manifests("base")
     metadata = find_object(objects, "StatefulSet", "rocinante")["metadata"]
     with ExitStack() as stack:
         api = stack.enter_context(
@@ -35,13 +34,10 @@ def main() -> int:
                 directory / "api", metadata["name"], replicas=3, address=GATEWAY, namespace=metadata["namespace"]
             )
         )
-        secret_data = create_secrets(directory, metadata["namespace"]) if overlay == "secured" else {}
+        secret_data = {"rocinante": {"rocinante.secret": create_secret()}}
         pods = FakeStatefulSet(objects, network, api, directory, secret_data)
         stack.callback(network.close)
         stack.callback(pods.close)
-        if secret_data:
-            os.environ["ROCINANTE_CACERT"] = str(directory / "certificates" / "authority.crt")
-            os.environ["ROCINANTE_TOKEN"] = secret_data["rocinante-tokens"]["tokens"].strip()
         endpoints = [f"{pods.host_name(ordinal)}:35001" for ordinal in range(3)]
 
         def connect() -> Client:
@@ -51,30 +47,17 @@ def main() -> int:
             pods.scale(3)
             pods.wait_ready()
             pods.wait(lambda: "begun" in api.config_map_data, "the ConfigMap records the bootstrap")
-        with timed_step("a 1.3 MB value is written over REST, which spools it to a file"):
-            scheme = "https" if secret_data else "http"
-            with RestClient(
-                [f"{scheme}://{pods.host_name(ordinal)}:8001" for ordinal in range(3)], timeout_s=30
-            ) as rest:
-                rest.kv.put("large", bytes(1_300_000))
+        os.environ["ROCINANTE_TOKEN"] = token = pods.execute(0, "rocinante", "secret", "token").strip()
+        secret_data["rocinante-agents"] = {"token": token}
+        urls = [f"https://{pods.host_name(ordinal)}:8001" for ordinal in range(3)]
+        with (
+            timed_step("a 1.3 MB value is written over REST, which spools it to a file"),
+            RestClient(urls, timeout_s=30) as rest,
+        ):
+            rest.kv.put("large", bytes(1_300_000))
         check_restore(pods, connect)
         check_shared_table(pods)
     return 0
-
-
-def create_secrets(directory: Path, namespace: str) -> dict[str, dict[str, str]]:
-    """Creates the Secrets described in docs/kubernetes.md: one certificate for all pods, and a token."""
-    ca = create_ca(directory / "certificates", "pods")
-    names = [f"*.rocinante.{namespace}.svc", f"rocinante-clients.{namespace}.svc"]
-    certificate = issue_certificate(ca.parent, "node", names)
-    return {
-        "rocinante-tls": {
-            "ca.crt": ca.read_text(),
-            "tls.crt": certificate.read_text(),
-            "tls.key": certificate.with_suffix(".key").read_text(),
-        },
-        "rocinante-tokens": {"tokens": f"{secrets.token_urlsafe(32)}\n"},
-    }
 
 
 def check_restore(pods: FakeStatefulSet, connect: Callable[[], Client]) -> None:

@@ -9,10 +9,11 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.kubernetes import control_plane, manifests, rollout
+from tests.e2e.kubernetes import control_plane, manifests, rollout, upgrade
 
 ROLLOUT: Final = "rollout"
-KUBELET_SCENARIOS: Final = ("manifests", ROLLOUT)
+UPGRADE: Final = "upgrade"
+KUBELET_SCENARIOS: Final = ("manifests", UPGRADE, ROLLOUT)
 """The modules that each start a cluster with real kubelets."""
 
 
@@ -37,6 +38,8 @@ def main() -> int:
         failed += control_plane.run_scenarios(options.programs / "kube-apiserver", directory, store_scenarios, stores)
     if ROLLOUT in selected:
         rollout.build_nginx_image()  # outside the hub, which cannot reach Debian's mirror
+    if UPGRADE in selected:
+        upgrade.build_previous_image()
     for scenario in KUBELET_SCENARIOS:
         if scenario in selected and manifests.run_in_hub(scenario, options.programs, directory / scenario):
             failed.append(scenario)

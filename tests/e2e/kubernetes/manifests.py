@@ -6,12 +6,15 @@ PROGRAMS`."""
 from __future__ import annotations
 
 import os
+import ssl
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+import httpx
 import yaml
 
 from rocinante.client import Client
@@ -19,8 +22,8 @@ from rocinante.tools.bench.worker_pool import wait_until
 from tests.e2e.containers.network import create_hub, delete_namespace, run_command
 from tests.e2e.containers.scenario import timed_step
 from tests.e2e.containers.writers import BackgroundWriters, assert_no_lost_writes, count_voters
-from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.hosts import HOSTS, KubernetesCluster
+from tests.support.doc_examples import ROOT, read_commands, read_example
 
 IMAGE: Final = "registry.example.net/rocinante"
 PAUSE_IMAGE: Final = "localhost/pause:1"
@@ -43,8 +46,32 @@ def run_in_hub(module: str, programs: Path, directory: Path) -> int:
         delete_namespace(hub)
 
 
-def connect() -> Client:
-    return Client([f"rocinante-{ordinal}.rocinante.rocinante.svc:35001" for ordinal in range(3)], timeout_s=30)
+def connect(token: str = "", cacert: str | None = None) -> Client:
+    endpoints = [f"rocinante-{ordinal}.rocinante.rocinante.svc:35001" for ordinal in range(3)]
+    return Client(endpoints, timeout_s=30, token=token, cacert=cacert)
+
+
+def create_clone(kubernetes: KubernetesCluster) -> Path:
+    """Returns the operator's directory, with a link to this checkout as its clone."""
+    directory = kubernetes.directory / "own"
+    directory.mkdir()
+    (directory / "rocinante").symlink_to(ROOT)
+    return directory
+
+
+def follow_manual(kubernetes: KubernetesCluster, *titles: str, page: str = "kubernetes.md") -> None:
+    """Runs shell blocks of the manual in the operator's directory."""
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "KUBECONFIG": str(kubernetes.directory / "super-admin.conf"),
+    }
+    script = f'kubectl() {{ {kubernetes.programs}/kubectl "$@"; }}\n'
+    script += "".join(read_commands(title, page) for title in titles)
+    command = ["bash", "-eo", "pipefail", "-c", script]
+    directory = kubernetes.directory / "own"
+    subprocess.run(
+        command, cwd=directory, env=environment, stdout=subprocess.DEVNULL, timeout=2 * READY_TIMEOUT_S, check=True
+    )
 
 
 def build_images() -> None:
@@ -59,22 +86,36 @@ def build_images() -> None:
 class LifecycleScenario:
     def __init__(self, kubernetes: KubernetesCluster) -> None:
         self._kubernetes = kubernetes
-        self._overlay_dir = kubernetes.directory / "own"
-        self._overlay_dir.mkdir()
+        self._overlay_dir = create_clone(kubernetes)
+        self._token = ""
+
+    def write_kustomization(self, version: str, count: int, base: str = "rocinante/packaging/kubernetes/base") -> None:
+        """Writes the kustomization from the manual with the given image version and node count."""
+        kustomization = yaml.safe_load(read_example("cluster/kustomization.yaml")) | {"resources": [base]}
+        kustomization["images"][0]["newTag"] = version
+        kustomization["replicas"][0]["count"] = count
+        (self._overlay_dir / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
 
     def apply(self, version: str, count: int) -> None:
-        """Applies the kustomization from the manual with the given image version and node count, and waits until all
-        nodes are ready."""
-        kustomization = {
-            "apiVersion": "kustomize.config.k8s.io/v1beta1",
-            "kind": "Kustomization",
-            "resources": [os.path.relpath(kustomize.MANIFESTS_DIR / "base", self._overlay_dir)],
-            "images": [{"name": "rocinante", "newName": IMAGE, "newTag": version}],
-            "replicas": [{"name": "rocinante", "count": count}],
-        }
-        (self._overlay_dir / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
+        self.write_kustomization(version, count)
         self._kubernetes.kubectl("apply", "-k", str(self._overlay_dir))
         self.wait_ready(count)
+
+    def connect(self) -> Client:
+        return connect(self._token)
+
+    def read_token(self) -> None:
+        self._token = self.kubectl("exec", "rocinante-0", "--", "rocinante", "secret", "token").strip()
+
+    def assert_closed(self, count: int) -> None:
+        """Checks that no pod serves a caller without a token, with or without TLS."""
+        context = ssl.create_default_context(
+            cadata=self.kubectl("exec", "rocinante-0", "--", "rocinante", "secret", "ca")
+        )
+        for ordinal in range(count):
+            url = f"rocinante-{ordinal}.rocinante.rocinante.svc:8001/v1/snapshot"
+            assert httpx.get(f"https://{url}", verify=context, trust_env=False).status_code == 401
+            assert httpx.get(f"http://{url}", trust_env=False).status_code == 400
 
     def kubectl(self, *args: str) -> str:
         return self._kubernetes.kubectl("--namespace", "rocinante", *args)
@@ -88,7 +129,7 @@ class LifecycleScenario:
             timeout_s=READY_TIMEOUT_S,
         )
         wait_until(
-            lambda: count_voters(connect) == count,
+            lambda: count_voters(self.connect) == count,
             lambda: f"{count} voters\n{self._list_pods()}",
             timeout_s=READY_TIMEOUT_S,
         )
@@ -118,15 +159,17 @@ class LifecycleScenario:
 
     def run_steps(self) -> None:
         with timed_step("deploy three nodes"):
-            self.apply("1", 3)
-        assert "leader" in self.kubectl("exec", "rocinante-0", "--", "rocinante", "status")
-        writers = BackgroundWriters(connect)
+            self.write_kustomization("1", 3)
+            follow_manual(self._kubernetes, "deploy the cluster")
+            self.read_token()
+        writers = BackgroundWriters(self.connect)
         try:
             wait_until(lambda: writers.count > 100, "clients write", timeout_s=READY_TIMEOUT_S)
             with timed_step("rolling update to another image"):
                 self.apply("2", 3)
             with timed_step("scale up to five nodes"):
                 self.apply("2", 5)
+                self.assert_closed(5)
             with timed_step("scale down to three nodes"):
                 self.apply("2", 3)
             with timed_step("replace a lost volume"):
@@ -139,15 +182,15 @@ class LifecycleScenario:
         assert_no_lost_writes(writers, "final check")
 
 
-def main() -> int:
+def main(scenario: type[LifecycleScenario] = LifecycleScenario, versions: Sequence[str] = ("1", "2")) -> int:
     hub, directory, programs = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3])
     with timed_step("build images"):
         build_images()
     with KubernetesCluster(programs, directory, hub) as kubernetes:
         run_command("mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf")
         with timed_step(f"load the images on {len(HOSTS)} hosts"):
-            kubernetes.load_images(f"{IMAGE}:1", f"{IMAGE}:2", PAUSE_IMAGE)
-        LifecycleScenario(kubernetes).run_steps()
+            kubernetes.load_images(*(f"{IMAGE}:{version}" for version in versions), PAUSE_IMAGE)
+        scenario(kubernetes).run_steps()
     return 0
 
 

@@ -1,13 +1,12 @@
-"""Tests that rolling updates of the example in packaging/kubernetes/nginx log nobody out, on a cluster with TLS and
-tokens.
+"""Tests that rolling updates of the example in packaging/kubernetes/nginx log nobody out.
 
 `__main__` runs this module inside the hub namespace, like `manifests`."""
 
 from __future__ import annotations
 
+import base64
 import json
-import os
-import secrets
+import ssl
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterable
@@ -15,17 +14,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import httpx
 import yaml
 
-from rocinante.server.auth.policy import hash_token
 from rocinante.tools.bench.worker_pool import wait_until
 from tests.e2e.containers.network import SUBNET_PREFIX, run_command
-from tests.e2e.containers.scenario import create_secrets, timed_step
+from tests.e2e.containers.scenario import timed_step
 from tests.e2e.kubernetes import login_app
 from tests.e2e.kubernetes.hosts import HOSTS, KubernetesCluster
 from tests.e2e.kubernetes.kustomize import MANIFESTS_DIR
-from tests.e2e.kubernetes.manifests import IMAGE, PAUSE_IMAGE, build_images
+from tests.e2e.kubernetes.manifests import IMAGE, PAUSE_IMAGE, build_images, create_clone, follow_manual
 from tests.e2e.kubernetes.users import Activity, User
+from tests.support.doc_examples import read_example
 
 NGINX_IMAGE: Final = "localhost/nginx"
 TTL_S: Final = 10
@@ -57,8 +57,7 @@ def build_nginx_image() -> None:
 class RolloutScenario:
     def __init__(self, kubernetes: KubernetesCluster) -> None:
         self._kubernetes = kubernetes
-        self._overlay_dir = kubernetes.directory / "own"
-        self._overlay_dir.mkdir()
+        self._overlay_dir = create_clone(kubernetes)
         self._address = ""
         self._users: list[User] = []
 
@@ -124,19 +123,11 @@ class RolloutScenario:
 
     # --- Deployment, as in docs/kubernetes.md
 
-    def create_secrets(self) -> None:
-        """Creates the cluster's secrets, and a token for the hook that can only read."""
-        token = secrets.token_urlsafe(32)
-        caller = {"name": "pre-stop", "token": hash_token(token), "may": "backends: read web"}
-        (self._overlay_dir / "access.yaml").write_text(yaml.safe_dump({"callers": [caller]}))
-        config = yaml.safe_load((MANIFESTS_DIR / "secured" / "rocinante.yaml").read_text())
-        config["artifact"]["cluster"]["auth"]["accessFile"] = "/etc/rocinante/access.yaml"
-        (self._overlay_dir / "rocinante.yaml").write_text(yaml.safe_dump(config))
-        self._kubernetes.kubectl("apply", "-f", str(MANIFESTS_DIR / "base" / "namespace.yaml"))
-        contents = create_secrets(self._kubernetes.directory, "rocinante") | {"rocinante-pre-stop": {"token": token}}
-        for name, data in contents.items():
-            metadata = {"name": name, "namespace": "rocinante"}
-            self._kubernetes.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
+    def deploy_cluster(self) -> None:
+        kustomization = yaml.safe_load(read_example("cluster/kustomization.yaml"))
+        del kustomization["resources"][1:]
+        (self._overlay_dir / "kustomization.yaml").write_text(yaml.safe_dump(kustomization))
+        follow_manual(self._kubernetes, "deploy the cluster", "give the agents a token", "create the callers")
 
     def apply(self, *, has_logins: bool) -> None:
         """Applies the example with a short `ttl`. With `has_logins`, login_app.py replaces its demo application."""
@@ -146,13 +137,13 @@ class RolloutScenario:
         kustomization: dict[str, Any] = {
             "apiVersion": "kustomize.config.k8s.io/v1beta1",
             "kind": "Kustomization",
-            "resources": [os.path.relpath(MANIFESTS_DIR / name, self._overlay_dir) for name in ("secured", "nginx")],
+            "resources": [f"rocinante/packaging/kubernetes/{name}" for name in ("base", "nginx")],
             "images": [
                 {"name": "rocinante", "newName": IMAGE, "newTag": "1"},
                 {"name": "nginx", "newName": NGINX_IMAGE, "newTag": "1"},
             ],
             "configMapGenerator": [
-                {"name": "rocinante-config", "behavior": "replace", "files": ["rocinante.yaml", "access.yaml"]},
+                {"name": "rocinante-config", "behavior": "merge", "files": ["access.yaml"]},
                 {"name": "affinity", "behavior": "replace", "files": ["services.yaml"]},
             ],
         }
@@ -203,7 +194,7 @@ class RolloutScenario:
     # --- Steps
 
     def check_demo(self) -> None:
-        self.create_secrets()
+        self.deploy_cluster()
         self.apply(has_logins=False)
         pods = self.list_pods("web")
 
@@ -216,6 +207,22 @@ class RolloutScenario:
         self.wait_new_users_reach(pods)
         user = User(self._address)
         assert len({user.request("GET", "/") for _ in range(20)}) == 1
+
+    def check_metrics(self) -> None:
+        """Scrapes a pod with the settings of the PodMonitor."""
+        monitor = yaml.safe_load((MANIFESTS_DIR / "monitoring" / "monitor.yaml").read_text())
+        (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+        authority, token = (
+            base64.b64decode(json.loads(self.kubectl("get", "secret", item["name"], "-o", "json"))["data"][item["key"]])
+            for item in (endpoint["tlsConfig"]["ca"]["secret"], endpoint["authorization"]["credentials"])
+        )
+        with httpx.Client(verify=ssl.create_default_context(cadata=authority.decode()), trust_env=False) as client:
+            response = client.get(
+                f"{endpoint['scheme']}://{self.list_pods('rocinante')['rocinante-0'].address}:8001{endpoint['path']}",
+                headers={"Authorization": f"Bearer {token.decode()}"},
+                extensions={"sni_hostname": endpoint["tlsConfig"]["serverName"]},
+            )
+        assert response.status_code == 200, response.text
 
     def replace_demo(self) -> None:
         old = self.list_pods("web")
@@ -295,6 +302,7 @@ class RolloutScenario:
     def run_steps(self) -> None:
         with timed_step("deploy the example"):
             self.check_demo()
+            self.check_metrics()
         with timed_step("replace the demo with an application that has logins"):
             self.replace_demo()
         with timed_step("restart the application while users are connected"):

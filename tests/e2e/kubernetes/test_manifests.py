@@ -24,7 +24,7 @@ KUBERNETES_VERSIONS: Final = ("1.29", "1.35")
 """Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
 KINDS_WITHOUT_SCHEMA: Final = {"PodMonitor"}
 """Kinds defined by the Prometheus operator, which have no Kubernetes schema."""
-OVERLAYS: Final = (".", "secured", "haproxy", "nginx", "restore")
+OVERLAYS: Final = (".", "haproxy", "nginx", "restore")
 
 
 def load_manifests() -> list[tuple[str, dict[str, Any]]]:
@@ -100,13 +100,8 @@ def _pod_spec(document: dict[str, Any]) -> dict[str, Any]:
     return spec
 
 
-def stateful_set(overlay: str = "secured") -> dict[str, Any]:
-    return next(item for item in build_or_skip(overlay) if item["kind"] == "StatefulSet")
-
-
-@pytest.mark.parametrize("name", ["base", "secured"])
-def test_cluster_config_matches_pod_names_and_ports(name: str) -> None:
-    config, warnings = load_config(MANIFESTS_DIR / name / "rocinante.yaml")
+def test_cluster_config_matches_pod_names_and_ports() -> None:
+    config, warnings = load_config(MANIFESTS_DIR / "base" / "rocinante.yaml")
     assert not warnings
     manifests = {(item["kind"], item["metadata"]["name"]): item for _, item in load_manifests()}
     pods = manifests["StatefulSet", "rocinante"]
@@ -121,34 +116,12 @@ def test_cluster_config_matches_pod_names_and_ports(name: str) -> None:
     }
 
 
-def test_secured_config_extends_base_config() -> None:
-    texts = [(MANIFESTS_DIR / name / "rocinante.yaml").read_text() for name in ("base", "secured")]
-    assert texts[1].startswith(texts[0])
-    assert texts[1].removeprefix(texts[0]).split()[0] == "auth:"
-
-
 def test_grace_period_covers_leave_and_shutdown() -> None:
     pods = next(item for _, item in load_manifests() if item["kind"] == "StatefulSet")
     assert (
         _pod_spec(pods)["terminationGracePeriodSeconds"]
         > constants.LEAVE_TIMEOUT_S + constants.DRAIN_TIMEOUT_S + constants.STOP_TIMEOUT_S
     )
-
-
-def test_secured_overlay_mounts_referenced_files() -> None:
-    config, _ = load_config(MANIFESTS_DIR / "secured" / "rocinante.yaml")
-    files = config.tls.files
-    assert files is not None
-    (volume,) = [volume for volume in _pod_spec(stateful_set())["volumes"] if volume["name"] == "config"]
-    mounted = {
-        item["path"] for source in volume["projected"]["sources"] for item in source.get("secret", {}).get("items", ())
-    }
-    referenced = {path.name for path in (files.authority, files.certificate, files.key, config.auth.token_file) if path}
-    assert mounted == referenced
-    probes = [
-        _pod_spec(stateful_set())["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness")
-    ]
-    assert {probe["httpGet"]["scheme"] for probe in probes} == {"HTTPS"}
 
 
 def find_manifest(kind: str, name: str) -> dict[str, Any]:
@@ -183,13 +156,12 @@ def test_pod_monitor_uses_documented_job_name() -> None:
     assert labels[monitor["jobLabel"]] == "rocinante"
 
 
-def test_prometheus_uses_dedicated_token_secret() -> None:
-    """During a token rotation, the nodes' own secret has two lines, which is invalid in an HTTP header."""
-    component = yaml.safe_load((MANIFESTS_DIR / "monitoring" / "secured" / "kustomization.yaml").read_text())
-    ((change,),) = (yaml.safe_load(item["patch"]) for item in component["patches"])
-    secret = change["value"]["authorization"]["credentials"]
-    command = f"create secret generic {secret['name']} --from-literal {secret['key']}="
-    assert command in (MANIFESTS_DIR.parents[1] / "docs" / "kubernetes.md").read_text()
+def test_manual_creates_every_secret_that_the_manifests_use() -> None:
+    texts = "".join(path.read_text() for path in MANIFESTS_DIR.rglob("*.yaml"))
+    used = re.findall(r"(?:secret|secretKeyRef|credentials): \{name: ([\w-]+), (?:items: \[\{)?key: ([\w.]+)", texts)
+    manual = (MANIFESTS_DIR.parents[1] / "docs" / "kubernetes.md").read_text()
+    assert set(used) == set(re.findall(r"create secret generic (\S+) --from-file ([\w.]+)=", manual))
+    assert "optional" not in texts
 
 
 def test_pre_stop_hook_asks_about_the_backend_that_the_agents_list() -> None:

@@ -49,8 +49,14 @@ class ScriptedApi(HTTPServer):
 
 
 @pytest.fixture
-def api() -> Iterator[ScriptedApi]:
+def api(tmp_path: Path) -> Iterator[ScriptedApi]:
+    create_ca(tmp_path, "pods")
+    certificate = issue_certificate(tmp_path, "node", ["127.0.0.1"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, certificate.with_suffix(".key"))
+    (tmp_path / "token").write_text("a+b/c=\n")
     with ScriptedApi() as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
         yield server
 
 
@@ -79,7 +85,8 @@ def run_hook(api: ScriptedApi, directory: Path, addresses: str = "10.1.2.3", log
 def test_hook_waits_through_every_response_but_200(api: ScriptedApi, tmp_path: Path) -> None:
     api.statuses = [503, 503, NO_RESPONSE, 302, 401, 403, 404, 500, 200]
     run_hook(api, tmp_path)
-    assert api.requests == 9 * [("/v1/backends/safe-to-stop", {"service": "web", "address": "10.1.2.3:8000"}, None)]
+    query = {"service": "web", "address": "10.1.2.3:8000"}
+    assert api.requests == 9 * [("/v1/backends/safe-to-stop", query, "Bearer a+b/c=")]
     assert (tmp_path / "log").read_text().count("preStop: 10.1.2.3:8000: sessions: 200\nstatus 503\n") == 1
 
 
@@ -94,14 +101,8 @@ def test_hook_waits_even_if_it_cannot_log(api: ScriptedApi, tmp_path: Path) -> N
     run_hook(api, tmp_path, log="missing/log")
 
 
-@pytest.mark.parametrize("ending", ["", "\n"])
-def test_hook_uses_mounted_ca_and_token(api: ScriptedApi, tmp_path: Path, ending: str) -> None:
-    create_ca(tmp_path, "pods")
-    certificate = issue_certificate(tmp_path, "node", ["127.0.0.1"])
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(certificate, certificate.with_suffix(".key"))
-    api.socket = context.wrap_socket(api.socket, server_side=True)
-    (tmp_path / "token").write_text(f"a+b/c={ending}")
-    api.statuses = [503, 200]
+def test_hook_reads_a_token_without_a_newline(api: ScriptedApi, tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("a+b/c=")
+    api.statuses = [200]
     run_hook(api, tmp_path)
-    assert {authorization for *_, authorization in api.requests} == {"Bearer a+b/c="}
+    assert api.requests[0][2] == "Bearer a+b/c="

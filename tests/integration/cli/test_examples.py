@@ -32,7 +32,6 @@ SKIPPED_COMMAND: Final = re.compile(
 """Matches commands that need several hosts, datacenters or load balancers, or that start their own cluster."""
 COMMAND_LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
 SETUP_COMMANDS: Final = {
-    "kubernetes.md": f"ln -s {ROOT} rocinante",
     "install.md": f"cp {ROOT}/packaging/rocinante.example.yaml rocinante.yaml",
     "operations.md": "rocinante snapshot save state.snap",
 }

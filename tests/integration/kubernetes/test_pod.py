@@ -24,7 +24,11 @@ from rocinante.config import load_config
 from rocinante.errors import RocinanteError
 from rocinante.identity import format_id, server_id
 from rocinante.kubernetes import NodeClient, PodMembership, StatefulSetClient
+from rocinante.net.secret import create_secret
+from rocinante.net.tls import read_authorities
+from rocinante.net.tokens import attach_authorities, read_client_token
 from rocinante.tools.bench.worker_pool import wait_until
+from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.unit.kubernetes.fake_api import FakeKubernetesApi
 
@@ -52,6 +56,10 @@ class StatefulSetPods:
         storage = {"dataDir": str(directory)}
         cluster = {"name": STATEFUL_SET_NAME, "controllers": [first_node], "timers": timers, "storage": storage}
         self.config.write_text(yaml.safe_dump({"artifact": {"cluster": cluster}}))
+        secret = self.config.with_suffix(".secret")
+        secret.touch(0o600)
+        secret.write_text(create_secret())
+        self.token = attach_authorities(read_client_token(secret), read_authorities(secret))
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
     @staticmethod
@@ -91,7 +99,7 @@ class StatefulSetPods:
         """Returns the role ("voter" or "learner") of each member by name, or an empty dict if the cluster has no
         leader."""
         try:
-            with Client([f"{self.address(0)}:{self.port}"], timeout_s=2) as client:
+            with Client([f"{self.address(0)}:{self.port}"], timeout_s=2, token=self.token) as client:
                 members = client.cluster.members().members
         except RocinanteError:
             return {}
@@ -117,7 +125,7 @@ class StatefulSetPods:
 
     def put(self, key: str) -> None:
         """Writes a key, which succeeds only if the cluster has a quorum."""
-        with Client([f"{self.address(0)}:{self.port}"], timeout_s=WAIT_TIMEOUT_S) as client:
+        with Client([f"{self.address(0)}:{self.port}"], timeout_s=WAIT_TIMEOUT_S, token=self.token) as client:
             client.kv.put(key, "v")
 
 
@@ -178,6 +186,20 @@ def test_removed_pod_rejoins_with_old_volume(pods: StatefulSetPods) -> None:
     assert "has been added again; restarting it" not in pods.read_log(1), (
         "its log contains both its removal and its re-addition"
     )
+
+
+def test_pod_of_a_cluster_that_is_being_secured_reaches_nodes_without_tls(
+    pods: StatefulSetPods, tmp_path: Path
+) -> None:
+    config_file = Path(shutil.copy(pods.config, tmp_path / "pod.yaml"))
+    secret = config_file.with_suffix(".secret")
+    secret.touch(0o600)
+    secret.write_text(create_secret(allows_anonymous=True))
+    config, _ = load_config(config_file)
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.start()
+        with NodeClient(config, config.controllers[0]).connect(cluster.endpoints()) as client:
+            assert len(client.cluster.members().members) == 1
 
 
 def test_leader_pod_removes_killed_scaled_down_pod(pods: StatefulSetPods) -> None:

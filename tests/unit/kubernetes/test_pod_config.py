@@ -63,6 +63,18 @@ def test_adding_pod_to_config_leaves_other_settings_unchanged(tmp_path: Path, te
     assert set(after.controllers) == {added, *before.controllers}
 
 
+@pytest.mark.parametrize("auth", ["", "    auth:\n", "    auth: {audit: log}\n", "    auth: {secretFile: /etc/own}\n"])
+def test_copy_in_another_directory_keeps_the_secret_and_the_access_file(tmp_path: Path, auth: str) -> None:
+    file, copy = tmp_path / "config" / "cluster.yaml", tmp_path / "copy.yaml"
+    file.parent.mkdir()
+    for name in ("cluster.secret", "access.yaml"):
+        file.with_name(name).touch()
+    file.write_text(YAML_STYLES["flow mappings"] + auth)
+    before, _ = load_config(file)
+    copy.write_text(add_nodes_to_yaml(file, {"app-3": "127.0.0.14"}, before.auth.secret_file))
+    assert load_config(copy)[0].auth == before.auth
+
+
 def test_scale_up_adds_pods_to_config_until_node_count_is_odd() -> None:
     listed = {"app-0", "app-1", "app-2"}
     expected = {"app-3": "app-3.app.shop.svc", "app-4": "app-4.app.shop.svc"}
