@@ -19,6 +19,7 @@ from rocinante.net.secret import create_secret
 from tests.e2e.containers.balancers import check_shared_table
 from tests.e2e.containers.network import GATEWAY, PodNetwork
 from tests.e2e.containers.pods import FakeStatefulSet, build_manifests, find_object
+from tests.e2e.containers.standalone import check_standalone_node
 from tests.unit.kubernetes.fake_api import FakeKubernetesApi
 
 
@@ -57,6 +58,8 @@ def main() -> int:
             rest.kv.put("large", bytes(1_300_000))
         check_restore(pods, connect)
         check_shared_table(pods)
+    with timed_step("a node runs without Kubernetes"):
+        check_standalone_node(directory)
     return 0
 
 
