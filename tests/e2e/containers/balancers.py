@@ -73,7 +73,7 @@ def _has_entry(control: Path, client: str) -> bool:
     with socket.socket(socket.AF_UNIX) as sock, suppress(OSError):  # HAProxy may still be starting.
         sock.connect(str(control))
         sock.sendall(b"show table app\n")
-        return f"key={client} " in sock.makefile().read()
+        return f"key=::ffff:{client} " in sock.makefile().read()
     return False
 
 
