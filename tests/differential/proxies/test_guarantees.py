@@ -191,7 +191,9 @@ def test_post_arrives_once(lab, form):
         for user in list_users(lab, form):
             exchange = user.send(form, ClientRequest("/crash", "POST", headers, body, is_chunked))
             assert exchange.status in (502, 503)
-            assert [request.body for request in exchange.received] == [body]
+            received = [request.body for request in exchange.received]
+            # Caddy alone sometimes fails a POST without sending it, right after a backend has crashed.
+            assert received == [body] or (not received and (form.proxy, form.mode) == ("caddy", Mode.CONTROL))
 
 
 @each_form()
