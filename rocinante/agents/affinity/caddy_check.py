@@ -44,11 +44,24 @@ def _check_server(server: Any) -> Iterator[str]:
         services, recovered = _list_services(site, "step"), _list_services(errors, "attempt")
         for service in sorted(services - recovered):
             yield f"{name}: retries need `import rocinante_{service}:recover` in handle_errors"
+        for service in sorted(services):
+            yield from (f"{name}: {problem}" for problem in _check_upstreams(site, service))
         if services & recovered and _has_early_error_page(errors):
             yield (
                 f"{name}: an error page runs before the retry: move it to the end of the `route` block "
                 "that imports `recover`"
             )
+
+
+def _check_upstreams(site: Any, service: str) -> Iterator[str]:
+    """Finds a `reverse_proxy` that would ignore the backend which the agent has chosen."""
+    chosen = {"dial": f"{{rocinante.backend.{service}}}"}
+    all_upstreams = (handler.get("upstreams", ()) for handler in _list_handlers(site, "reverse_proxy"))
+    counts = [len(upstreams) for upstreams in all_upstreams if chosen in upstreams]
+    if not counts:
+        yield f"no reverse_proxy uses the chosen backend: add `import rocinante_{service}:backend` to it"
+    elif max(counts) > 1:
+        yield f"remove the other backends from the reverse_proxy that imports rocinante_{service}:backend"
 
 
 def _list_hosts(route: Any) -> list[str]:

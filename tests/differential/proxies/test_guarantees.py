@@ -398,6 +398,14 @@ def test_check_finds_a_caddy_error_page_that_runs_before_the_retry(lab, capsys, 
             assert is_found("    handle_errors {", lines) == (statuses != "4xx")
 
 
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
+def test_check_finds_a_caddy_site_that_ignores_the_chosen_backend(lab, capsys, form):
+    line, old = "import rocinante_web:backend", "to 10.0.0.5:8000"
+    for replacement, problem in (old, f"add `{line}`"), (f"{old}\n{line}", "remove the other backends"):
+        assert check_caddy(lab, form, lambda text, new=replacement: text.replace(line, new)) == 2
+        assert problem in capsys.readouterr().err
+
+
 def check_caddy(lab, form, edit):
     directory = lab.deploy(form).directory
     (directory / "edited").write_text(edit((directory / "Caddyfile").read_text()))
