@@ -33,6 +33,7 @@ from rocinante.flows import FlowRecord, FlowTuple
 from tests.e2e.hosts.load import EXAMPLES_MAX, longest_gap
 
 BATCH_SIZE: Final = 100
+SERVER: Final = bytes((192, 0, 2, 1))
 PAUSE_S: Final = 0.05
 POLL_INTERVAL_S: Final = 0.1
 LINK_TIMEOUT_S: Final = 120.0
@@ -55,7 +56,7 @@ class FlowWriter:
     errors: list[str] = field(default_factory=list)
 
     def make_flow(self, number: int) -> FlowRecord:
-        key = FlowTuple(0, 6, bytes((10, self.number)) + number.to_bytes(2), 40000, bytes((192, 0, 2, 1)), 443)
+        key = FlowTuple(0, 6, bytes((10, self.number)) + number.to_bytes(2), 40000, SERVER, 443)
         return FlowRecord(key, packets_original=self.last_version, deadline_ms=int(time.time() * 1000) + 3_600_000)
 
     def write_loop(self, stop: threading.Event) -> None:
@@ -81,8 +82,9 @@ class FlowWriter:
         return all(link.state is LinkState.LIVE and link.lag_ms <= LAG_MAX_MS for link in links)
 
     def read_versions(self, origin: str) -> dict[str, int]:
+        """Omits the flows that gateways publish, whose packet counts are no versions."""
         entries = self.client.flows.list(FlowSelection(origin=origin))
-        return {entry.id: entry.record.packets_original for entry in entries}
+        return {entry.id: entry.record.packets_original for entry in entries if SERVER.hex() in entry.id}
 
 
 def wait_for_links(writers: list[FlowWriter], timeout_s: float) -> float:
