@@ -81,7 +81,7 @@ def write(files: Mapping[str, str | None], expected_record: str) -> None:
     """Replaces the files, deletes those that are None, and reloads a running node. Raises SecretsError or OSError.
 
     The record is last, so that the next run repeats a change that was interrupted."""
-    if read()["files"].get(RECORD, "") != expected_record:
+    if read()["files"].get(RECORD, "") not in (expected_record, files.get(RECORD)):
         raise SecretsError("another run has changed the secrets meanwhile")
     DIRECTORY.mkdir(0o755, exist_ok=True)
     texts = {name: text for name, text in files.items() if text is not None}

@@ -195,7 +195,6 @@ class SecretsPlan:
             "scrape_token": generated.caller_tokens.get(PROMETHEUS, ""),
             "is_generated": not generated.wanted,
             "has_surplus": generated.has_surplus,
-            "responding": [node.host for node in self._targets],
             "next_step": is_rotating
             * (
                 "Give the CAs that `sudo rocinante secret ca` prints on a node to all clients other than the agents of "

@@ -55,13 +55,13 @@ def test_access_policy_change_needs_no_restart(tmp_path: Path) -> None:
     baseline = render_configs(tmp_path, "--extra-vars", '{"rocinante_settings": {}}')
     assert baseline.returncode == 0, baseline.stdout + baseline.stderr
     settings = (tmp_path / "dc1a.settings").read_text()
-    access_vars = {"rocinante_access": [{"name": "a", "token": "0" * 64, "may": "admin"}]}
+    access_vars = {"configure_security": SECURITY | {"has_access": True}}
     result = render_configs(
         tmp_path, "--extra-vars", json.dumps(access_vars | {"rocinante_settings": {"auth": {"audit": "log"}}})
     )
     assert result.returncode == 0, result.stdout + result.stderr
-    files = Path("/etc/rocinante/tokens"), Path("/etc/rocinante/access.yaml")
-    assert load_config(tmp_path / "dc1a.yaml")[0].auth == AuthOptions(*files, AuditTarget.LOG)
+    files = {"token_file": Path("/etc/rocinante/tokens"), "access_file": Path("/etc/rocinante/access.yaml")}
+    assert load_config(tmp_path / "dc1a.yaml")[0].auth == AuthOptions(**files, audit=AuditTarget.LOG)
     assert (tmp_path / "dc1a.settings").read_text() == settings
 
 
@@ -351,7 +351,7 @@ def test_health_gate_reports_unhealthy_nodes(tmp_path: Path) -> None:
     result = run_playbook(GATE_PLAYBOOK, tmp_path, programs=tmp_path)
     output = " ".join((result.stdout + result.stderr).split())
     assert result.returncode != 0
-    assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in output
+    assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml replaces the certificates)" in output
 
 
 @pytest.mark.parametrize(
