@@ -166,6 +166,9 @@ def test_flow_on_an_extra_port_belongs_to_the_backend_on_its_host():
 def test_dead_backend_is_kept_until_it_is_disabled(result, protocol):
     host = Gateway(A, B)
     host.planner.configure(replace(host.config, protocol=protocol), ())
+    if result == "5":  # a backend that responds may only be busy, so it keeps its clients for a minute
+        host.check("+5", times=55)
+        assert not host.plan().dead
     for _ in range(10):
         host.check(f"+{result}", times=20)
         assert host.plan().dead == {B}
