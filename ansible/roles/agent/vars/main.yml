@@ -50,7 +50,7 @@ agent_follows_source: >-
 agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].rocinante_tokens | default([]) }}"
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
-  {{ agent_source | length > 0 and agent_token in agent_inventory_tokens and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
+  {{ agent_token in agent_inventory_tokens and agent_source | length > 0 and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
 agent_is_running_gateway: "{{ 'rocinante-conntrack' in agent_state.units and not ansible_check_mode }}"
 agent_kinds:
   - {group: gateways, role: gateway, unit: rocinante-conntrack}
