@@ -62,6 +62,9 @@ class BalancerHost(ProxyHost):
 
 
 class AffinityHost(BalancerHost):
+    def _describe(self, service):
+        return {"header": "X-Affinity-Key"}
+
     async def route(self, service, user):
         reply = await asyncio.wrap_future(self.call_agent("route", {b"x-affinity-key": b"%d" % user}, service))
         return self._world.find_server(dict(reply.headers)["X-Affinity-Backend"]) if reply.status == 200 else None
