@@ -180,7 +180,13 @@ def test_drain_counts_streams_but_not_idle_pooled_connections(site, own_client) 
 def test_sessions_outlive_reload_and_restarts_until_their_connections_close(site, client, tmp_path_factory) -> None:
     backends = {"web": listen(site), "lean": listen(site)}
     services = {
-        name: {"backends": [address], "ttl": f"{TTL_S}s", "mirror": name == "web", "check": False}
+        name: {
+            "backends": [address],
+            "ttl": f"{TTL_S}s",
+            "mirror": name == "web",
+            "check": False,
+            "header": "X-Affinity-Key",
+        }
         for name, address in backends.items()
     }
     directory = tmp_path_factory.mktemp("agent")
