@@ -105,7 +105,7 @@ class BackendPool:
         self.is_connected = False
         """Whether the verdicts are current."""
         self.is_partitioned = False
-        """Whether the last verdict says that another datacenter's observers cannot be heard."""
+        """Whether the last verdict says that another datacenter's observers are unreachable."""
         self.ca_digest = ""
         """Identifies the CA with which the checks verify certificates, if they do."""
         self._is_alone = False

@@ -152,7 +152,7 @@ def _count_votes(
 
 
 def _is_partitioned(service: ServiceIndex, datacenter: str, verdicts: Mapping[str, BackendVerdict]) -> bool:
-    """Returns whether another datacenter's observers cannot be heard. Their reports stay live for half a minute, but
+    """Returns whether another datacenter's observers are unreachable. Their reports stay live for half a minute, but
     a missing response shows the partition in the same verdict that calls their backends down."""
     live = {origin for origin, _ in service.check_groups} | {datacenter}
     if any(service.balancers[instance].datacenter not in live for instance in service.inactive & service.observers):
