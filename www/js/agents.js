@@ -21,9 +21,23 @@ function createRow() {
   const state = h("span");
   const host = h("strong");
   const listenOn = h("span", { class: "muted" });
-  const cells = Object.fromEntries([["kind", "Agent"], ["coverage", "Coverage"], ["pending", "Pending"], ["lag", "Lag"], ["details", "Details"]].map(([name, label]) => [name, h("td", { "data-label": label })]));
+  const cells = Object.fromEntries(
+    [["kind", "Agent"], ["coverage", "Coverage"], ["pending", "Pending"], ["lag", "Lag"], ["details", "Details"]].map((
+      [name, label],
+    ) => [name, h("td", { "data-label": label })]),
+  );
   for (const name of ["coverage", "pending", "lag"]) setClass(cells[name], "num");
-  const root = h("tr", {}, cells.kind, h("td", { class: "clip", "data-label": "Host" }, host, " ", listenOn), h("td", { "data-label": "State" }, state), cells.coverage, cells.pending, cells.lag, cells.details);
+  const root = h(
+    "tr",
+    {},
+    cells.kind,
+    h("td", { class: "clip", "data-label": "Host" }, host, " ", listenOn),
+    h("td", { "data-label": "State" }, state),
+    cells.coverage,
+    cells.pending,
+    cells.lag,
+    cells.details,
+  );
   return {
     root,
     update(agent) {

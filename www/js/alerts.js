@@ -11,7 +11,10 @@ import { openRunbook } from "./runbook.js";
 export class AlertList {
   constructor(container) {
     this.container = container;
-    this.rows = new KeyedList(container, { key: (alert) => JSON.stringify([alert.kind, alert.subject, alert.kind === "alarm" ? alert.text : ""]), create: createRow });
+    this.rows = new KeyedList(container, {
+      key: (alert) => JSON.stringify([alert.kind, alert.subject, alert.kind === "alarm" ? alert.text : ""]),
+      create: createRow,
+    });
   }
 
   /** Renders the alerts. `nowMs` is the cluster time. */
@@ -31,8 +34,17 @@ function createRow() {
   const commandBox = h("span", { class: "copyable" }, command, copyButton("Copy", () => command.textContent));
   const runbookLink = h("a", { target: "_blank", rel: "noopener", onclick: openRunbook }, "Runbook");
   let effect = "";
-  const copySummary = copyButton("Copy summary", () => [`${text.textContent} ${since.textContent}`.trim(), effect, advice.textContent, command.textContent, location.href].filter(Boolean).join("\n"));
-  const root = h("li", {}, h("p", {}, severity, text, " ", since), h("p", { class: "remediation" }, advice), h("p", { class: "alert-actions" }, detailsLink, commandBox, runbookLink, copySummary));
+  const copySummary = copyButton(
+    "Copy summary",
+    () => [`${text.textContent} ${since.textContent}`.trim(), effect, advice.textContent, command.textContent, location.href].filter(Boolean).join("\n"),
+  );
+  const root = h(
+    "li",
+    {},
+    h("p", {}, severity, text, " ", since),
+    h("p", { class: "remediation" }, advice),
+    h("p", { class: "alert-actions" }, detailsLink, commandBox, runbookLink, copySummary),
+  );
   const update = (alert) => {
     ({ effect } = alert);
     setClass(root, `alert ${alert.level}`);

@@ -52,7 +52,12 @@ function createRow({ kind, name }) {
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
   const chart = createAreaChart();
   const cells = { flows: cell("Flows", "num"), curve: cell("Last hour", "trend", chart.svg), change: cell("Change", "change"), cause: cell("Cause", "cause") };
-  const root = h("tr", {}, cell("Name", "first name", h("a", { href: detailsUrl(kind, name) }, name), h("small", { class: "muted" }, kind)), ...Object.values(cells));
+  const root = h(
+    "tr",
+    {},
+    cell("Name", "first name", h("a", { href: detailsUrl(kind, name) }, name), h("small", { class: "muted" }, kind)),
+    ...Object.values(cells),
+  );
   let rendered = "";
   const update = (change) => {
     setText(cells.flows, formatCount(change.flows));
@@ -87,7 +92,9 @@ function formatChange({ flows, usual: baseline, curve }) {
 }
 
 function renderCause({ makers: contributors, unanswered: unreplied, flows, usual: baseline }) {
-  const links = contributors.map((contributor) => h("a", { href: detailsUrl(isAddress(contributor.name) ? "client" : "backend", contributor.name) }, contributor.name));
+  const links = contributors.map((contributor) =>
+    h("a", { href: detailsUrl(isAddress(contributor.name) ? "client" : "backend", contributor.name) }, contributor.name)
+  );
   const growthShare = contributors.reduce((sum, contributor) => sum + contributor.share, 0);
   const causes = [];
   if (contributors.length) causes.push(`${formatPercent(Math.min(1, growthShare))} of the growth`);

@@ -90,7 +90,8 @@ export async function fetchRevision(key) {
 /** Formats a key for display. Unprintable bytes of a binary key are escaped as \xNN. */
 export function keyName(key) {
   if (key.key_encoding !== "base64") return key.key;
-  return [...toBytes(key.key, "base64")].map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, "0")}`)).join("");
+  return [...toBytes(key.key, "base64")].map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, "0")}`))
+    .join("");
 }
 
 /** Decodes bytes losslessly as UTF-8. Returns null if they are invalid UTF-8 or contain a NUL byte. */

@@ -32,13 +32,23 @@ export async function changeState(backend, state) {
       showCurrent(current);
       throw new Error(`The state has changed in the meantime, and is now “${current.state}”. Confirm again to override it.`);
     }
-    await post(STATUS_PATH, { service, address, state, reason: reason.value, ...(Number(deadline.value) ? { deadline_after_ms: 60_000 * deadline.value } : {}) });
+    await post(STATUS_PATH, {
+      service,
+      address,
+      state,
+      reason: reason.value,
+      ...(Number(deadline.value) ? { deadline_after_ms: 60_000 * deadline.value } : {}),
+    });
   };
   showCurrent(backend);
   const isChanged = await confirmDialog({
     title: `${ACTIONS[state]} ${address}?`,
     text: EFFECTS[state](service),
-    fields: [overridden, state !== "enabled" && h("label", { class: "field" }, "Reason (optional)", reason), state === "draining" && h("label", { class: "field" }, "Deadline, after which it is disabled and its remaining sessions move", deadline)],
+    fields: [
+      overridden,
+      state !== "enabled" && h("label", { class: "field" }, "Reason (optional)", reason),
+      state === "draining" && h("label", { class: "field" }, "Deadline, after which it is disabled and its remaining sessions move", deadline),
+    ],
     confirmLabel: ACTIONS[state],
     danger: state === "disabled",
     onConfirm,
@@ -51,8 +61,16 @@ export async function changeState(backend, state) {
 function describeOverride(backend, state, now) {
   const sentences = [];
   if (backend.state !== "enabled") {
-    const facts = [`since ${formatEventTime(backend.changed_ms, now)}`, backend.changed_by && `set by ${backend.changed_by}`, backend.owner && `owner ${backend.owner}`, backend.deadline_ms && `deadline ${formatEventTime(backend.deadline_ms, now)}`];
-    sentences.push(`This overrides “${backend.state}” (${facts.filter(Boolean).join(", ")}).`, backend.reason ? `Reason: ${backend.reason}` : "No reason was given.");
+    const facts = [
+      `since ${formatEventTime(backend.changed_ms, now)}`,
+      backend.changed_by && `set by ${backend.changed_by}`,
+      backend.owner && `owner ${backend.owner}`,
+      backend.deadline_ms && `deadline ${formatEventTime(backend.deadline_ms, now)}`,
+    ];
+    sentences.push(
+      `This overrides “${backend.state}” (${facts.filter(Boolean).join(", ")}).`,
+      backend.reason ? `Reason: ${backend.reason}` : "No reason was given.",
+    );
   }
   if (backend.state === "disabled" && state === "draining") sentences.push("Sessions that have not moved yet return to it.");
   if (state === "enabled" && backend.drains_itself) sentences.push("It keeps draining while its health endpoint asks for that.");

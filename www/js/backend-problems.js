@@ -16,13 +16,23 @@ export function findProblem(backend) {
   return isInService(backend) ? "" : "draining";
 }
 
-const listBackends = ({ name, backends, unconfirmed }) => backends.map((backend) => ({ ...backend, kind: "backend", key: `backend ${backend.address} ${name}`, service: name, unconfirmed, problem: findProblem(backend) }));
+const listBackends = ({ name, backends, unconfirmed }) =>
+  backends.map((backend) => ({
+    ...backend,
+    kind: "backend",
+    key: `backend ${backend.address} ${name}`,
+    service: name,
+    unconfirmed,
+    problem: findProblem(backend),
+  }));
 
 /** Returns the text next to the page's title. An address that several services share counts once. */
 export function summarize(services) {
   const backends = services.flatMap(listBackends);
   const count = (items) => new Set(items.map(({ address }) => address)).size;
-  const problems = PROBLEMS.map((name) => [count(backends.filter(({ problem }) => problem === name)), name]).filter(([number]) => number).map(([number, name]) => `${formatCount(number)} ${name}`);
+  const problems = PROBLEMS.map((name) => [count(backends.filter(({ problem }) => problem === name)), name]).filter(([number]) => number).map((
+    [number, name],
+  ) => `${formatCount(number)} ${name}`);
   const unconfirmed = services.filter((service) => service.unconfirmed.length).length;
   if (unconfirmed) problems.push(`${countOf(unconfirmed, "service")} unconfirmed`);
   return `${formatCount(count(backends))} in ${countOf(services.length, "service")}${problems.length ? `: ${problems.join(", ")}` : ""}`;
@@ -42,7 +52,11 @@ function listServiceRows(service) {
   const { name, balancers, backends, unconfirmed } = service;
   const others = listBackends(service).filter(({ problem }) => !problem);
   const above = backends.length - others.length;
-  const facts = [`${countOf(balancers, "balancer")} ${balancers === 1 ? "follows" : "follow"} its states`, unconfirmed.length && "unconfirmed", above && `${formatCount(above)} of ${countOf(backends.length, "backend")} listed above`];
+  const facts = [
+    `${countOf(balancers, "balancer")} ${balancers === 1 ? "follows" : "follow"} its states`,
+    unconfirmed.length && "unconfirmed",
+    above && `${formatCount(above)} of ${countOf(backends.length, "backend")} listed above`,
+  ];
   return [{ kind: "heading", key: `service ${name}`, title: name, summary: facts.filter(Boolean).join(" · ") }, ...others];
 }
 

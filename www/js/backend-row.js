@@ -8,7 +8,10 @@ import { setEnabled } from "./permissions.js";
 import { viewUrl } from "./router.js";
 
 /** The title and class of each column, apart from the buttons. */
-export const COLUMNS = [["Backend", "first name"], ["State", "detail"], ["Health", "detail"], ["Sessions", "num"], ["Connections", "num"], ["Last hour", "history"]];
+export const COLUMNS = [["Backend", "first name"], ["State", "detail"], ["Health", "detail"], ["Sessions", "num"], ["Connections", "num"], [
+  "Last hour",
+  "history",
+]];
 const HISTORY_POINTS = 60;
 const HEALTH_LEVELS = { up: "good", suspect: "warn", down: "bad" };
 
@@ -22,10 +25,17 @@ export function createBackendRow({ service, address }, onAction) {
   const chart = createAreaChart();
   const history = h("div", { class: "session-history", role: "img" }, chart.svg);
   let latest;
-  const buttons = Object.entries(ACTIONS).map(([name, text]) => h("button", { type: "button", value: name, "aria-label": `${text} ${address} of ${service}`, onclick: (event) => onAction(event, latest, name) }, text));
+  const buttons = Object.entries(ACTIONS).map(([name, text]) =>
+    h("button", { type: "button", value: name, "aria-label": `${text} ${address} of ${service}`, onclick: (event) => onAction(event, latest, name) }, text)
+  );
   const link = h("a", { class: "endpoint", href: viewUrl("flows", { backend: address }) }, address);
   const contents = [[link, places], [state, stateNotes], [health, failures], [sessions], [connections], [history]];
-  const root = h("tr", {}, COLUMNS.map(([title, name], index) => h("td", { class: name, "data-label": title }, contents[index])), h("td", { class: "end" }, buttons));
+  const root = h(
+    "tr",
+    {},
+    COLUMNS.map(([title, name], index) => h("td", { class: name, "data-label": title }, contents[index])),
+    h("td", { class: "end" }, buttons),
+  );
   const update = (backend) => {
     latest = backend;
     const time = (ms) => formatEventTime(ms, backend.now);
@@ -35,7 +45,10 @@ export function createBackendRow({ service, address }, onAction) {
     showLines(stateNotes, isInService(backend) ? [] : [...describeState(backend, time), ...describeProgress(backend, time)]);
     setText(health, backend.failing ? `${backend.health} (${backend.failing} of ${backend.observers} observers)` : backend.health);
     setClass(health, `verdict ${backend.is_flapping && backend.health === "up" ? "warn" : (HEALTH_LEVELS[backend.health] ?? "")}`);
-    const notes = [backend.holds_sessions && "its sessions stay for now, because it may recover", backend.is_flapping && "flapping: no new sessions until it is stable"];
+    const notes = [
+      backend.holds_sessions && "its sessions stay for now, because it may recover",
+      backend.is_flapping && "flapping: no new sessions until it is stable",
+    ];
     showLines(failures, [...notes, ...backend.failures.map(({ balancer, since_ms: since, cause }) => `${balancer}: ${cause}, since ${time(since)}`)]);
     setText(sessions, formatKnown(backend.sessions));
     const isUncounted = isInService(backend) && (backend.connections ?? null) === null;
@@ -61,7 +74,9 @@ function describeState(backend, time) {
 }
 
 function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions, cut_connections: connections, now }, time) {
-  if (state === "disabled") return `the deadline at ${time(deadline)} cut ${describeCount(sessions, "session")} and ${describeCount(connections, "connection")}`;
+  if (state === "disabled") {
+    return `the deadline at ${time(deadline)} cut ${describeCount(sessions, "session")} and ${describeCount(connections, "connection")}`;
+  }
   return `deadline ${time(deadline)} (${deadline > now ? `in ${formatAge(deadline - now)}` : "due"})`;
 }
 
@@ -69,7 +84,11 @@ function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions
 function describeProgress(backend, time) {
   if (backend.safe_to_stop) return ["safe to stop"];
   const { remaining = [], unconfirmed, earliest_end_ms: end } = backend;
-  const usages = remaining.map(({ place, sessions, connections, owners }) => `${place}: ${[sessions && countOf(sessions, "session"), connections && countOf(connections, "connection"), owners && `opened by ${owners}`].filter(Boolean).join(", ")}`);
+  const usages = remaining.map(({ place, sessions, connections, owners }) =>
+    `${place}: ${
+      [sessions && countOf(sessions, "session"), connections && countOf(connections, "connection"), owners && `opened by ${owners}`].filter(Boolean).join(", ")
+    }`
+  );
   const cause = unconfirmed.length && `unconfirmed: ${unconfirmed[0]}${unconfirmed.length > 1 ? ", and more" : ""}`;
   return [cause, ...usages, backend.state !== "disabled" && end && `ends at ${time(end)} at the earliest`, ...backend.waiting_for];
 }

@@ -23,9 +23,21 @@ export class BackendStatusPanel {
     /** The user's own change appears at once, also if the dialog has left the pointer on a button. */
     this.awaitsOwnChange = false;
     this.movedAt = new WeakMap();
-    this.body = h("tbody", { onpointerover: (event) => this.trackPointer(event.pointerType !== "touch" && event.target.closest(".end") !== null), onpointerleave: () => this.trackPointer(false) });
-    const header = h("tr", {}, COLUMNS.map(([title, name]) => h("th", { scope: "col", class: name === "num" ? name : null }, title)), h("th", { scope: "col" }, h("span", { class: "sr-only" }, "Actions")));
-    this.table = h("div", { class: "table-wrap service-status", hidden: true }, h("table", { class: "grid" }, h("caption", { class: "sr-only" }, "Status of the backends"), h("thead", {}, header), this.body));
+    this.body = h("tbody", {
+      onpointerover: (event) => this.trackPointer(event.pointerType !== "touch" && event.target.closest(".end") !== null),
+      onpointerleave: () => this.trackPointer(false),
+    });
+    const header = h(
+      "tr",
+      {},
+      COLUMNS.map(([title, name]) => h("th", { scope: "col", class: name === "num" ? name : null }, title)),
+      h("th", { scope: "col" }, h("span", { class: "sr-only" }, "Actions")),
+    );
+    this.table = h(
+      "div",
+      { class: "table-wrap service-status", hidden: true },
+      h("table", { class: "grid" }, h("caption", { class: "sr-only" }, "Status of the backends"), h("thead", {}, header), this.body),
+    );
     this.error = h("p", { class: "form-error", role: "alert", hidden: true });
     this.pauseNotice = h("p", { class: "toast paused", hidden: true }, "The table is paused while you point at its buttons.");
     root.append(this.error, this.table, this.pauseNotice);

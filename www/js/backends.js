@@ -63,7 +63,9 @@ export class BackendsView extends PollingView {
   show(result) {
     const { carriers: targets } = result;
     const approxPrefix = result.is_exact ? "" : "about ";
-    const traffic = `${approxPrefix}${formatCount(result.count)} with ${formatCount(result.flows)} flows${result.bytes_per_second === null ? "" : `, ${formatByteRate(result.bytes_per_second)}`}`;
+    const traffic = `${approxPrefix}${formatCount(result.count)} with ${formatCount(result.flows)} flows${
+      result.bytes_per_second === null ? "" : `, ${formatByteRate(result.bytes_per_second)}`
+    }`;
     const status = this.kind === "backends" ? this.status.summary : "";
     setText(byId("backends-sub"), status || traffic);
     byId("backends-traffic").hidden = !status;
@@ -92,10 +94,25 @@ function createRow({ kind }) {
   const addressLabel = h("small", { class: "muted mono" });
   const bar = h("span", { class: "bar", "aria-hidden": "true" });
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
-  const cells = { flows: cell("Flows", "num"), share: cell("Share", "share"), traffic: cell("Current traffic", "num"), states: cell("States", "states"), clients: cell("Top clients", "clients") };
+  const cells = {
+    flows: cell("Flows", "num"),
+    share: cell("Share", "share"),
+    traffic: cell("Current traffic", "num"),
+    states: cell("States", "states"),
+    clients: cell("Top clients", "clients"),
+  };
   const shareLabel = h("span");
   cells.share.append(shareLabel, bar);
-  const root = h("tr", {}, cell(KINDS[kind].slice(0, -1), "first name", name, addressLabel), cells.flows, cells.share, cells.traffic, cells.states, cells.clients);
+  const root = h(
+    "tr",
+    {},
+    cell(KINDS[kind].slice(0, -1), "first name", name, addressLabel),
+    cells.flows,
+    cells.share,
+    cells.traffic,
+    cells.states,
+    cells.clients,
+  );
   let rendered = "";
   const update = (target) => {
     setText(name, target.name);
@@ -111,8 +128,21 @@ function createRow({ kind }) {
     if (details === rendered) return;
     rendered = details;
     const states = Object.entries(target.states).sort(([, countA], [, countB]) => countB - countA);
-    cells.states.replaceChildren(...states.map(([state, flows]) => h("span", {}, `${state === "NONE" ? "no TCP state" : stateName(state)} ${approxPrefix}${formatCompact(flows)}`)));
-    const clients = target.clients.map((client) => h("a", { href: flowsUrl(target, client.address) }, client.address, h("small", { class: "muted" }, client.bytes_per_second ? ` ${formatByteRate(client.bytes_per_second)}` : ` ${approxPrefix}${formatCompact(client.flows)}`)));
+    cells.states.replaceChildren(
+      ...states.map(([state, flows]) => h("span", {}, `${state === "NONE" ? "no TCP state" : stateName(state)} ${approxPrefix}${formatCompact(flows)}`)),
+    );
+    const clients = target.clients.map((client) =>
+      h(
+        "a",
+        { href: flowsUrl(target, client.address) },
+        client.address,
+        h(
+          "small",
+          { class: "muted" },
+          client.bytes_per_second ? ` ${formatByteRate(client.bytes_per_second)}` : ` ${approxPrefix}${formatCompact(client.flows)}`,
+        ),
+      )
+    );
     cells.clients.replaceChildren(...clients);
     setClass(cells.clients, "clients mono");
   };

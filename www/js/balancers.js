@@ -30,7 +30,9 @@ export class BalancerTables {
 
   async showBalancers() {
     const text = this.search.value.trim();
-    const { balancers = [], matches = 0, error } = text ? await get(`/v1/agents/summary?search=${encodeURIComponent(text)}`).catch((error) => ({ error })) : this.fleet;
+    const { balancers = [], matches = 0, error } = text
+      ? await get(`/v1/agents/summary?search=${encodeURIComponent(text)}`).catch((error) => ({ error }))
+      : this.fleet;
     if (text !== this.search.value.trim()) return; // a newer search has started
     this.rows.show(balancers, { isRefresh: true });
     byId("balancer-list").hidden = !balancers.length;
@@ -83,7 +85,15 @@ function createBalancerRow() {
   const details = h("td", { class: "clip", "data-label": "Details" });
   const counters = createCounters();
   return {
-    root: h("tr", {}, name, h("td", { class: "clip", "data-label": "Host" }, host, " ", place), h("td", { "data-label": "State" }, state), ...counters.cells, details),
+    root: h(
+      "tr",
+      {},
+      name,
+      h("td", { class: "clip", "data-label": "Host" }, host, " ", place),
+      h("td", { "data-label": "State" }, state),
+      ...counters.cells,
+      details,
+    ),
     update(balancer) {
       setText(name, balancer.name);
       setText(host, balancer.host);

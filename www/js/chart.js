@@ -47,7 +47,9 @@ function createAnnotations(incidents, startMs, rangeMs) {
   for (const { level, from_ms: from, to_ms: to } of incidents) {
     const [left, right] = [toX(from || startMs), toX(to || startMs + rangeMs)];
     if (from !== to && level !== "info" && right > 0) {
-      annotations.unshift(svgElement("rect", { class: `region ${level}`, x: left.toFixed(1), y: 0, width: Math.max(2, right - left).toFixed(1), height: HEIGHT }));
+      annotations.unshift(
+        svgElement("rect", { class: `region ${level}`, x: left.toFixed(1), y: 0, width: Math.max(2, right - left).toFixed(1), height: HEIGHT }),
+      );
     } else if (from >= startMs && !usedSlots.has(Math.round(left / ANNOTATION_GAP))) {
       usedSlots.add(Math.round(left / ANNOTATION_GAP));
       annotations.push(svgElement("path", { class: `annotation ${level}`, d: `M${left.toFixed(1)} 0V${HEIGHT}` }));
@@ -64,7 +66,13 @@ export class Chart {
     this.annotations = svgElement("g", { class: "annotations" });
     this.cursor = svgElement("path", { class: "cursor", d: "" });
     this.svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
-    this.svg.append(svgElement("path", { class: "gridline", d: `M0 ${PADDING_TOP}H${WIDTH}M0 ${(HEIGHT + PADDING_TOP) / 2}H${WIDTH}` }), svgElement("path", { class: "baseline", d: `M0 ${HEIGHT - 1}H${WIDTH}` }), this.annotations, this.lines, this.cursor);
+    this.svg.append(
+      svgElement("path", { class: "gridline", d: `M0 ${PADDING_TOP}H${WIDTH}M0 ${(HEIGHT + PADDING_TOP) / 2}H${WIDTH}` }),
+      svgElement("path", { class: "baseline", d: `M0 ${HEIGHT - 1}H${WIDTH}` }),
+      this.annotations,
+      this.lines,
+      this.cursor,
+    );
     this.maxLabel = h("span", { class: "axis-max" });
     this.plot = h("div", { class: "plot", role: "slider", tabindex: "0", "aria-label": `${label} over time`, "aria-valuemin": "0" }, this.maxLabel, this.svg);
     this.legend = h("ul", { class: "legend" });
@@ -73,7 +81,12 @@ export class Chart {
     this.xAxis = h("p", { class: "x-axis" });
     this.body = h("tbody");
     this.head = h("tr");
-    this.table = h("details", { class: "values" }, h("summary", {}, "Show as table"), h("div", { class: "scroll" }, h("table", {}, h("caption", { class: "sr-only" }, `${label}, newest first`), h("thead", {}, this.head), this.body)));
+    this.table = h(
+      "details",
+      { class: "values" },
+      h("summary", {}, "Show as table"),
+      h("div", { class: "scroll" }, h("table", {}, h("caption", { class: "sr-only" }, `${label}, newest first`), h("thead", {}, this.head), this.body)),
+    );
     this.table.addEventListener("toggle", () => this.renderTable());
     this.root = h("figure", { class: "panel chart" }, h("figcaption", {}, label), this.legend, this.plot, this.xAxis, this.table);
     this.plot.addEventListener("pointermove", (event) => this.onPointerMove(event));
@@ -91,11 +104,15 @@ export class Chart {
     this.yMax = niceCeiling(Math.max(...samples, 0), this.base);
     this.root.hidden = !samples.length;
     setText(this.maxLabel, this.format(this.yMax));
-    this.lines.replaceChildren(...values.map((nodeValues, index) => svgElement("path", { class: `line ${seriesClass(index)}`, d: this.linePath(nodeValues, count) })));
+    this.lines.replaceChildren(
+      ...values.map((nodeValues, index) => svgElement("path", { class: `line ${seriesClass(index)}`, d: this.linePath(nodeValues, count) })),
+    );
     this.annotations.replaceChildren(...createAnnotations(incidents, startMs, step * count));
     this.drawTicks(startMs, step * count);
     setAttribute(this.plot, "aria-valuemax", String(count - 1));
-    if (this.legend.children.length !== nodes.length) this.legend.replaceChildren(...nodes.map((_, index) => h("li", { class: seriesClass(index) }, h("span"), " ", h("strong"))));
+    if (this.legend.children.length !== nodes.length) {
+      this.legend.replaceChildren(...nodes.map((_, index) => h("li", { class: seriesClass(index) }, h("span"), " ", h("strong"))));
+    }
     this.setCursor(this.cursorIndex ?? null);
     this.renderTable();
   }
@@ -179,7 +196,14 @@ export class Chart {
     const last = Math.max(...nodes.map((node) => node.figures[this.name].findLastIndex((value) => value !== null)));
     for (let index = last; index >= 0; index -= stride) {
       const cells = nodes.map((node) => node.figures[this.name][index]);
-      if (cells.some((value) => value !== null)) rows.push(h("tr", {}, h("th", { scope: "row" }, formatTime(startMs + index * step)), ...cells.map((value) => h("td", { class: "num" }, value === null ? "–" : this.format(value)))));
+      if (cells.some((value) => value !== null)) {
+        rows.push(h(
+          "tr",
+          {},
+          h("th", { scope: "row" }, formatTime(startMs + index * step)),
+          ...cells.map((value) => h("td", { class: "num" }, value === null ? "–" : this.format(value))),
+        ));
+      }
     }
     this.body.replaceChildren(...rows);
   }

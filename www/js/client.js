@@ -25,11 +25,15 @@ export class ClientView extends PollingView {
     super();
     this.store = store;
     this.clientAddress = "";
-    const createFlowList = (id) => new KeyedList(byId(id), { key: flowKey, create: (flow) => createFlowRow(flow, ({ id, origin }) => showFlow(id, origin, store)) });
+    const createFlowList = (id) =>
+      new KeyedList(byId(id), { key: flowKey, create: (flow) => createFlowRow(flow, ({ id, origin }) => showFlow(id, origin, store)) });
     this.sections = {
       flows: createFlowList("client-flows"),
       served: createFlowList("client-served"),
-      sticks: new KeyedList(byId("client-sticks"), { key: stickKey, create: (entry) => createStickRow(entry, (current) => clearEntry(current).then(() => this.load())) }),
+      sticks: new KeyedList(byId("client-sticks"), {
+        key: stickKey,
+        create: (entry) => createStickRow(entry, (current) => clearEntry(current).then(() => this.load())),
+      }),
       limits: new KeyedList(byId("client-limits"), { key: limitKey, create: createLimitRow }),
     };
     byId("client-cut").addEventListener("click", () => this.cutFlows());
@@ -67,7 +71,11 @@ export class ClientView extends PollingView {
     this.show("flows", flows, (result) => result.flows, backendFlowCount || served.reason ? "No flows from or to this address." : "No flows.");
     this.show("sticks", sticks, (result) => result.entries.filter(isUserTable), "No stick table entries.");
     this.show("limits", limits, (result) => result.limited.filter((limit) => matchesLimitKey(limit, address)), "Not currently rate limited.");
-    setText(byId("client-sub"), [backendFlowCount && `${flowCount(backendFlowCount)} as a backend`, (this.matchCount || !backendFlowCount) && flowCount(this.matchCount)].filter(Boolean).join(", "));
+    setText(
+      byId("client-sub"),
+      [backendFlowCount && `${flowCount(backendFlowCount)} as a backend`, (this.matchCount || !backendFlowCount) && flowCount(this.matchCount)].filter(Boolean)
+        .join(", "),
+    );
     setText(byId("client-cut"), this.matchCount === 1 ? "Cut flow…" : `Cut all ${formatCount(this.matchCount)} flows…`);
     byId("client-cut").hidden = !this.matchCount;
     setEnabled(byId("client-cut"), true, "write_flows");

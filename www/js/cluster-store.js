@@ -10,7 +10,14 @@ const WEEK_S = 7 * 86_400;
  */
 const SOURCES = [
   { name: "links", path: "/v1/links", intervalMs: 2000, emptyIntervalMs: 30_000, parse: ({ links }) => links },
-  { name: "fleet", path: "/v1/agents/summary", intervalMs: 5000, emptyIntervalMs: 30_000, parse: (summary) => summary, isEmpty: ({ agents, groups }) => !agents.length && !groups.length },
+  {
+    name: "fleet",
+    path: "/v1/agents/summary",
+    intervalMs: 5000,
+    emptyIntervalMs: 30_000,
+    parse: (summary) => summary,
+    isEmpty: ({ agents, groups }) => !agents.length && !groups.length,
+  },
   { name: "incidents", path: `/v1/history/events?seconds=${WEEK_S}&limit=200`, intervalMs: 10_000, emptyIntervalMs: 10_000, parse: parseIncidents },
 ];
 const EMPTY_FLEET = { agents: [], groups: [], balancers: [], matches: 0 };
@@ -51,7 +58,15 @@ class RateSamples {
     if (!metrics) return;
     const sampleTime = (index) => performance.now() - (now - startMs - index * step);
     const readRate = (rates, index) => rates[index] ?? (index >= count - UNSTORED_STEPS ? readRate(rates, index - 1) : null);
-    const past = Array.from({ length: count }, (_, index) => ({ at: sampleTime(index), entries: readRate(metrics.entries_per_second, index), flows: readRate(metrics.flows_per_second, index), keys: readRate(metrics.keys_per_second, index) }));
+    const past = Array.from(
+      { length: count },
+      (_, index) => ({
+        at: sampleTime(index),
+        entries: readRate(metrics.entries_per_second, index),
+        flows: readRate(metrics.flows_per_second, index),
+        keys: readRate(metrics.keys_per_second, index),
+      }),
+    );
     this.samples = [...this.samples, ...past.filter(({ at }) => fromAt < at && at < toAt)].sort((a, b) => a.at - b.at);
   }
 
@@ -116,7 +131,7 @@ export class ClusterStore {
     this.lastTickAt = now;
     if (now - this.lastSeenAt >= STATUS_INTERVAL_MS) this.pollStatus();
     if (this.status && this.isTimedOut) this.setConnection("unreachable");
-    if (!this.isDisconnected) for (const source of this.sources) if (now >= source.nextAt) this.pollSource(source);
+    if (!this.isDisconnected) { for (const source of this.sources) if (now >= source.nextAt) this.pollSource(source); }
     this.notify();
   }
 
@@ -154,7 +169,9 @@ export class ClusterStore {
     syncClock(status.now_ms);
     if (this.lastSeenAt - previousAt >= SAMPLE_GAP_MAX_MS) this.backfillRates(status.id, previousAt, this.lastSeenAt);
     const fingerprint = JSON.stringify([status.leader, status.term, status.headline?.concerns.map(({ kind, subject }) => [kind, subject])]);
-    if (fingerprint !== this.fingerprint) for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.lastSeenAt + REFRESH_AFTER_CHANGE_MS);
+    if (fingerprint !== this.fingerprint) {
+      for (const source of this.sources) source.nextAt = Math.min(source.nextAt, this.lastSeenAt + REFRESH_AFTER_CHANGE_MS);
+    }
     this.fingerprint = fingerprint;
     this.status = status;
     this.rates.add(this.lastSeenAt, status.figures?.[status.id] ?? {});

@@ -32,7 +32,10 @@ export function createDatacenterCard({ name, isLocal }) {
     setClass(card, `node${isCutOff ? " outdated" : ""}`);
     setText(tag, isLocal ? "this datacenter" : "last known state");
     tag.hidden = !isLocal && !isCutOff;
-    setText(traffic, datacenter.hosts.length ? `${formatLoad(datacenter.load)}${datacenter.share === null ? "" : ` (${formatPercent(datacenter.share)})`}` : "");
+    setText(
+      traffic,
+      datacenter.hosts.length ? `${formatLoad(datacenter.load)}${datacenter.share === null ? "" : ` (${formatPercent(datacenter.share)})`}` : "",
+    );
     setText(hostCount, datacenter.hosts.length ? countOf(datacenter.hosts.length, "balancer") : "No balancers");
     hosts.show(datacenter.hosts.map((host) => ({ ...host, loadMax: datacenter.loadMax })));
     link.update(datacenter);
@@ -45,7 +48,16 @@ export function createDatacenterCard({ name, isLocal }) {
 function createHostRow({ host }) {
   const [mark, kind, state] = [h("i", { "aria-hidden": "true" }), h("small", { class: "muted" }), h("span")];
   const [fill, load, notes] = [h("i"), h("span", { class: "host-load" }), h("div", { class: "host-notes" })];
-  const root = h("li", {}, mark, h("span", { class: "host-name" }, h("strong", {}, host), " ", kind), state, h("span", { class: "load-bar", "aria-hidden": "true" }, fill), load, notes);
+  const root = h(
+    "li",
+    {},
+    mark,
+    h("span", { class: "host-name" }, h("strong", {}, host), " ", kind),
+    state,
+    h("span", { class: "load-bar", "aria-hidden": "true" }, fill),
+    load,
+    notes,
+  );
   const update = (balancer) => {
     const level = BALANCER_LEVELS[balancer.state] ?? "unknown";
     setClass(mark, `mark ${level}${balancer.state === "standby" ? " hollow" : ""}`);
@@ -82,7 +94,11 @@ function createLink() {
 }
 
 function createBackends() {
-  const [title, marks, tally] = [h("a", { href: viewUrl("backends") }), h("span", { class: "backend-marks", "aria-hidden": "true" }), h("span", { class: "muted" })];
+  const [title, marks, tally] = [
+    h("a", { href: viewUrl("backends") }),
+    h("span", { class: "backend-marks", "aria-hidden": "true" }),
+    h("span", { class: "muted" }),
+  ];
   const list = new KeyedList(marks, { key: ({ address }) => address, create: createBackendMark });
   const root = h("div", { class: "site-backends" }, h("h4", {}, title), marks, tally);
   const update = (backends) => {

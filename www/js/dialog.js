@@ -48,7 +48,15 @@ export async function confirmDialog({ title, text, fields = [], confirmLabel, ca
       confirmButton.disabled = false;
     }
   };
-  const form = h("form", { method: "dialog", onsubmit: (event) => (pending = submit(event)) }, h("h2", {}, title), text ? h("p", {}, text) : null, ...fields, errorMessage, h("div", { class: "buttons" }, cancelButton, confirmButton));
+  const form = h(
+    "form",
+    { method: "dialog", onsubmit: (event) => (pending = submit(event)) },
+    h("h2", {}, title),
+    text ? h("p", {}, text) : null,
+    ...fields,
+    errorMessage,
+    h("div", { class: "buttons" }, cancelButton, confirmButton),
+  );
   const closed = openModal(title, form);
   (form.querySelector("input, select, textarea") ?? cancelButton).focus();
   await closed;

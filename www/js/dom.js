@@ -14,7 +14,11 @@ export function h(tag, attributes = {}, ...children) {
     else if (name === "value") element.value = value;
     else element.setAttribute(name, value === true ? "" : String(value));
   }
-  element.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== false).map((child) => (typeof child === "string" ? escapeBidi(child) : child)));
+  element.append(
+    ...children.flat().filter((child) => child !== null && child !== undefined && child !== false).map((
+      child,
+    ) => (typeof child === "string" ? escapeBidi(child) : child)),
+  );
   return element;
 }
 

@@ -5,7 +5,16 @@ import { findProblem, PROBLEMS } from "./backend-problems.js";
 /** The severity of each outcome, the worst first. */
 export const OUTCOME_LEVELS = { unsafe: "bad", unknown: "unknown", unprotected: "warn", safe: "good" };
 /** The severity of each state of a balancer, the worst first. */
-export const BALANCER_LEVELS = { failed: "bad", silent: "bad", degraded: "warn", stopped: "warn", unknown: "unknown", withdrawn: "idle", active: "good", standby: "good" };
+export const BALANCER_LEVELS = {
+  failed: "bad",
+  silent: "bad",
+  degraded: "warn",
+  stopped: "warn",
+  unknown: "unknown",
+  withdrawn: "idle",
+  active: "good",
+  standby: "good",
+};
 
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 const compareBy = (levels) => {
@@ -73,7 +82,9 @@ export function arrangeDatacenters(services, backendServices, local, links) {
   const totalLoad = sumLoads(balancers);
   return [local, ...remotes].map((name) => {
     const isHere = ({ datacenter }) => datacenter === name;
-    const hostScenarios = new Map(groupBy(scenarios.filter((scenario) => isHere(scenario) && !scenario.is_datacenter), ({ place }) => place).map((group) => [group[0].place, group]));
+    const hostScenarios = new Map(
+      groupBy(scenarios.filter((scenario) => isHere(scenario) && !scenario.is_datacenter), ({ place }) => place).map((group) => [group[0].place, group]),
+    );
     const load = sumLoads(balancers.filter(isHere));
     return {
       name,
@@ -93,7 +104,10 @@ export function listRisks(services) {
   const risks = listOf(services, "scenarios").filter(({ outcome }) => outcome !== "safe");
   risks.sort((a, b) => compareOutcomes(a.outcome, b.outcome) || b.is_datacenter - a.is_datacenter || compareNames(a.place, b.place));
   const getResult = (risk) => [risk.outcome, risk.result, risk.is_datacenter, risk.taken_over_by, risk.successors];
-  const byPlace = groupBy(risks, (risk) => [risk.place, getResult(risk)]).map((group) => ({ ...group[0], services: unique(group.map(({ service }) => service)) }));
+  const byPlace = groupBy(risks, (risk) => [risk.place, getResult(risk)]).map((group) => ({
+    ...group[0],
+    services: unique(group.map(({ service }) => service)),
+  }));
   return groupBy(byPlace, (risk) => [risk.services, getResult(risk)]).map((group) => ({ ...group[0], places: group.map(({ place }) => place) }));
 }
 

@@ -8,7 +8,12 @@ const ROWS_MAX = 4;
 
 export class RiskTable {
   constructor() {
-    this.rows = new ShortList(byId("failover-risk-rows"), { key: ({ places, services, is_datacenter: isDatacenter, outcome }) => JSON.stringify([places[0], services, isDatacenter, outcome]), create: createRow, limit: ROWS_MAX, getCategory: ({ outcome }) => outcome });
+    this.rows = new ShortList(byId("failover-risk-rows"), {
+      key: ({ places, services, is_datacenter: isDatacenter, outcome }) => JSON.stringify([places[0], services, isDatacenter, outcome]),
+      create: createRow,
+      limit: ROWS_MAX,
+      getCategory: ({ outcome }) => outcome,
+    });
     byId("failover-risks").append(this.rows.footer);
   }
 
@@ -19,14 +24,19 @@ export class RiskTable {
 }
 
 function createRow() {
-  const [places, services, successors] = [["If this fails", "strong"], ["Service"], ["Taken over by"]].map(([label, name]) => h("td", { class: name, "data-label": label }));
+  const [places, services, successors] = [["If this fails", "strong"], ["Service"], ["Taken over by"]].map(([label, name]) =>
+    h("td", { class: name, "data-label": label })
+  );
   const [outcome, result] = [h("span"), h("span")];
   const root = h("tr", {}, places, services, successors, h("td", { class: "result", "data-label": "Result" }, outcome, " ", result));
   const update = (risk) => {
     const unnamed = risk.successors - risk.taken_over_by.length;
     setText(places, `${risk.places.length > 1 ? "any of " : ""}${formatNames(risk.places)}`);
     setText(services, formatNames(risk.services));
-    setText(successors, `${risk.taken_over_by.join(", ") || (risk.outcome === "unknown" ? "unknown" : "nobody")}${unnamed > 0 ? ` and ${formatCount(unnamed)} more` : ""}`);
+    setText(
+      successors,
+      `${risk.taken_over_by.join(", ") || (risk.outcome === "unknown" ? "unknown" : "nobody")}${unnamed > 0 ? ` and ${formatCount(unnamed)} more` : ""}`,
+    );
     setText(outcome, risk.outcome);
     setClass(outcome, `role ${OUTCOME_LEVELS[risk.outcome]}`);
     setText(result, risk.result);

@@ -22,7 +22,9 @@ function flowProperties(flow) {
   const session = sessionLabels(flow);
   if (!session) return properties;
   const { Backend, Updated, Deadline, Origin, ID } = properties;
-  const Type = { listing: "listing: an affinity agent has this backend in its file", status: "status: a backend's state, or a balancer's report" }[session.protocol] ?? "session";
+  const Type =
+    { listing: "listing: an affinity agent has this backend in its file", status: "status: a backend's state, or a balancer's report" }[session.protocol] ??
+      "session";
   return { Type, Service: session.destination, "Hash of the key": session.source, Backend, Updated, Deadline, Origin, ID };
 }
 
@@ -49,7 +51,9 @@ function connectionProperties(flow) {
  */
 function remoteFlowNote(origin, { links }) {
   const endpoint = links.find((link) => link.datacenter === origin)?.endpoint;
-  const target = endpoint ? h("a", { href: `${endpointUrl(endpoint)}${location.hash}`, rel: "noopener" }, `the web UI of ${origin}`) : `the web UI of ${origin}`;
+  const target = endpoint
+    ? h("a", { href: `${endpointUrl(endpoint)}${location.hash}`, rel: "noopener" }, `the web UI of ${origin}`)
+    : `the web UI of ${origin}`;
   return [`This flow belongs to ${origin}. To cut it, use `, target, "."];
 }
 
@@ -60,7 +64,11 @@ export async function showFlow(id, origin, store) {
   const list = h("dl", { class: "properties selectable" });
   let flow = null;
   const deleteButton = h("button", { type: "button", class: "danger-quiet", disabled: true, onclick: () => deleteFlow(path, flow) }, "Delete record…");
-  const cutButton = h("button", { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow, store) }, "Cut connection…");
+  const cutButton = h(
+    "button",
+    { type: "button", class: "danger-quiet", id: "flow-cut", disabled: true, onclick: () => cutFlow(flow, store) },
+    "Cut connection…",
+  );
   const remoteNote = h("p", { class: "note", hidden: true });
   const update = async () => {
     try {
@@ -109,7 +117,8 @@ async function cutFlow(flow, store) {
 async function deleteFlow(path, flow) {
   const deleted = await confirmDialog({
     title: "Delete this record?",
-    text: "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
+    text:
+      "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
     fields: [h("p", { class: "key-title mono" }, describeFlow(flow))],
     confirmLabel: "Delete",
     danger: true,

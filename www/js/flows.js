@@ -22,7 +22,11 @@ const COLUMNS = {
   destination: (flow) => flowLabels(flow).destination,
   tcp_state: (flow) => flow.tcp_state,
   backend: (flow) => flow.backend && formatEndpoint(flow.backend),
-  ...Object.fromEntries(["backend_name", "packets_original", "bytes_original", "packets_reply", "bytes_reply", "updated_ms", "deadline_ms", "origin", "id"].map((name) => [name, (flow) => flow[name]])),
+  ...Object.fromEntries(
+    ["backend_name", "packets_original", "bytes_original", "packets_reply", "bytes_reply", "updated_ms", "deadline_ms", "origin", "id"].map((
+      name,
+    ) => [name, (flow) => flow[name]]),
+  ),
 };
 
 export class FlowsView extends PagedTable {
@@ -45,7 +49,11 @@ export class FlowsView extends PagedTable {
       setAttribute(filtersButton, "aria-expanded", String(isOpen));
     });
     this.chips = TCP_STATES.map((state) =>
-      h("button", { type: "button", class: `chip state-${state.toLowerCase()}`, "aria-pressed": "false", onclick: () => this.toggleState(state) }, state === "NONE" ? "no TCP state" : stateName(state)),
+      h(
+        "button",
+        { type: "button", class: `chip state-${state.toLowerCase()}`, "aria-pressed": "false", onclick: () => this.toggleState(state) },
+        state === "NONE" ? "no TCP state" : stateName(state),
+      )
     );
     byId("flows-states").append(...this.chips);
     const findButton = h("button", { type: "button", id: "flows-find-session", onclick: () => this.findSession() }, "Find session…");
@@ -73,7 +81,8 @@ export class FlowsView extends PagedTable {
   cliCommand() {
     const options = Object.entries(this.filter).filter(([, value]) => value.length);
     const shellQuote = (value) => (/^[\w.:/,[\]-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
-    return ["rocinante", "-c", this.store.status.endpoint, "flow", "list", ...options.flatMap(([name, value]) => [`--${name}`, shellQuote(String(value))])].join(" ");
+    return ["rocinante", "-c", this.store.status.endpoint, "flow", "list", ...options.flatMap(([name, value]) => [`--${name}`, shellQuote(String(value))])]
+      .join(" ");
   }
 
   /** Fetches one page of matching flows for the CSV export. */
@@ -105,7 +114,10 @@ export class FlowsView extends PagedTable {
 
   open(parameters) {
     const param = (name) => parameters.get(name) ?? "";
-    const filter = { ...Object.fromEntries(FILTER_FIELDS.map((name) => [name, param(name)])), state: parameters.getAll("state").filter((state) => TCP_STATES.includes(state)) };
+    const filter = {
+      ...Object.fromEntries(FILTER_FIELDS.map((name) => [name, param(name)])),
+      state: parameters.getAll("state").filter((state) => TCP_STATES.includes(state)),
+    };
     const params = { sort: isValidSort(param("sort")) ? param("sort") : "", ...this.parsePage(parameters) };
     const isUnchanged = this.isOpen && JSON.stringify([filter, params]) === JSON.stringify([this.filter, this.params]);
     this.filter = filter;

@@ -7,7 +7,11 @@ const dayFormat = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "n
 const dateTimeFormat = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
 
 /** Returns the time zone of all displayed times, such as "UTC+01:00" or "UTC". */
-export const timeZoneName = () => new Intl.DateTimeFormat("en", { timeZoneName: "longOffset" }).formatToParts().find(({ type }) => type === "timeZoneName").value.replace("GMT", "UTC").replace("+00:00", "");
+export const timeZoneName = () =>
+  new Intl.DateTimeFormat("en", { timeZoneName: "longOffset" }).formatToParts().find(({ type }) => type === "timeZoneName").value.replace("GMT", "UTC").replace(
+    "+00:00",
+    "",
+  );
 
 export const formatTime = (ms) => timeFormat.format(ms);
 export const formatMinute = (ms) => minuteFormat.format(ms);
@@ -34,7 +38,8 @@ export const formatCount = (number) => integerFormat.format(number);
 const NAMES_MAX = 4;
 
 /** Lists the first names, and counts the others. */
-export const formatNames = (names) => `${names.slice(0, NAMES_MAX).join(", ")}${names.length > NAMES_MAX ? ` and ${formatCount(names.length - NAMES_MAX)} more` : ""}`;
+export const formatNames = (names) =>
+  `${names.slice(0, NAMES_MAX).join(", ")}${names.length > NAMES_MAX ? ` and ${formatCount(names.length - NAMES_MAX)} more` : ""}`;
 
 /** Counts equal words, as in "1 down, 3 up". */
 export const formatTally = (words) => [...new Set(words)].map((word) => `${formatCount(words.filter((other) => other === word).length)} ${word}`).join(", ");

@@ -14,8 +14,17 @@ export class GettingStarted {
 
 const stepsFor = ({ endpoint }) => [
   { description: "Write a key and view it under Keys:", command: `rocinante -c ${endpoint} kv put greeting hello` },
-  { description: "Write a flow and view it under Flows:", command: `rocinante -c ${endpoint} flow put 'tcp 192.0.2.1:41234 > 198.51.100.7:443' --backend 10.0.0.5:8443` },
-  { description: "Connect a load balancer or gateway:", links: [["HAProxy", "docs/haproxy.md"], ["Linux gateways", "docs/conntrack.md"], ["IPVS", "docs/ipvs.md"], ["Your own balancer", "docs/balancer.md"], ["Python client", "docs/client.md"]] },
+  {
+    description: "Write a flow and view it under Flows:",
+    command: `rocinante -c ${endpoint} flow put 'tcp 192.0.2.1:41234 > 198.51.100.7:443' --backend 10.0.0.5:8443`,
+  },
+  {
+    description: "Connect a load balancer or gateway:",
+    links: [["HAProxy", "docs/haproxy.md"], ["Linux gateways", "docs/conntrack.md"], ["IPVS", "docs/ipvs.md"], ["Your own balancer", "docs/balancer.md"], [
+      "Python client",
+      "docs/client.md",
+    ]],
+  },
 ];
 
 function createStep({ description, command, links = [] }) {

@@ -17,7 +17,11 @@ const FAILOVER_HEADLINES = {
 export function healthSummary(store, failoverOutcome) {
   const { status, connection } = store;
   if (connection === "unauthorized") return { level: "bad", text: "Unauthorized: your session has expired, or the access tokens have changed.", alerts: [] };
-  if (!status) return connection === "unreachable" ? { level: "bad", text: "Unreachable: this node is not responding.", alerts: [] } : { level: "idle", text: "Loading…", alerts: [] };
+  if (!status) {
+    return connection === "unreachable"
+      ? { level: "bad", text: "Unreachable: this node is not responding.", alerts: [] }
+      : { level: "idle", text: "Loading…", alerts: [] };
+  }
   if (connection === "unreachable") {
     const elapsed = formatDuration(5000 * Math.round((Date.now() - store.lastSeenEpochMs) / 5000));
     return { level: "bad", suggestPeers: true, text: `Unreachable: ${status.name} has not responded for ${elapsed}. The data shown is stale.`, alerts: [] };
@@ -43,6 +47,12 @@ export function persistentNotices(store) {
   if (!status) return [];
   const notices = [];
   if (status.storage === "memory") notices.push({ level: "warn", text: "In-memory storage: this node does not persist data. Its data is lost when it stops." });
-  if (status.open_access) notices.push({ level: "warn", text: "Open access: anyone who can reach this node can change the cluster without a token.", links: [{ name: "Require tokens", url: "docs/access.md" }] });
+  if (status.open_access) {
+    notices.push({
+      level: "warn",
+      text: "Open access: anyone who can reach this node can change the cluster without a token.",
+      links: [{ name: "Require tokens", url: "docs/access.md" }],
+    });
+  }
   return notices;
 }

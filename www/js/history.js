@@ -66,7 +66,10 @@ export class HistoryView extends PollingView {
     const { seconds } = this;
     const errorMessage = byId("history-error");
     try {
-      const [series, eventLog] = await Promise.all([get(`/v1/history${queryString({ seconds, points: POINTS, figure: METRICS.map((metric) => metric.name) })}`), get(`/v1/history/events${queryString({ seconds })}`)]);
+      const [series, eventLog] = await Promise.all([
+        get(`/v1/history${queryString({ seconds, points: POINTS, figure: METRICS.map((metric) => metric.name) })}`),
+        get(`/v1/history/events${queryString({ seconds })}`),
+      ]);
       if (!this.isOpen || seconds !== this.seconds) return;
       this.series = series;
       const incidents = parseIncidents(eventLog);

@@ -48,7 +48,10 @@ export const historyUrl = (ms) => viewUrl("history", { at: Math.round(ms) });
 export class IncidentList {
   /** `onHighlight(ms)` receives the start time of the hovered or focused incident, and null when the user leaves it. */
   constructor(container, { onHighlight = null } = {}) {
-    this.rows = new KeyedList(container, { key: (incident) => `${incident.kind} ${incident.subject} ${incident.from_ms || incident.to_ms} ${incident.text}`, create: (incident) => createRow(incident, onHighlight) });
+    this.rows = new KeyedList(container, {
+      key: (incident) => `${incident.kind} ${incident.subject} ${incident.from_ms || incident.to_ms} ${incident.text}`,
+      create: (incident) => createRow(incident, onHighlight),
+    });
   }
 
   show(incidents, nowMs) {

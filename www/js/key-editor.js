@@ -178,7 +178,13 @@ export class KeyEditor {
   /** Rebases the user's edits on the revision of `entry`. */
   rebase(entry) {
     this.revision = entry.mod_revision;
-    const properties = { Revision: formatCount(entry.mod_revision), "Create revision": formatCount(entry.create_revision), Version: formatCount(entry.version), Size: formatBytes(this.savedValue.length), Format: "" };
+    const properties = {
+      Revision: formatCount(entry.mod_revision),
+      "Create revision": formatCount(entry.create_revision),
+      Version: formatCount(entry.version),
+      Size: formatBytes(this.savedValue.length),
+      Format: "",
+    };
     if (!this.properties.children.length) this.properties.append(...Object.keys(properties).map((name) => h("div", {}, h("dt", {}, name), h("dd"))));
     Object.values(properties).forEach((text, index) => setText(this.properties.children[index].lastChild, text));
     this.clearAlert();
@@ -266,7 +272,13 @@ export class KeyEditor {
       this.save();
     };
     this.alertBox.replaceChildren(
-      h("p", {}, entry ? "This key was modified by another client. Your changes have not been saved." : "This key was deleted by another client or has expired. Its last known value is shown above."),
+      h(
+        "p",
+        {},
+        entry
+          ? "This key was modified by another client. Your changes have not been saved."
+          : "This key was deleted by another client or has expired. Its last known value is shown above.",
+      ),
       ...(entry ? [theirs.root] : []),
       h(
         "div",

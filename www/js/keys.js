@@ -11,7 +11,9 @@ import { viewUrl } from "./router.js";
 const PAGE_SIZE = 500;
 const REFRESH_MS = 2500;
 const EXPORT_PAGE_SIZE = 200;
-const COLUMNS = Object.fromEntries(["key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease"].map((name) => [name, (key) => key[name]]));
+const COLUMNS = Object.fromEntries(
+  ["key", "key_encoding", "value", "value_encoding", "mod_revision", "version", "lease"].map((name) => [name, (key) => key[name]]),
+);
 
 /** Encodes a key as a URL parameter: text as is, binary keys in base64. */
 const keyToParams = (key) => (key.key_encoding === "base64" ? { key64: key.key } : { key: key.key });
@@ -61,7 +63,8 @@ export class KeysView {
 
   /** Navigation guard. Returns the prompt to show before navigating to `route`, or null. */
   guard(route) {
-    const keepsEditor = route.view === "keys" && (this.editor.nameInput ? route.parameters.has("new") : isSameKey(keyFromParams(route.parameters), this.editor.key));
+    const keepsEditor = route.view === "keys" &&
+      (this.editor.nameInput ? route.parameters.has("new") : isSameKey(keyFromParams(route.parameters), this.editor.key));
     return keepsEditor ? null : this.editor.discardPrompt;
   }
 
@@ -114,7 +117,9 @@ export class KeysView {
     const { prefix } = this;
     const empty = byId("keys-empty");
     try {
-      const page = await get(`/v1/kv${queryString({ prefix, delimiter: "/", limit: PAGE_SIZE, cursor: append ? this.cursor : "", keys_only: true, serializable: true })}`);
+      const page = await get(
+        `/v1/kv${queryString({ prefix, delimiter: "/", limit: PAGE_SIZE, cursor: append ? this.cursor : "", keys_only: true, serializable: true })}`,
+      );
       if (prefix !== this.prefix) return;
       this.keys = append ? [...this.keys, ...page.keys] : page.keys;
       this.folders = append ? [...this.folders, ...page.folders] : page.folders;
@@ -146,12 +151,26 @@ export class KeysView {
     const stripPrefix = (name) => name.slice(this.prefix.length) || name;
     const items = this.folders.map((folder) => {
       const name = keyName({ key: folder.prefix, key_encoding: folder.prefix_encoding });
-      return { id: `folder ${name}`, kind: "folder", name: stripPrefix(name), note: folder.keys === null ? "" : formatCount(folder.keys), href: this.url(name), isCurrent: false };
+      return {
+        id: `folder ${name}`,
+        kind: "folder",
+        name: stripPrefix(name),
+        note: folder.keys === null ? "" : formatCount(folder.keys),
+        href: this.url(name),
+        isCurrent: false,
+      };
     });
     const leaves = this.keys.map((key) => {
       const isText = key.key_encoding === "utf-8";
       const name = isText ? stripPrefix(key.key) : stripPrefix(keyName(key));
-      return { id: keyPath(key), kind: "key", name, note: isText ? `v${formatCount(key.version)}` : "binary", href: this.url(this.prefix, keyToParams(key)), isCurrent: isSameKey(key, this.editor.key) };
+      return {
+        id: keyPath(key),
+        kind: "key",
+        name,
+        note: isText ? `v${formatCount(key.version)}` : "binary",
+        href: this.url(this.prefix, keyToParams(key)),
+        isCurrent: isSameKey(key, this.editor.key),
+      };
     });
     this.rows.show([...items, ...leaves], { isRefresh });
     this.showBreadcrumbs();

@@ -64,7 +64,10 @@ export class LimitsView extends PollingView {
     byId("limits-table").hidden = !visible.length;
     const empty = byId("limits-empty");
     empty.hidden = visible.length > 0;
-    setText(empty, this.rule ? `No keys are currently limited by ${this.rule}.` : "No keys are rate limited: no frontend has rejected a request in the last 10 seconds.");
+    setText(
+      empty,
+      this.rule ? `No keys are currently limited by ${this.rule}.` : "No keys are rate limited: no frontend has rejected a request in the last 10 seconds.",
+    );
   }
 }
 
@@ -75,12 +78,29 @@ function describeTop([top]) {
 
 export function createRow(entry) {
   const cell = (label, className, ...content) => h("td", { class: className, "data-label": label }, ...content);
-  const cells = { limit: cell("Limit", ""), rate: cell("Rejection rate", "num"), rejected: cell("Rejected in window", "num"), resetsIn: cell("Resets in", "num"), frontends: cell("Frontends", "clients") };
+  const cells = {
+    limit: cell("Limit", ""),
+    rate: cell("Rejection rate", "num"),
+    rejected: cell("Rejected in window", "num"),
+    resetsIn: cell("Resets in", "num"),
+    frontends: cell("Frontends", "clients"),
+  };
   const name = entry.key || "(empty)";
   const address = extractAddress(entry.key);
   const keyLabel = address ? h("a", { href: viewUrl("client", { address }), title: "Show client details" }, name) : name;
   const button = h("button", { type: "button", class: "quiet", "aria-label": `Reset the rate limit for ${name}`, onclick: () => resetLimit(entry) }, "Reset…");
-  const root = h("tr", {}, cell("Key", "first name", keyLabel), cell("Rule", "first name", h("a", { href: viewUrl("limits", { rule: entry.name }), title: "Filter by this rule" }, entry.name)), cells.limit, cells.rate, cells.rejected, cells.resetsIn, cells.frontends, cell("", "end", button));
+  const root = h(
+    "tr",
+    {},
+    cell("Key", "first name", keyLabel),
+    cell("Rule", "first name", h("a", { href: viewUrl("limits", { rule: entry.name }), title: "Filter by this rule" }, entry.name)),
+    cells.limit,
+    cells.rate,
+    cells.rejected,
+    cells.resetsIn,
+    cells.frontends,
+    cell("", "end", button),
+  );
   let rendered = "";
   const update = (latest) => {
     setText(cells.limit, `${formatCount(latest.limit)} per ${formatDuration(1000 * latest.window_s).replace(/ 0 (s|min|h)$/, "")}`);
@@ -91,7 +111,12 @@ export function createRow(entry) {
     const serialized = JSON.stringify(latest.front_ends);
     if (serialized === rendered) return;
     rendered = serialized;
-    cells.frontends.replaceChildren(...latest.front_ends.flatMap((frontend, index) => [index ? ", " : "", h("span", {}, frontend.name, h("small", { class: "muted" }, ` ${formatCompact(frontend.refused)}`))]));
+    cells.frontends.replaceChildren(
+      ...latest.front_ends.flatMap((
+        frontend,
+        index,
+      ) => [index ? ", " : "", h("span", {}, frontend.name, h("small", { class: "muted" }, ` ${formatCompact(frontend.refused)}`))]),
+    );
   };
   return { root, update };
 }

@@ -36,7 +36,10 @@ export class LinkMap {
 
   /** Draws the map. `local` is the name of this datacenter. */
   draw(local, links) {
-    const serialized = JSON.stringify([local, links.map((link) => [link.datacenter, link.via, link.state, formatLag(link.lagMs), link.outState, formatLag(link.outLagMs)])]);
+    const serialized = JSON.stringify([
+      local,
+      links.map((link) => [link.datacenter, link.via, link.state, formatLag(link.lagMs), link.outState, formatLag(link.outLagMs)]),
+    ]);
     if (serialized === this.rendered) return;
     this.rendered = serialized;
     const { positions, rows } = layoutDatacenters(local, links);
@@ -54,7 +57,8 @@ export class LinkMap {
 
 export function describeLink(local, link) {
   const inbound = { starting: "starting", down: `down, ${formatLag(link.lagMs)} behind`, refused: "refused" }[link.state] ?? `${formatLag(link.lagMs)} behind`;
-  const outbound = { starting: "unknown", down: "down", refused: "down", paused: `paused in ${link.datacenter}` }[link.outState] ?? `${formatLag(link.outLagMs)} behind`;
+  const outbound = { starting: "unknown", down: "down", refused: "down", paused: `paused in ${link.datacenter}` }[link.outState] ??
+    `${formatLag(link.outLagMs)} behind`;
   return `Replication from ${link.datacenter}: ${inbound}; from ${local}: ${outbound}.`;
 }
 
@@ -66,7 +70,11 @@ function createBox(name, position, isLocal) {
   const text = svgElement("text", { x: leftX(position) + BOX.width / 2, y: centerY(position) + 4.5 });
   const letters = [...name];
   setText(text, letters.length > NAME_MAX ? `${letters.slice(0, NAME_MAX - 1).join("")}…` : name);
-  group.append(svgElement("title", {}, name), svgElement("rect", { x: leftX(position), y: centerY(position) - BOX.height / 2, width: BOX.width, height: BOX.height, rx: 7 }), text);
+  group.append(
+    svgElement("title", {}, name),
+    svgElement("rect", { x: leftX(position), y: centerY(position) - BOX.height / 2, width: BOX.width, height: BOX.height, rx: 7 }),
+    text,
+  );
   return group;
 }
 

@@ -46,7 +46,15 @@ export class LinkPanel {
   }
 
   createCard() {
-    const card = { name: h("h3"), via: h("span", { class: "tag" }), state: h("span"), endpoint: h("p", { class: "node-endpoint" }), problem: h("p", { class: "problem" }), outbound: h("p"), cells: {} };
+    const card = {
+      name: h("h3"),
+      via: h("span", { class: "tag" }),
+      state: h("span"),
+      endpoint: h("p", { class: "node-endpoint" }),
+      problem: h("p", { class: "problem" }),
+      outbound: h("p"),
+      cells: {},
+    };
     const list = h("dl");
     for (const name of ["Lag", "Backlog", "Rate", "Flows", "Key conflicts", "Clock skew", "Mismatches"]) {
       card.cells[name] = h("dd");
@@ -57,7 +65,16 @@ export class LinkPanel {
     card.since = h("p", { class: "muted" });
     card.uiLink = h("a", { rel: "noopener" }, "Open web UI");
     const foot = h("div", { class: "node-foot" }, card.since, h("div", { class: "link-buttons" }, card.uiLink, card.toggle, card.resync));
-    card.root = h("article", { class: "node" }, h("div", { class: "node-head" }, card.name, card.via, card.state), card.endpoint, list, card.problem, card.outbound, foot);
+    card.root = h(
+      "article",
+      { class: "node" },
+      h("div", { class: "node-head" }, card.name, card.via, card.state),
+      card.endpoint,
+      list,
+      card.problem,
+      card.outbound,
+      foot,
+    );
     return { root: card.root, update: (link) => this.showLink(card, link) };
   }
 
@@ -74,7 +91,15 @@ export class LinkPanel {
     if (link.endpoint) setAttribute(card.uiLink, "href", endpointUrl(link.endpoint));
     card.uiLink.setAttribute("aria-label", `Open the web UI of ${link.datacenter}`);
     setText(card.since, `${STATE_LABELS[link.state] ?? link.state} for ${formatDuration(link.sinceMs)}`);
-    const values = [formatLag(link.lagMs), formatCompact(link.lagRecords), `${formatRate(link.recordsPerSecond)}/s`, formatCompact(link.flows), formatCompact(link.conflictsTotal), formatSkew(link.clockSkewMs), `${formatCompact(link.mismatchesTotal)} of ${formatCompact(link.verificationsTotal)}`];
+    const values = [
+      formatLag(link.lagMs),
+      formatCompact(link.lagRecords),
+      `${formatRate(link.recordsPerSecond)}/s`,
+      formatCompact(link.flows),
+      formatCompact(link.conflictsTotal),
+      formatSkew(link.clockSkewMs),
+      `${formatCompact(link.mismatchesTotal)} of ${formatCompact(link.verificationsTotal)}`,
+    ];
     Object.values(card.cells).forEach((cell, index) => setText(cell, values[index]));
     setClass(card.cells.Lag, link.lagMs > 30_000 ? "degraded" : "");
     setClass(card.cells["Clock skew"], Math.abs(link.clockSkewMs) > SKEW_MS_MAX ? "degraded" : "");
@@ -83,7 +108,10 @@ export class LinkPanel {
     setText(card.problem, problem);
     card.problem.hidden = !problem;
     const outboundState = link.outState === "live" ? "" : `${STATE_LABELS[link.outState] ?? link.outState}, `;
-    setText(card.outbound, `Outbound from ${this.localDatacenter}: ${link.outState === "starting" ? "unknown" : `${outboundState}${formatLag(link.outLagMs)} behind`}`);
+    setText(
+      card.outbound,
+      `Outbound from ${this.localDatacenter}: ${link.outState === "starting" ? "unknown" : `${outboundState}${formatLag(link.outLagMs)} behind`}`,
+    );
     setClass(card.outbound, `outbound status-line ${linkLevel(link.outState)}`);
     setText(card.toggle, link.state === "paused" ? "Resume" : "Pause…");
     for (const button of [card.toggle, card.resync]) setEnabled(button, this.canAct, "admin");

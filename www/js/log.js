@@ -48,7 +48,12 @@ export class LogView {
       const log = await get(path);
       if (path !== this.path) return;
       const isFrozen = this.rows.show(log.entries.reverse(), { isRefresh });
-      setText(byId("log-sub"), `index ${formatCount(log.first_index)} to ${formatCount(log.last_index)}, committed up to ${formatCount(log.commit)}${isFrozen ? "; updates paused while text is selected" : ""}`);
+      setText(
+        byId("log-sub"),
+        `index ${formatCount(log.first_index)} to ${formatCount(log.last_index)}, committed up to ${formatCount(log.commit)}${
+          isFrozen ? "; updates paused while text is selected" : ""
+        }`,
+      );
       empty.hidden = log.entries.length > 0;
       setText(empty, "The log is empty: all entries were compacted into the snapshot, or nothing has been written yet.");
       byId("log-table").hidden = log.entries.length === 0;
@@ -64,7 +69,10 @@ export class LogView {
 function createRow(entry) {
   const visible = entry.commands.slice(0, COMMANDS_MAX);
   const hiddenCount = entry.commands.length - visible.length;
-  const commands = [...visible.map((line) => h("span", { class: "command mono" }, line)), hiddenCount > 0 ? h("span", { class: "muted" }, `and ${formatCount(hiddenCount)} more`) : null];
+  const commands = [
+    ...visible.map((line) => h("span", { class: "command mono" }, line)),
+    hiddenCount > 0 ? h("span", { class: "muted" }, `and ${formatCount(hiddenCount)} more`) : null,
+  ];
   const committed = h("span");
   const root = h(
     "tr",
@@ -72,7 +80,11 @@ function createRow(entry) {
     h("td", { class: "num", "data-label": "Index" }, formatCount(entry.index)),
     h("td", { class: "num", "data-label": "Term" }, formatCount(entry.term)),
     h("td", { class: "kind", "data-label": "Kind" }, entry.kind),
-    h("td", { class: "commands", "data-label": "Commands" }, ...(visible.length ? commands : [h("span", { class: "muted" }, entry.kind === "commands" ? "–" : entry.kind)])),
+    h(
+      "td",
+      { class: "commands", "data-label": "Commands" },
+      ...(visible.length ? commands : [h("span", { class: "muted" }, entry.kind === "commands" ? "–" : entry.kind)]),
+    ),
     h("td", { class: "num", "data-label": "Size" }, formatBytes(entry.size_bytes)),
     h("td", { "data-label": "Committed" }, committed),
   );

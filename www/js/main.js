@@ -27,7 +27,18 @@ const CONNECTION_LABELS = { live: "Live", unreachable: "Unreachable", unauthoriz
 const store = new ClusterStore();
 const router = new Router(show);
 const keys = new KeysView(router);
-const views = { overview: new Overview(store, router), history: new HistoryView(router), backends: new BackendsView(router), flows: new FlowsView(router, store), sticks: new StickTablesView(router), limits: new LimitsView(router), client: new ClientView(store), search: new SearchView(store), keys, log: new LogView(router) };
+const views = {
+  overview: new Overview(store, router),
+  history: new HistoryView(router),
+  backends: new BackendsView(router),
+  flows: new FlowsView(router, store),
+  sticks: new StickTablesView(router),
+  limits: new LimitsView(router),
+  client: new ClientView(store),
+  search: new SearchView(store),
+  keys,
+  log: new LogView(router),
+};
 const tabs = new Map([...document.querySelectorAll(".tabs a")].map((link) => [link.dataset.view, link]));
 const noticeRows = new KeyedList(byId("notices"), { key: (notice) => notice.text, create: createNotice });
 const alertList = new AlertList(byId("alerts"));
@@ -82,8 +93,16 @@ function update() {
   setClass(byId("connection"), `pill ${store.connection}`);
   const links = suggestPeers && status ? peerLinks(status).map(({ name, url }) => ({ name, url: url + location.hash })) : [];
   const peerNotices = links.length ? [{ level: "idle", text: "Open this view on another node:", links }] : [];
-  const loginNotices = store.connection === "unauthorized" ? [{ level: "idle", text: "Authentication required:", links: [{ name: "Log in", url: loginUrl() }] }] : [];
-  const permissionNotices = isOverview && isRestricted() ? [{ level: "idle", text: `${principalName() || "The anonymous user"} has limited permissions. Actions that are not permitted are disabled.`, links: [{ name: "Log in", url: loginUrl() }] }] : [];
+  const loginNotices = store.connection === "unauthorized"
+    ? [{ level: "idle", text: "Authentication required:", links: [{ name: "Log in", url: loginUrl() }] }]
+    : [];
+  const permissionNotices = isOverview && isRestricted()
+    ? [{
+      level: "idle",
+      text: `${principalName() || "The anonymous user"} has limited permissions. Actions that are not permitted are disabled.`,
+      links: [{ name: "Log in", url: loginUrl() }],
+    }]
+    : [];
   noticeRows.show([...loginNotices, ...peerNotices, ...permissionNotices, ...persistentNotices(store)]);
   if (status) {
     setText(byId("cluster-name"), status.cluster);

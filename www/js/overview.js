@@ -45,7 +45,14 @@ export class Overview {
   createTile(tile) {
     const parts = { ...tile, valueLabel: h("strong"), totalLabel: h("span", { class: "total" }), sparkline: new Sparkline(tile.label) };
     byId("tiles").append(
-      h("article", { class: `tile ${tile.name}` }, h("h3", {}, tile.label), h("p", { class: "stat" }, parts.valueLabel, " ", h("span", { class: "unit" }, tile.unit)), parts.totalLabel, parts.sparkline.root),
+      h(
+        "article",
+        { class: `tile ${tile.name}` },
+        h("h3", {}, tile.label),
+        h("p", { class: "stat" }, parts.valueLabel, " ", h("span", { class: "unit" }, tile.unit)),
+        parts.totalLabel,
+        parts.sparkline.root,
+      ),
     );
     return parts;
   }
@@ -122,7 +129,9 @@ export class Overview {
       Uptime: formatDuration(status.uptime_ms),
     };
     const list = byId("node-properties");
-    if (!list.children.length) for (const name of Object.keys(properties)) list.append(h("div", { class: name === "Endpoint" ? "full-width" : null }, h("dt", {}, name), h("dd")));
+    if (!list.children.length) {
+      for (const name of Object.keys(properties)) list.append(h("div", { class: name === "Endpoint" ? "full-width" : null }, h("dt", {}, name), h("dd")));
+    }
     Object.values(properties).forEach((value, index) => setText(list.children[index].lastChild, value));
   }
 
@@ -181,7 +190,9 @@ export class Overview {
     const enabled = !status.grpc_enabled;
     const text = enabled
       ? `${status.name} rejoins the cluster, catches up and accepts clients.`
-      : `Clients and peers cannot reach ${status.name} until gRPC is enabled again.${status.leader === status.id ? " It transfers leadership first." : ""} The web UI remains available.`;
+      : `Clients and peers cannot reach ${status.name} until gRPC is enabled again.${
+        status.leader === status.id ? " It transfers leadership first." : ""
+      } The web UI remains available.`;
     const confirmed = await confirmDialog({
       title: enabled ? `Enable gRPC on ${status.name}?` : `Disable gRPC on ${status.name}?`,
       text,
@@ -206,14 +217,28 @@ export class Overview {
 }
 
 function createCard() {
-  const card = { name: h("h3"), localTag: h("span", { class: "tag" }, "this node"), role: h("span"), endpoint: h("p", { class: "node-endpoint" }), state: h("p"), cells: {} };
+  const card = {
+    name: h("h3"),
+    localTag: h("span", { class: "tag" }, "this node"),
+    role: h("span"),
+    endpoint: h("p", { class: "node-endpoint" }),
+    state: h("p"),
+    cells: {},
+  };
   const list = h("dl");
   for (const name of ["CPU", "Memory", "Disk free", "Version", "Term", "Commit", "Applied", "Lag"]) {
     card.cells[name] = h("dd");
     list.append(h("div", {}, h("dt", {}, name), card.cells[name]));
   }
   card.link = h("a", { rel: "noopener" }, "Open web UI");
-  card.root = h("article", { class: "node" }, h("div", { class: "node-head" }, card.name, card.localTag, card.role), card.endpoint, list, h("div", { class: "node-foot" }, card.state, card.link));
+  card.root = h(
+    "article",
+    { class: "node" },
+    h("div", { class: "node-head" }, card.name, card.localTag, card.role),
+    card.endpoint,
+    list,
+    h("div", { class: "node-foot" }, card.state, card.link),
+  );
   return card;
 }
 
@@ -228,15 +253,29 @@ function showNode(card, node, status, isDisconnected) {
   setText(card.endpoint, node.endpoint);
   const metrics = (node.connected && status.figures?.[node.id]) || {};
   const orDash = (value, format) => (value === null || value === undefined ? "–" : format(value));
-  const hostValues = [orDash(metrics.processor, formatPercent), orDash(metrics.memory_bytes, formatBytes), orDash(metrics.disk_free_bytes, formatBytes), node.version || "–"];
-  const raftValues = node.hasRaftState ? [formatCount(node.term), formatCount(node.commit), formatCount(node.applied), node.lag ? formatCompact(node.lag) : "0"] : ["–", "–", "–", "–"];
+  const hostValues = [
+    orDash(metrics.processor, formatPercent),
+    orDash(metrics.memory_bytes, formatBytes),
+    orDash(metrics.disk_free_bytes, formatBytes),
+    node.version || "–",
+  ];
+  const raftValues = node.hasRaftState
+    ? [formatCount(node.term), formatCount(node.commit), formatCount(node.applied), node.lag ? formatCompact(node.lag) : "0"]
+    : ["–", "–", "–", "–"];
   Object.values(card.cells).forEach((cell, index) => setText(cell, [...hostValues, ...raftValues][index]));
   setClass(card.cells.Version, node.version && node.version !== status.version ? "degraded" : "");
   setClass(card.cells.Lag, node.hasRaftState && node.lag > 1000 ? "degraded" : "");
   const topAlert = status.headline?.concerns.find((alert) => alert.subject === node.name);
   setClass(card.cells["Disk free"], topAlert?.kind === "disk-full" ? "degraded" : "");
   const localState = isDisconnected ? "not responding" : node.grpc_enabled ? "responding" : "gRPC disabled";
-  setText(card.state, node.isLocal ? localState : node.connected ? `connected, last contact ${formatAgo(node.heard_ms)}` : `unreachable, last contact ${formatAgo(node.heard_ms)}`);
+  setText(
+    card.state,
+    node.isLocal
+      ? localState
+      : node.connected
+      ? `connected, last contact ${formatAgo(node.heard_ms)}`
+      : `unreachable, last contact ${formatAgo(node.heard_ms)}`,
+  );
   setClass(card.state, `status-line ${(node.isLocal ? !isDisconnected && node.grpc_enabled : node.connected) ? (topAlert?.level ?? "good") : "bad"}`);
   card.link.hidden = node.isLocal || !node.rest;
   if (!node.isLocal && node.rest) {

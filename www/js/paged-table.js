@@ -41,7 +41,9 @@ export class PagedTable extends PollingView {
     const { page, cursor } = this.params;
     if (step > 0) this.previousCursors.set(this.nextCursor, cursor);
     const previousCursor = this.previousCursors.get(cursor);
-    this.router.go(this.url(step > 0 ? { page: page + 1, cursor: this.nextCursor } : previousCursor ? { page: page - 1, cursor: previousCursor } : { page: 1, cursor: "" }));
+    this.router.go(
+      this.url(step > 0 ? { page: page + 1, cursor: this.nextCursor } : previousCursor ? { page: page - 1, cursor: previousCursor } : { page: 1, cursor: "" }),
+    );
     scrollTo(0, 0);
   }
 
@@ -72,7 +74,10 @@ export class PagedTable extends PollingView {
     } catch (error) {
       if (requestId !== this.requestId) return;
       const hasRows = this.rows.rowsByKey.size > 0;
-      setText(errorMessage, this.isStale && hasRows && error.status !== 400 ? `${error.message}. Showing the previous results.` : stripParamIndex(error.message));
+      setText(
+        errorMessage,
+        this.isStale && hasRows && error.status !== 400 ? `${error.message}. Showing the previous results.` : stripParamIndex(error.message),
+      );
       errorMessage.hidden = isRefresh && error.status === 0; // the health summary already reports an unreachable node
       this.element("back").disabled = this.params.page < 2;
       if (error.status === 400) this.element("table").hidden = true; // the rows belong to the last valid query

@@ -1,7 +1,14 @@
 // Permissions of the current user. Buttons for forbidden actions are disabled, with the missing permission as tooltip.
 import { get } from "./api.js";
 
-const PERMISSION_LABELS = { admin: "admin", write_flows: "flows: write", write_sessions: "sessions: write", write_backends: "backends: write", write_keys: "keys: write", write_sticks: "sticks: write" };
+const PERMISSION_LABELS = {
+  admin: "admin",
+  write_flows: "flows: write",
+  write_sessions: "sessions: write",
+  write_backends: "backends: write",
+  write_keys: "keys: write",
+  write_sticks: "sticks: write",
+};
 let principal = null;
 
 /** Fetches the user's name and permissions. Returns null if the node does not report them. */
@@ -29,7 +36,9 @@ export function setEnabled(button, isAvailable, permission, service = "") {
   const isAllowed = hasPermission(permission) && (!service || (principal?.backend_services?.includes(service) ?? true));
   button.disabled = !isAvailable || !isAllowed;
   if (!isAllowed) {
-    button.title = `Permission denied${principalName() ? ` for ${principalName()}` : ""}: requires “${PERMISSION_LABELS[permission]}${service && ` ${service}`}”.`;
+    button.title = `Permission denied${principalName() ? ` for ${principalName()}` : ""}: requires “${PERMISSION_LABELS[permission]}${
+      service && ` ${service}`
+    }”.`;
     denials.set(button, button.title);
   } else if (button.title === denials.get(button)) button.title = "";
 }

@@ -40,8 +40,7 @@ async function show(name, anchor) {
 }
 
 /** Returns the anchor of a heading, as used by the links in the manual. */
-export const slug = (heading) =>
-  heading.replace(/\[([^\]]*)\]\([^)]*\)/g, "$1").toLowerCase().replace(/[^\p{L}\p{N}_\- ]/gu, "").replaceAll(" ", "-");
+export const slug = (heading) => heading.replace(/\[([^\]]*)\]\([^)]*\)/g, "$1").toLowerCase().replace(/[^\p{L}\p{N}_\- ]/gu, "").replaceAll(" ", "-");
 
 /** Returns {title, lines} of the section with this anchor, or of the entire page if there is no such section. */
 export function findSection(text, anchor) {
@@ -71,10 +70,12 @@ function render(lines, page, navigate) {
       position += 1;
       blocks.push(h("pre", {}, takeWhile((next) => !next.startsWith("```")).join("\n")));
       position += 1;
-    } else if (line.startsWith("    ")) blocks.push(h("pre", {}, takeWhile((next) => next.startsWith("    ") || !next.trim()).map((next) => next.slice(4)).join("\n").trimEnd()));
-    else if (line.startsWith("|")) blocks.push(renderTable(takeWhile((next) => next.startsWith("|")), renderText));
-    else if (/^(- |\d+\. )/.test(line)) blocks.push(renderList(takeWhile((next) => /^(- |\d+\. |\s)/.test(next) || (!next.trim() && /^\s+\S/.test(lines[position + 1] ?? ""))), renderText));
-    else blocks.push(h("p", {}, ...renderText(takeWhile((next) => next.trim() && !/^(#|\||```|- |\d+\. )/.test(next)).join(" "))));
+    } else if (line.startsWith("    ")) {
+      blocks.push(h("pre", {}, takeWhile((next) => next.startsWith("    ") || !next.trim()).map((next) => next.slice(4)).join("\n").trimEnd()));
+    } else if (line.startsWith("|")) blocks.push(renderTable(takeWhile((next) => next.startsWith("|")), renderText));
+    else if (/^(- |\d+\. )/.test(line)) {
+      blocks.push(renderList(takeWhile((next) => /^(- |\d+\. |\s)/.test(next) || (!next.trim() && /^\s+\S/.test(lines[position + 1] ?? ""))), renderText));
+    } else blocks.push(h("p", {}, ...renderText(takeWhile((next) => next.trim() && !/^(#|\||```|- |\d+\. )/.test(next)).join(" "))));
   }
   return blocks;
 }
@@ -99,7 +100,11 @@ function renderList(lines, renderText) {
     else if (/^ {7}/.test(line)) items.at(-1)[1].push(line.slice(7));
     else if (line.trim()) items.at(-1)[0].push(line.trim());
   }
-  return h(isOrdered ? "ol" : "ul", {}, ...items.map(([textLines, code]) => h("li", {}, ...renderText(textLines.join(" ")), code.length ? h("pre", {}, code.join("\n")) : null)));
+  return h(
+    isOrdered ? "ol" : "ul",
+    {},
+    ...items.map(([textLines, code]) => h("li", {}, ...renderText(textLines.join(" ")), code.length ? h("pre", {}, code.join("\n")) : null)),
+  );
 }
 
 function renderInline(line, page, navigate) {

@@ -60,7 +60,9 @@ export class SearchView {
     const { matches, errors } = await search(text, this.store);
     if (text !== this.text) return;
     setText(byId("search-sub"), matches.length ? `${matches.length} ${matches.length === 1 ? "result" : "results"} for “${text}”` : `No results for “${text}”`);
-    byId("search-rows").replaceChildren(...matches.map(({ label, detail, url }) => h("li", {}, h("a", { href: url }, label), " ", h("span", { class: "muted" }, detail))));
+    byId("search-rows").replaceChildren(
+      ...matches.map(({ label, detail, url }) => h("li", {}, h("a", { href: url }, label), " ", h("span", { class: "muted" }, detail))),
+    );
     byId("search-hint").hidden = matches.length > 0;
     byId("search-errors").hidden = !errors.length;
     setText(byId("search-errors"), `Results may be incomplete: ${errors.join("; ")}`);

@@ -33,7 +33,9 @@ function searchNodes(text, { status, links }) {
   if (!status) return [];
   const peer = status.peers.find(({ name }) => name === text);
   const matches = [];
-  if (peer || text === status.name) matches.push({ label: `Node ${text}`, detail: "", url: peer?.rest && peer.connected ? nodeUrl(peer, status) : viewUrl("overview") });
+  if (peer || text === status.name) {
+    matches.push({ label: `Node ${text}`, detail: "", url: peer?.rest && peer.connected ? nodeUrl(peer, status) : viewUrl("overview") });
+  }
   const link = links.find(({ datacenter }) => datacenter === text);
   if (link) matches.push({ label: `Link from ${text}`, detail: link.state, url: viewUrl("overview") });
   return [matches];
@@ -64,8 +66,14 @@ function searchFlows(text, store) {
 }
 
 function searchBackendNames(text) {
-  const partialMatches = ({ carriers: backends }) => backends.filter(({ name }) => name.toLowerCase().includes(text.toLowerCase())).slice(0, PARTIAL_MATCHES_MAX);
-  const toMatch = (backend) => ({ label: `Backend ${backend.name}`, detail: flowCount(backend.flows), url: flowsUrl({ ...backend, kind: "backends" }), isPartial: true });
+  const partialMatches = ({ carriers: backends }) =>
+    backends.filter(({ name }) => name.toLowerCase().includes(text.toLowerCase())).slice(0, PARTIAL_MATCHES_MAX);
+  const toMatch = (backend) => ({
+    label: `Backend ${backend.name}`,
+    detail: flowCount(backend.flows),
+    url: flowsUrl({ ...backend, kind: "backends" }),
+    isPartial: true,
+  });
   return [get("/v1/backends").then((response) => partialMatches(response).map(toMatch))];
 }
 

@@ -26,7 +26,8 @@ export function sessionLabels({ id }) {
   return service ? { protocol: port === "0001" ? "listing" : "session", source: `#${hash}`, destination: service } : null;
 }
 
-export const flowLabels = (flow) => sessionLabels(flow) ?? { protocol: String(flow.protocol), source: formatEndpoint(flow.source), destination: formatEndpoint(flow.destination) };
+export const flowLabels = (flow) =>
+  sessionLabels(flow) ?? { protocol: String(flow.protocol), source: formatEndpoint(flow.source), destination: formatEndpoint(flow.destination) };
 
 export function describeFlow(flow) {
   const { protocol, source, destination } = flowLabels(flow);

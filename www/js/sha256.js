@@ -25,7 +25,8 @@ function expand(view, offset) {
   for (let index = 16; index < words.length; index += 1) {
     const early = words[index - 15];
     const late = words[index - 2];
-    words[index] = words[index - 16] + (rotate(early, 7) ^ rotate(early, 18) ^ (early >>> 3)) + words[index - 7] + (rotate(late, 17) ^ rotate(late, 19) ^ (late >>> 10));
+    words[index] = words[index - 16] + (rotate(early, 7) ^ rotate(early, 18) ^ (early >>> 3)) + words[index - 7] +
+      (rotate(late, 17) ^ rotate(late, 19) ^ (late >>> 10));
   }
   return words;
 }

@@ -15,7 +15,12 @@ export class Sparkline {
     this.area = svgElement("path", { class: "area" });
     this.line = svgElement("path", { class: "line" });
     this.svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
-    this.svg.append(svgElement("path", { class: "gridline", d: `M0 ${PADDING_TOP}H${WIDTH}` }), svgElement("path", { class: "baseline", d: `M0 ${HEIGHT - 1}H${WIDTH}` }), this.area, this.line);
+    this.svg.append(
+      svgElement("path", { class: "gridline", d: `M0 ${PADDING_TOP}H${WIDTH}` }),
+      svgElement("path", { class: "baseline", d: `M0 ${HEIGHT - 1}H${WIDTH}` }),
+      this.area,
+      this.line,
+    );
     this.maxLabel = h("span", { class: "axis-max" });
     const xAxis = h("span", { class: "x-axis" }, h("span", {}, "1 min ago"), h("span", {}, "now"));
     this.root = h("div", { class: "spark", role: "img" }, this.maxLabel, this.svg, xAxis);

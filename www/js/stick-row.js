@@ -47,7 +47,11 @@ export function createRow(initial, onClear) {
   const counters = cell("Counters", "counters");
   const sourceCell = cell("Load balancer", "clip");
   const expiry = cell("Expires in", "num");
-  const button = h("button", { type: "button", class: "quiet", "aria-label": `Clear ${entry.key} from ${entry.table}`, onclick: () => onClear(entry) }, "Clear…");
+  const button = h(
+    "button",
+    { type: "button", class: "quiet", "aria-label": `Clear ${entry.key} from ${entry.table}`, onclick: () => onClear(entry) },
+    "Clear…",
+  );
   const root = h(
     "tr",
     {},

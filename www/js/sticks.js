@@ -39,7 +39,10 @@ export class StickTablesView extends PagedTable {
     super("sticks", router);
     this.params = { table: "", key: "", server: "", sum: "", page: 1, cursor: "" };
     this.rows = new KeyedList(byId("sticks-rows"), { key: stickKey, create: (entry) => createRow(entry, (current) => this.clear(current)) });
-    this.tableOptions = new KeyedList(byId("sticks-tables"), { key: (name) => name, create: (name) => ({ root: h("option", { value: name }, name || "all tables"), update: () => {} }) });
+    this.tableOptions = new KeyedList(byId("sticks-tables"), {
+      key: (name) => name,
+      create: (name) => ({ root: h("option", { value: name }, name || "all tables"), update: () => {} }),
+    });
     this.form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.search();
@@ -99,7 +102,11 @@ export class StickTablesView extends PagedTable {
     setEnabled(drainButton, true, "write_sticks");
     setText(drainButton, `Clear all entries for ${server}…`);
     const emptyMessage = key || server ? "No matching entries: the key is not assigned to a server, or its entry has expired." : "This table is empty.";
-    this.showPage({ rows, cursor }, isRefresh, tables.length ? emptyMessage : "No stick tables yet. Run “rocinante agent haproxy” to replicate them from HAProxy.");
+    this.showPage(
+      { rows, cursor },
+      isRefresh,
+      tables.length ? emptyMessage : "No stick tables yet. Run “rocinante agent haproxy” to replicate them from HAProxy.",
+    );
   }
 
   async clear(entry) {

@@ -38,7 +38,9 @@ export class TextBuffer {
     const prefixMax = Math.min(previous.length, normalized.length) - suffixLength;
     let prefixLength = 0;
     while (prefixLength < prefixMax && previous[prefixLength] === normalized[prefixLength]) prefixLength += 1;
-    while (suffixLength < Math.min(previous.length, normalized.length) - prefixLength && previous.at(-1 - suffixLength) === normalized.at(-1 - suffixLength)) suffixLength += 1;
+    while (suffixLength < Math.min(previous.length, normalized.length) - prefixLength && previous.at(-1 - suffixLength) === normalized.at(-1 - suffixLength)) {
+      suffixLength += 1;
+    }
     const firstLine = countNewlines(previous, 0, prefixLength);
     const removed = this.endings.slice(firstLine, firstLine + countNewlines(previous, prefixLength, previous.length - suffixLength));
     const addedCount = countNewlines(normalized, prefixLength, normalized.length - suffixLength);
@@ -58,7 +60,10 @@ export class TextBuffer {
   get formatLabel() {
     const names = { "\r\n": "CRLF", "\n": "LF", "\r": "CR" };
     const styles = this.endingStyles().map((ending) => names[ending]);
-    const parts = [styles.length > 1 ? `mixed line endings (${styles.join(", ")})` : styles.length && styles[0] !== "LF" ? `${styles[0]} line endings` : "", this.bom ? "byte order mark" : ""];
+    const parts = [
+      styles.length > 1 ? `mixed line endings (${styles.join(", ")})` : styles.length && styles[0] !== "LF" ? `${styles[0]} line endings` : "",
+      this.bom ? "byte order mark" : "",
+    ];
     return ["UTF-8", ...parts.filter(Boolean)].join(", ");
   }
 }

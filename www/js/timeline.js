@@ -39,28 +39,55 @@ export class Timeline {
     const nowMs = status.now_ms;
     this.spanMs = Math.max(SPAN_MIN_MS, Math.min(HOUR_MS, nowMs - findClusterStart(incidents)));
     setText(byId("timeline-title"), this.spanMs < HOUR_MS ? "Since the start" : "Last hour");
-    const recent = incidents.filter(({ level, to_ms: to, from_ms: from }) => level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS)));
+    const recent = incidents.filter(({ level, to_ms: to, from_ms: from }) =>
+      level !== "info" && level !== "good" && (!to || (from !== to && nowMs - to < HOUR_MS))
+    );
     const incidentsWhere = (predicate) => recent.filter(predicate);
     const nodes = [{ ...status, connected: true }, ...status.peers].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
     const bands = nodes.map((node) => {
       const { processor: cpu } = (node.connected && status.figures?.[node.id]) || {};
       const value = node.connected ? (Number.isFinite(cpu) ? `${formatPercent(cpu)} CPU` : "") : "unreachable";
-      return { name: node.name, gaps: this.gaps.get(node.id), note: node.id === status.leader ? "leader" : "", value, incidents: incidentsWhere(({ kind, subject }) => subject === node.name && !kind.startsWith("link-") && !kind.startsWith("agent-")) };
+      return {
+        name: node.name,
+        gaps: this.gaps.get(node.id),
+        note: node.id === status.leader ? "leader" : "",
+        value,
+        incidents: incidentsWhere(({ kind, subject }) => subject === node.name && !kind.startsWith("link-") && !kind.startsWith("agent-")),
+      };
     });
     for (const link of links) {
       const remote = link.datacenter;
-      const linkIncidents = (isOutbound) => incidentsWhere(({ kind, subject }) => subject === remote && kind.startsWith("link-") && kind.startsWith("link-out-") === isOutbound);
-      bands.push({ name: `${remote} → ${status.datacenter}`, value: link.state === "live" ? `${formatLag(link.lagMs)} behind` : link.state, incidents: linkIncidents(false) });
-      bands.push({ name: `${status.datacenter} → ${remote}`, value: link.outState === "live" ? `${formatLag(link.outLagMs)} behind` : link.outState, incidents: linkIncidents(true) });
+      const linkIncidents = (isOutbound) =>
+        incidentsWhere(({ kind, subject }) => subject === remote && kind.startsWith("link-") && kind.startsWith("link-out-") === isOutbound);
+      bands.push({
+        name: `${remote} → ${status.datacenter}`,
+        value: link.state === "live" ? `${formatLag(link.lagMs)} behind` : link.state,
+        incidents: linkIncidents(false),
+      });
+      bands.push({
+        name: `${status.datacenter} → ${remote}`,
+        value: link.outState === "live" ? `${formatLag(link.outLagMs)} behind` : link.outState,
+        incidents: linkIncidents(true),
+      });
     }
     if (fleet.groups.length) {
       const sum = (field) => fleet.groups.reduce((total, group) => total + group[field], 0);
       const notReady = sum("balancers") - sum("ready");
-      bands.push({ name: "balancers", note: String(sum("balancers")), value: notReady ? `${notReady} not ready` : "all ready", incidents: incidentsWhere(({ kind }) => kind.startsWith("balancer-")) });
+      bands.push({
+        name: "balancers",
+        note: String(sum("balancers")),
+        value: notReady ? `${notReady} not ready` : "all ready",
+        incidents: incidentsWhere(({ kind }) => kind.startsWith("balancer-")),
+      });
     }
     if (agents.length) {
       const notReady = agents.filter(({ state }) => state !== "ready").length;
-      bands.push({ name: "agents", note: String(agents.length), value: notReady ? `${notReady} not ready` : "all ready", incidents: incidentsWhere(({ kind }) => kind.startsWith("agent-")) });
+      bands.push({
+        name: "agents",
+        note: String(agents.length),
+        value: notReady ? `${notReady} not ready` : "all ready",
+        incidents: incidentsWhere(({ kind }) => kind.startsWith("agent-")),
+      });
     }
     this.bands.show(bands.map((band) => ({ ...band, gaps: band.gaps ?? this.gaps.get(null), nowMs, spanMs: this.spanMs })));
     this.nowMs = nowMs;
@@ -83,7 +110,8 @@ export class Timeline {
       setText(value, band.value);
       setText(description, band.incidents.map((incident) => `${incident.text}, ${formatTimeRange(incident, band.nowMs)}`).join("; "));
       const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "no data", from_ms: from, to_ms: to, times: 1 }));
-      const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band)).sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+      const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band))
+        .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
       const serialized = JSON.stringify(spans);
       if (serialized === rendered) return;
       rendered = serialized;
@@ -101,7 +129,9 @@ export class Timeline {
   async load() {
     this.loadedAt = performance.now();
     try {
-      const series = await get(`/v1/history?seconds=${Math.max(HISTORY_MIN_S, Math.ceil(this.spanMs / 1000))}&points=${POINTS}&figure=commit_ms&figure=processor`);
+      const series = await get(
+        `/v1/history?seconds=${Math.max(HISTORY_MIN_S, Math.ceil(this.spanMs / 1000))}&points=${POINTS}&figure=commit_ms&figure=processor`,
+      );
       this.gaps = findGaps(series);
       this.draw(series);
     } catch {
@@ -150,7 +180,10 @@ function findGaps({ nodes, count, first_ms: startMs, step_ms: step }) {
     return gaps;
   };
   const isMissing = ({ figures: metrics }, index) => metrics.processor[index] === null;
-  return new Map([[null, gapsWhere((index) => nodes.every((node) => isMissing(node, index)))], ...nodes.map((node) => [node.id, gapsWhere((index) => isMissing(node, index))])]);
+  return new Map([
+    [null, gapsWhere((index) => nodes.every((node) => isMissing(node, index)))],
+    ...nodes.map((node) => [node.id, gapsWhere((index) => isMissing(node, index))]),
+  ]);
 }
 
 /**
@@ -170,7 +203,12 @@ function visibleEpisodes(incident, nowMs) {
 function layoutSpan({ level, text, from_ms: from, to_ms: to, times }, { nowMs, spanMs }) {
   const toPosition = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / spanMs))));
   const left = toPosition(from || nowMs - spanMs);
-  return { level, left, width: toPosition(to || nowMs) - left, title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}` };
+  return {
+    level,
+    left,
+    width: toPosition(to || nowMs) - left,
+    title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}`,
+  };
 }
 
 function createSpan({ level, left, width, title }) {
