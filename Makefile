@@ -3,6 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 PY := .venv/bin/python
+DENO := DENO_NO_UPDATE_CHECK=1 .venv/bin/deno
 BOOTSTRAP := packaging/bootstrap.sh
 # make test ARGS="-k lease -x", make run ARGS="--nodes 5"
 ARGS ?=
@@ -60,12 +61,13 @@ test-all: setup-dev ## Run all tests except the extended suites
 	@$(BOOTSTRAP) apt-test
 	@$(PY) -m pytest $(PARALLEL) $(ARGS)
 
-verify: setup-dev ## Run the linter, the type checker and the architecture tests
+verify: setup-dev ## Run the linters, the type checker and the architecture tests
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target types checks
 
 format: setup-dev ## Format the code
 	$(PY) -m ruff format $(PYTHON_FILES)
 	$(PY) -m ruff check --fix $(PYTHON_FILES)
+	$(DENO) fmt
 
 docs: setup ## Build the searchable manual into site/
 	@$(BOOTSTRAP) add requirements-docs.lock
@@ -357,6 +359,8 @@ bench-test: setup-dev current-proxies ## Smoke-test every `rocinante bench` subc
 checks: setup-dev
 	$(PY) -m ruff format --check $(PYTHON_FILES)
 	$(PY) -m ruff check $(PYTHON_FILES)
+	$(DENO) fmt --check
+	$(DENO) lint
 	$(PY) -m tests.tools.generate_proto --check
 	$(PY) -m tests.tools.reference --check
 	$(PY) -m tests.tools.check_lock

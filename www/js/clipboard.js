@@ -1,6 +1,8 @@
 // Copies text to the clipboard. Without TLS the Clipboard API is available only on localhost, hence the fallback.
 import { h, toast } from "./dom.js";
 
+const { document } = globalThis;
+
 export async function copyToClipboard(text) {
   try {
     await navigator.clipboard.writeText(text);

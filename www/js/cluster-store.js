@@ -4,6 +4,8 @@ import { get } from "./api.js";
 import { syncClock } from "./clock.js";
 import { parseIncidents } from "./incidents.js";
 
+const { document } = globalThis;
+
 const WEEK_S = 7 * 86_400;
 /**
  * Resources polled in addition to the status. All are also refreshed one second after the alerts or the leader change.

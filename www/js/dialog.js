@@ -1,6 +1,8 @@
 // Modal dialogs for confirmations and details. They close when the user navigates away.
 import { h } from "./dom.js";
 
+const { document } = globalThis;
+
 const openDialogs = new Set();
 
 /** Closes all dialogs. Called on navigation. */

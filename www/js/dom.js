@@ -1,5 +1,7 @@
 // DOM helpers. They avoid innerHTML, so data from the cluster is never interpreted as markup.
 
+const { document } = globalThis;
+
 const BIDI_CONTROLS = /[\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 
 /** Escapes bidirectional control characters, so that a name is displayed as it is stored. */

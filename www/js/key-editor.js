@@ -7,6 +7,8 @@ import { formatBytes, formatCount } from "./format.js";
 import { setEnabled } from "./permissions.js";
 import { ValueField } from "./value-field.js";
 
+const { innerHeight } = globalThis;
+
 const VALUE_BYTES_MAX = 512 * 1024;
 
 export const isSameKey = (a, b) => a === b || (Boolean(a && b) && keyPath(a) === keyPath(b));

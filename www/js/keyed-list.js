@@ -1,6 +1,8 @@
 // Renders a list of items as keyed DOM elements. Updates happen in place, which preserves focus, selection and scroll
 // position.
 
+const { document, getSelection } = globalThis;
+
 export class KeyedList {
   /**
    * `key(item)` identifies an item. `create(item)` returns {root, update(item)} and is called once per displayed key.

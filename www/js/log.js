@@ -5,6 +5,8 @@ import { formatBytes, formatCount } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { viewUrl } from "./router.js";
 
+const { document } = globalThis;
+
 const REFRESH_MS = 2000;
 const COMMANDS_MAX = 6;
 

@@ -1,4 +1,6 @@
 // Exchanges an access token for a session. The token is never placed in a URL or in storage that scripts can read.
+
+const { document } = globalThis;
 const form = document.getElementById("login");
 const token = document.getElementById("token");
 const errorMessage = document.getElementById("login-error");

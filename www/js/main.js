@@ -23,6 +23,8 @@ import { loginUrl, showSession } from "./session.js";
 import { StickTablesView } from "./sticks.js";
 import { initTheme } from "./theme.js";
 
+const { document, scrollTo } = globalThis;
+
 const CONNECTION_LABELS = { live: "Live", unreachable: "Unreachable", unauthorized: "Unauthorized", connecting: "Connecting" };
 const store = new ClusterStore();
 const router = new Router(show);

@@ -3,6 +3,8 @@ import { byId, setAttribute, setText } from "./dom.js";
 import { formatCount } from "./format.js";
 import { PollingView } from "./polling-view.js";
 
+const { scrollTo } = globalThis;
+
 const PAGE_SIZE = 50;
 const REFRESH_MS = 2500;
 /** A query may scan millions of rows, so the delay before the next poll is this multiple of the query's duration. */

@@ -1,6 +1,8 @@
 // Base class for views that poll the node while they are open.
 import { hasDialog } from "./dialog.js";
 
+const { document } = globalThis;
+
 const POSTPONE_MS = 1000;
 
 /** Subclasses implement `load()`, which must end by calling `scheduleRefresh()`. */

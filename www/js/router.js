@@ -1,6 +1,8 @@
 // Hash router for URLs of the form #/view?name=value. The URL holds the full state of a view, so views can be shared,
 // reloaded and reached with the back button.
 
+const { history } = globalThis;
+
 /** Parses "#/keys?prefix=a%2Fb" into {view, parameters}. Malformed input yields an unknown view name. */
 export function parseRoute(hash) {
   const [, view, search] = /^#?\/?([^?]*)\??(.*)$/s.exec(hash);

@@ -9,6 +9,8 @@ import { setEnabled } from "./permissions.js";
 import { viewUrl } from "./router.js";
 import { createRow, stickKey } from "./stick-row.js";
 
+const { document } = globalThis;
+
 const FILTER_FIELDS = ["table", "key", "server"];
 /** Prefix of the cluster's internal tables, such as those for rate limits. */
 const INTERNAL_PREFIX = "rocinante/";

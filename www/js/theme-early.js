@@ -2,7 +2,7 @@
 (() => {
   try {
     const saved = localStorage.getItem("rocinante-theme");
-    if (saved === "light" || saved === "dark") document.documentElement.dataset.theme = saved;
+    if (saved === "light" || saved === "dark") globalThis.document.documentElement.dataset.theme = saved;
   } catch {
     // Storage is unavailable (private mode), so use the system theme.
   }

@@ -1,4 +1,6 @@
 // Light and dark themes. The UI follows the system theme until the user selects one.
+
+const { document, matchMedia } = globalThis;
 const root = document.documentElement;
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 
