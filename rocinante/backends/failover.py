@@ -3,7 +3,7 @@
 **Unknown is never safe.** The routers' choices are not visible from here, so the loss of a place is safe only if:
 
 - the state of every balancer and link of the service is known;
-- the cluster has the connections or sessions of the lost balancers;
+- the cluster has the connections or sessions of the lost balancers, and no successor leaves them out;
 - no remaining balancer may get traffic that it could not serve, also because its settings differ;
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
@@ -123,11 +123,15 @@ class _Site:
     """The ready ones without a usable backend."""
     failing: dict[str, list[Member]] = field(default_factory=lambda: defaultdict(list))
     """The ready ones that cannot use each backend."""
+    filtering: list[Member] = field(default_factory=list)
+    """The ready ones that do not install all connections of the others."""
 
 
 @dataclass(slots=True)
 class _Findings:
     faults: list[str] = field(default_factory=list)
+    left_out: dict[str, int] = field(default_factory=dict)
+    """The number of connections that would be lost even without a fault, by cause."""
     gaps: list[str] = field(default_factory=list)
     """Why no balancer is meant to take over."""
     successors: dict[int, _Site] = field(default_factory=dict)
@@ -173,6 +177,7 @@ class _Fleet:
             (site.degraded if state is BalancerState.DEGRADED else site.unavailable).append(member)
             return
         site.ready.append(member)
+        site.filtering += [member] if member.left_out.uninstalled else []
         for address in () if member.follows_guests else self._listed.difference(_list_own_backends(member)):
             site.failing[address].append(member)
         # With `failover`, a standby backend has no entry until it is used.
@@ -189,8 +194,8 @@ class _Fleet:
         for (group, datacenter), members in parts.items():
             self._examine(members, self._groups[group], datacenter, lost, findings)
         unknown = [*self._facts.link_problems.values(), *map(Member.describe_state, self._unknown[:_CAUSES_MAX])]
-        if findings.faults:
-            outcome, causes = FailoverOutcome.UNSAFE, findings.faults + unknown
+        if findings.faults or findings.left_out:
+            outcome, causes = FailoverOutcome.UNSAFE, [*findings.faults, *findings.left_out, *unknown]
         elif unknown:
             outcome, causes = FailoverOutcome.UNKNOWN, unknown
         else:
@@ -203,6 +208,9 @@ class _Fleet:
             for item in members
         )
         counts = self._count(loss.members, outcome)
+        if findings.left_out and not (findings.faults or findings.gaps or unknown) and (affected := counts[1]):
+            ending = min(affected, sum(findings.left_out.values()))
+            counts = affected - ending, ending, counts[2]
         result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or self._describe_success(loss.members, counts)
         successors = sum(len(site.ready) for site in sites) - lost_ready
         return FailoverScenario(
@@ -235,6 +243,10 @@ class _Fleet:
         if not successors:
             faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
             found.gaps.append(self._explain_gap(members[0]))
+        elif carriers := [item for item in members if item.status.connections != 0]:
+            filtering = _take((site.filtering for site in successors), lost)
+            parts = chain(*map(Member.list_unshared, carriers), *map(Member.list_uninstalled, filtering))
+            found.left_out |= {cause: count for count, cause in parts}
         found.faults += faults
 
     def _list_used_backends(self, members: Iterable[Member]) -> Iterable[str]:

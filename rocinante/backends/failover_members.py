@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends import records
 from rocinante.backends.index import Balancer
-from rocinante.backends.readiness import NOT_REPORTED
+from rocinante.backends.readiness import NOT_REPORTED, LeftOut
 from rocinante.backends.votes import BackendEntry
 from rocinante.formats.agents import AgentView
 from rocinante.formats.duration import format_duration
@@ -18,6 +18,7 @@ from rocinante.formats.failover import BalancerState, BalancerStatus
 
 _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
 _KINDS: Final = _KERNEL_KINDS | {records.AFFINITY_AGENT: "proxy", records.HAPROXY_AGENT: "HAProxy"}
+_FILTERS: Final = "of its --exclude, --exclude-port, --address, --port, --protocol or --zone"
 _LACKS_SERVICE: Final[Mapping[str, Any]] = {
     "state": BalancerState.DEGRADED,
     "reason": "it attracts the service's address, but its file lacks the service",
@@ -40,9 +41,25 @@ class Member:
     follows_guests: bool = True
     """Whether it can send a session to a backend that it does not list."""
     sync_delay_ms: int = 0
+    left_out: LeftOut = NOT_REPORTED.left_out
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
+
+    def list_unshared(self) -> Iterator[tuple[int, str]]:
+        """Yields the number of connections that it carries and leaves out for each cause, with a description."""
+        for count, cause in (
+            (self.left_out.masqueraded, "their source address does not move: replace masquerade with snat"),
+            (self.left_out.local, "their backend is on that host"),
+            (self.left_out.filtered, _FILTERS),
+        ):
+            if count:
+                yield count, f"{self} does not share {count:,} of its connections, because {cause}"
+
+    def list_uninstalled(self) -> Iterator[tuple[int, str]]:
+        """Yields the number of the others' connections that it leaves out, with a description."""
+        if count := self.left_out.uninstalled:
+            yield count, f"{self} does not install {count:,} of the others' connections, because {_FILTERS}"
 
     def describe_state(self) -> str:
         state, reason = self.status.state, self.status.reason
@@ -150,4 +167,5 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
         readiness.listen_hosts,
         report.kind != records.HAPROXY_AGENT,
         readiness.sync_delay_ms,
+        readiness.left_out,
     )

@@ -12,6 +12,19 @@ _LAGGING_LINKS_MAX: Final = 3
 """These limits leave room for an entry in each part of a report."""
 
 
+class LeftOut(NamedTuple):
+    """The numbers of a service's connections that a gateway does not replicate, by cause."""
+
+    masqueraded: int = 0
+    """It carries them, and translates their source to an address that does not move."""
+    local: int = 0
+    """It carries them, and their backend is on its own host."""
+    filtered: int = 0
+    """It carries them, and its filters exclude them."""
+    uninstalled: int = 0
+    """Other gateways share them, and its filters exclude them."""
+
+
 class Readiness(NamedTuple):
     """The defaults describe a balancer that has reported none of this."""
 
@@ -33,6 +46,7 @@ class Readiness(NamedTuple):
     """Whether only a balancer in its datacenter can replace it."""
     sync_delay_ms: int = 0
     """The age that a gateway's new flows must reach before it shares them."""
+    left_out: LeftOut = LeftOut()
 
 
 NOT_REPORTED: Final = Readiness()
@@ -51,7 +65,8 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
         reason=reason[:_REASON_BYTES_MAX].decode(errors="ignore") + "..." * (len(reason) > _REASON_BYTES_MAX),
         lagging_links=readiness.lagging_links[:_LAGGING_LINKS_MAX],
     )
-    return pb.BalancerReport.Readiness(**bounded._asdict())
+    left_out = readiness.left_out._asdict() if any(readiness.left_out) else None
+    return pb.BalancerReport.Readiness(**bounded._asdict() | {"left_out": left_out})
 
 
 def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
@@ -69,4 +84,5 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.has_vrrp_daemon,
         message.is_local,
         message.sync_delay_ms,
+        LeftOut._make(getattr(message.left_out, name) for name in LeftOut._fields),
     )

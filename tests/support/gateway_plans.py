@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from rocinante.agents.balancer.readiness import Replication, TakeoverFacts
 from rocinante.agents.balancer.serving import PASSED, Finding, HostFacts, Serving, decide_serving
+from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.omissions import OmissionFinder
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.backends.flow_planner import ServicePlan
 from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
 from rocinante.flows import Backend, parse_address
@@ -18,6 +22,9 @@ class FakeGateway:
     is_taking_over: bool = False
     remote_responses: int = 0
     reports: int = 0
+    omissions: OmissionFinder = field(
+        default_factory=lambda: OmissionFinder(LocalFlows(ReplicationScope(), RemoteFlows()).table)
+    )
 
     def carries_traffic(self, _address: bytes) -> bool:
         return self.is_active

@@ -124,6 +124,7 @@ class Gateway(Host):
         self.entries = {}
         self.stalled = []
         self.resets = []
+        self.left_out = {}
         self.used_return_addresses = frozenset()
         super().__init__(directory)
         self._selector = RouteSelector(open_route_file(self.control), self.now_s, has_routes=False)

@@ -6,11 +6,12 @@ here is only reported, and never changes a route."""
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.serving import Serving, ServingState, get_ip_version
-from rocinante.backends.readiness import Readiness
+from rocinante.backends.readiness import LeftOut, Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
@@ -48,13 +49,15 @@ class TakeoverFacts(NamedTuple):
     shared_addresses: frozenset[bytes] | None = frozenset()
     """The addresses that a successor needs apart from the service's, or None if it must be in this datacenter."""
     has_stale_routes: bool = False
-    """Whether it announces other routes than it has decided on, or could not withdraw them."""
+    """Whether it announces other routes than it has decided on."""
     has_vrrp_daemon: bool = False
     down_interface: str = ""
     """One that is down, and on which a virtual address belongs."""
     zone: int | None = None
     """The zone of the flows that it replicates (`--group`)."""
     sync_delay_ms: int = 0
+    left_out: Mapping[str, LeftOut] = {}
+    """By service."""
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -72,6 +75,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         is_local=facts.shared_addresses is None,
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
         sync_delay_ms=facts.sync_delay_ms,
+        left_out=facts.left_out.get(config.name, LeftOut()),
     )
 
 

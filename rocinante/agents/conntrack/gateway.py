@@ -29,6 +29,7 @@ from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
+from rocinante.agents.conntrack.omissions import OmissionFinder
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
 from rocinante.agents.conntrack.readiness import ReplicationFacts
 from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
@@ -115,6 +116,7 @@ class Gateway:
         )
         self._table, self._traffic = local_flows.table, local_flows.traffic
         self._queue = local_flows.queue
+        self.omissions = OmissionFinder(local_flows.table)
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, self._ctnetlink, self._deleter)
         self._auditor = FlowAuditor(self._local_flows)

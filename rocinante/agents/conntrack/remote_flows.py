@@ -11,7 +11,7 @@ it."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import filterfalse, takewhile
+from itertools import filterfalse, islice, takewhile
 from typing import Final
 
 from rocinante.agents.conntrack.backend_field import strip_backend
@@ -113,6 +113,11 @@ class RemoteFlows:
                 ):
                     yield key, value
         yield from uncommitted
+
+    def sample(self, spacing: int) -> dict[bytes, bytes]:
+        """Returns the latest record of one in `spacing` flows, unless it was cut."""
+        keys = (key for records in self._active_records.values() for key in islice(records, 0, None, spacing))
+        return {key: value for key in keys if (value := self.get_live(key)) is not None}
 
     def is_from_other_datacenter(self, key: bytes) -> bool:
         """Returns whether only other datacenters have a record of the flow. A replication link may deliver such a

@@ -42,10 +42,10 @@ class ReplicationScope:
     """The host's addresses that are known not to move with the virtual addresses."""
     return_addresses: frozenset[bytes] = frozenset()
     """The sources of the flows that this gateway balances. With them, it may see only one direction of a flow."""
-    _has_filters: bool = field(init=False)
+    has_filters: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self._has_filters = bool(self.exclude) or not self.include.is_empty
+        self.has_filters = bool(self.exclude) or not self.include.is_empty
 
     def set_addresses(self, addresses: frozenset[bytes], static_addresses: frozenset[bytes] = frozenset()) -> None:
         """Sets the host's current addresses, and those of them that are known to be static."""
@@ -81,7 +81,7 @@ class ReplicationScope:
         """Returns whether a flow key matches the configured zone and the include and exclude filters."""
         if self.zone is not None and int.from_bytes(key[:2]) != self.zone:
             return False
-        if not self._has_filters:
+        if not self.has_filters:
             return True
         return self.include.matches(key, b"", "") and not any(
             flow_filter.matches(key, b"", "") for flow_filter in self.exclude

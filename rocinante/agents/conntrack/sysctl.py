@@ -12,8 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from pathlib import Path
-from socket import IPPROTO_UDP
+from socket import AF_INET, AF_INET6, IPPROTO_UDP
 from typing import Final
+
+import psutil
 
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
 
@@ -163,13 +165,25 @@ def is_forwarding_enabled(ip_version: int, net: Path = _SYSCTL_DIR.parent) -> bo
 
 
 def list_strict_rp_filters() -> list[str]:
-    """Returns the interfaces that check the reverse path strictly. The greater of their setting and `all` applies."""
+    """Returns the interfaces that check the reverse path strictly. The greater of their setting and `all` applies.
+    A host with a single interface has no asymmetric path, so the check drops nothing there."""
+    if len(_list_ip_interfaces()) <= 1:
+        return []
     values = {}
     for path in _SYSCTL_DIR.parent.glob("ipv4/conf/*/rp_filter"):
         with suppress(OSError):  # the interface was just removed
             values[path.parent.name] = int(path.read_text())
     interfaces = sorted(values.keys() - {"all", "default", "lo"})
     return [name for name in interfaces if max(values[name], values.get("all", 0)) == 1]
+
+
+def _list_ip_interfaces() -> list[str]:
+    """Omits the loopback interface, and those without an address, such as the members of a bond."""
+    return [
+        name
+        for name, addresses in psutil.net_if_addrs().items()
+        if name != "lo" and any(item.family in (AF_INET, AF_INET6) for item in addresses)
+    ]
 
 
 def _read_sysctl(name: str) -> str:

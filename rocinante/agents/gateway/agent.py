@@ -18,7 +18,7 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.entry_filter import FilteredTable
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
-from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
+from rocinante.agents.gateway.prerequisites import NO_ANNOUNCER, list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.tcp_reset import ResetSender
@@ -127,7 +127,9 @@ class BalancingGatewayAgent(ConntrackAgent):
             # With a fault, the test has either found it, or fails because the return address is withdrawn.
             if not any(family.state.is_fault for family in self._host.serving.families.values()):
                 problems.append(self._return_check.problem)
-        self._problem = self._host.path_problem = next(filter(None, problems), "")
+        self._host.path_problem = next(filter(None, problems), "")
+        problems.append(NO_ANNOUNCER if self._upkeep.lacks_announcer else "")
+        self._problem = next(filter(None, problems), "")
         messages = [*missing, *filter(None, problems)]
         for message in messages:
             if message not in self._messages:

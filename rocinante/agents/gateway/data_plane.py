@@ -11,15 +11,16 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
+from rocinante.agents.conntrack.omissions import Omission
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
@@ -30,6 +31,7 @@ from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.agents.gateway.unanswered_flows import UnansweredFlows
 from rocinante.backends.flow_planner import Plan
+from rocinante.backends.readiness import LeftOut
 from rocinante.backends.settings import Frontend, ServiceConfig
 from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
@@ -90,6 +92,22 @@ class NftablesDataPlane(LocalBalancer):
         """The connections in the last count whose packets pass through this gateway."""
         self.idle_times: Mapping[str, Mapping[Backend, float]] = {}
         """The seconds for which those of a backend without new flows have had no packet."""
+        self._unshared = Counter[tuple[str, Omission]]()
+        self._uninstalled = Counter[str]()
+
+    @property
+    def left_out(self) -> Mapping[str, LeftOut]:
+        """The connections of each service that are not replicated. Thread-safe."""
+        unshared, uninstalled = self._unshared, self._uninstalled
+        return {
+            name: LeftOut(
+                masqueraded=unshared[name, Omission.MASQUERADED],
+                local=unshared[name, Omission.LOCAL],
+                filtered=unshared[name, Omission.FILTERED],
+                uninstalled=uninstalled[name],
+            )
+            for name in {*uninstalled, *(name for name, _ in unshared)}
+        }
 
     @property
     def addresses(self) -> frozenset[bytes]:
@@ -157,8 +175,11 @@ class NftablesDataPlane(LocalBalancer):
         return self._evaluate(tally, plan, served)
 
     def observe_scan(self) -> EntryTally | None:
-        plan = self.plan
-        if plan is None or self._gateway.is_taking_over or not (served := self._list_served(plan)):
+        if (plan := self.plan) is None:
+            return None
+        uninstalled = self._gateway.omissions.estimate_uninstalled(CARRIED_SAMPLE_SIZE)
+        self._uninstalled = _group_by_service(uninstalled, plan, _list_frontends(plan))
+        if self._gateway.is_taking_over or not (served := self._list_served(plan)):
             return None
         self._scan = scan = _Scan(self._create_tally(plan, served), served)
         return scan.tally
@@ -180,16 +201,11 @@ class NftablesDataPlane(LocalBalancer):
 
     def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
-        return {
-            make_filter(frontend): (name, frontend)
-            for name, service in plan.items()
-            for frontend in service.counted_frontends
-            if self._gateway.carries_traffic(frontend.address.address)
-        }
+        return {key: item for key, item in _list_frontends(plan).items() if self._gateway.carries_traffic(key.address)}
 
     def _evaluate(self, tally: EntryTally, plan: Plan, served: _Served) -> ConnectionCounts:
         if plan == self.plan:
-            self.carried_counts = _group_by_backend(self._estimate_carried(tally.sample, tally.totals), plan, served)
+            self._count_carried(tally, plan, served)
             idle_times: dict[str, dict[Backend, float]] = {}
             for name, backend, idle_s in _identify_backends(tally.idle_s, plan, served):
                 times = idle_times.setdefault(name, {})
@@ -199,14 +215,23 @@ class NftablesDataPlane(LocalBalancer):
                 self._record_return_ports(tally.count_ports(), is_complete=bool(served))
         return _group_by_backend(tally.totals, plan, served)
 
-    def _estimate_carried(self, sample: Sequence[ConntrackEntry], totals: Counter[Route]) -> Counter[Route]:
+    def _count_carried(self, tally: EntryTally, plan: Plan, served: _Served) -> None:
         """A routed gateway carries the responses to its own return address, and the flows whose clients it sees."""
         own = self.return_paths.own
-        sampled = Counter(map(get_route, sample))
-        carried = Counter(
-            get_route(entry) for entry in sample if entry.reply_destination in own or self._gateway.carries_entry(entry)
+        carried: dict[Omission | None, list[ConntrackEntry]] = defaultdict(list)
+        for entry in tally.sample:
+            omission = self._gateway.omissions.find(entry)
+            if omission or entry.reply_destination in own or self._gateway.carries_entry(entry):
+                carried[omission].append(entry)
+        self.carried_counts = _group_by_backend(tally.extrapolate(chain(*carried.values())), plan, served)
+        self._unshared = Counter(
+            {
+                (name, omission): count
+                for omission, entries in carried.items()
+                if omission
+                for name, count in _group_by_service(tally.extrapolate(entries), plan, served).items()
+            }
         )
-        return Counter({route: round(totals[route] * count / sampled[route]) for route, count in carried.items()})
 
     def _record_return_ports(self, ports: Counter[PortUse], *, is_complete: bool) -> None:
         paths = self.return_paths
@@ -291,6 +316,14 @@ def _group_by_backend(totals: Counter[Route], plan: Plan, served: _Served) -> Co
     for name, backend, count in _identify_backends(totals, plan, served):
         counts[name][backend] += count
     return counts
+
+
+def _group_by_service(totals: Counter[Route], plan: Plan, served: _Served) -> Counter[str]:
+    return +Counter({name: sum(counts.values()) for name, counts in _group_by_backend(totals, plan, served).items()})
+
+
+def _list_frontends(plan: Plan) -> _Served:
+    return {make_filter(item): (name, item) for name, service in plan.items() for item in service.counted_frontends}
 
 
 def list_filters(plan: Plan, *, are_dead: bool = False) -> Iterator[EntryFilter]:

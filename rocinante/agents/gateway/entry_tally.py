@@ -63,6 +63,12 @@ class EntryTally:
             del self.sample[1::2]
             self._spacing *= 2
 
+    def extrapolate(self, entries: Iterable[ConntrackEntry]) -> Counter[Route]:
+        """Estimates the open connections for which a part of the sample stands."""
+        sampled = Counter(map(get_route, self.sample))
+        counts = Counter(map(get_route, entries))
+        return Counter({route: round(self.totals[route] * count / sampled[route]) for route, count in counts.items()})
+
     def count_ports(self) -> Counter[PortUse]:
         """Returns the source ports in use. A closed connection keeps its port for a while."""
         ports = self._ports.copy()

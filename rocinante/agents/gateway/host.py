@@ -121,6 +121,7 @@ class GatewayHost:
             self.down_interface,
             self._zone,
             self._gateway.sync_delay_ms,
+            self._rules.left_out,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

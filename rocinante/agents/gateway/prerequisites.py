@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from typing import Final
 
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.flows import Backend, format_address
+
+NO_ANNOUNCER: Final = "rocinante-announce is not running, so its routes would stay after a fault: start it"
 
 
 def list_missing_prerequisites(

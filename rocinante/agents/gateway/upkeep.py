@@ -56,6 +56,8 @@ class GatewayUpkeep:
         self._stalls = StallTracker()
         self._differing_routes: object = None
         """The announced and the decided routes, if the former did not follow the latter in the last round."""
+        self.lacks_announcer = False
+        """Whether nothing would change its routes. While they are the right ones, it can still take over."""
         self.problem = ""
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
@@ -96,8 +98,8 @@ class GatewayUpkeep:
     def _check_announced_routes(self) -> None:
         """Finds routes that no longer follow the decision. A host without any does not use `announce`."""
         announced, decided = self._queries.list_announced_routes(), set(self._host.serving.routes.items())
-        is_following = announced == decided and self._queries.has_announcer()
-        differing = (announced, decided) if announced and not is_following else None
+        self.lacks_announcer = bool(announced) and not self._queries.has_announcer()
+        differing = (announced, decided) if announced and announced != decided else None
         self._host.has_stale_routes = differing is not None and differing == self._differing_routes
         self._differing_routes = differing
 

@@ -389,8 +389,19 @@ class BalancerReport(_message.Message):
         carried_flows: int
         idle_s: int
         def __init__(self, address: _Optional[str] = ..., vote: _Optional[int] = ..., is_guest: _Optional[bool] = ..., is_draining: _Optional[bool] = ..., awaits_sessions: _Optional[bool] = ..., since_ms: _Optional[int] = ..., cause: _Optional[str] = ..., stick_servers: _Optional[_Iterable[str]] = ..., holds_sessions: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., is_occasional: _Optional[bool] = ..., is_late: _Optional[bool] = ..., connections: _Optional[int] = ..., drains_itself: _Optional[bool] = ..., loss: _Optional[int] = ..., idle_sessions: _Optional[int] = ..., owners: _Optional[str] = ..., flows: _Optional[int] = ..., carried_flows: _Optional[int] = ..., idle_s: _Optional[int] = ...) -> None: ...
+    class LeftOut(_message.Message):
+        __slots__ = ("masqueraded", "local", "filtered", "uninstalled")
+        MASQUERADED_FIELD_NUMBER: _ClassVar[int]
+        LOCAL_FIELD_NUMBER: _ClassVar[int]
+        FILTERED_FIELD_NUMBER: _ClassVar[int]
+        UNINSTALLED_FIELD_NUMBER: _ClassVar[int]
+        masqueraded: int
+        local: int
+        filtered: int
+        uninstalled: int
+        def __init__(self, masqueraded: _Optional[int] = ..., local: _Optional[int] = ..., filtered: _Optional[int] = ..., uninstalled: _Optional[int] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -402,6 +413,7 @@ class BalancerReport(_message.Message):
         HAS_VRRP_DAEMON_FIELD_NUMBER: _ClassVar[int]
         IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
         SYNC_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+        LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
         state: str
         reason: str
         is_replicated: bool
@@ -413,7 +425,8 @@ class BalancerReport(_message.Message):
         has_vrrp_daemon: bool
         is_local: bool
         sync_delay_ms: int
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ...) -> None: ...
+        left_out: BalancerReport.LeftOut
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

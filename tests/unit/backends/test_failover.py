@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.backends import failover
-from rocinante.backends.readiness import NOT_REPORTED, Readiness, describe_proxy
+from rocinante.backends.readiness import NOT_REPORTED, LeftOut, Readiness, describe_proxy
 from rocinante.backends.records import CONNTRACK_AGENT, HAPROXY_AGENT, IPVS_AGENT
 from rocinante.errors import NotFound
 from rocinante.formats.backends import BackendState
@@ -106,6 +106,34 @@ def test_gateway_with_unshared_connections_cannot_be_stopped(sites):
     sites.report_gateway(1, is_replicated=False)
     assert sites.find("lb1").result == "lb1 in dc1 has not shared its connections"
     assert sites.find("lb2").outcome is SAFE
+
+
+@pytest.mark.parametrize(
+    ("field", "cause"), [("masqueraded", "masquerade"), ("local", "backend is on that host"), ("filtered", "--exclude")]
+)
+def test_connections_that_their_gateway_leaves_out_are_lost(sites, field, cause):
+    sites.report_gateway(1, left_out=LeftOut(**{field: 4}))
+    scenario = sites.find("lb1")
+    assert (scenario.outcome, scenario.kept, scenario.lost) == (UNSAFE, 26, 4)
+    assert scenario.result.startswith("lb1 in dc1 does not share 4 of its connections")
+    assert cause in scenario.result
+    assert sites.find("lb2").outcome is SAFE
+    sites.report_gateway(2, state=BalancerState.DEGRADED, reason="it lags")
+    assert sites.find("lb1").lost == 30
+
+
+def test_connections_that_a_successor_leaves_out_are_lost(sites):
+    sites.report_gateway(3, left_out=LeftOut(uninstalled=7))
+    (scenario,) = sites.check("dc1").services[0].scenarios
+    assert (scenario.outcome, scenario.kept, scenario.lost) == (UNSAFE, 43, 7)
+    assert scenario.result.startswith("lb3 in dc2 does not install 7 of the others' connections, because of its --exc")
+    assert [sites.find(place).outcome for place in ("lb1", "lb3")] == [SAFE, SAFE]
+
+
+def test_filters_of_a_successor_do_not_endanger_a_gateway_without_connections(sites):
+    sites.report_gateway(1, left_out=LeftOut(uninstalled=70))
+    assert sites.find("lb3").outcome is SAFE
+    assert (sites.find("lb2").kept, sites.find("lb2").lost) == (0, 20)
 
 
 def test_successor_must_reach_the_backends_in_use(sites):

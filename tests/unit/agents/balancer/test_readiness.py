@@ -10,6 +10,7 @@ import pytest
 from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts, decide_readiness
 from rocinante.agents.balancer.serving import Serving, ServingState
 from rocinante.agents.gateway import routing_daemons
+from rocinante.backends.readiness import LeftOut
 from tests.support.gateway_plans import plan_service
 from tests.support.serving_hosts import RoutedGateway
 
@@ -80,7 +81,7 @@ def test_gateway_is_withdrawn_as_soon_as_its_daemon_stops(tmp_path):
     assert states == ["active", "withdrawn"]
 
 
-def test_gateway_is_degraded_while_nothing_could_withdraw_its_routes(tmp_path):
+def test_gateway_without_an_announcer_can_take_over_while_its_routes_are_right(tmp_path):
     def read_readiness():
         gateway.run(2)
         return decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "")
@@ -88,13 +89,20 @@ def test_gateway_is_degraded_while_nothing_could_withdraw_its_routes(tmp_path):
     gateway = RoutedGateway(tmp_path)
     gateway.is_announcer_running = False
     gateway.run()
-    assert read_readiness().state == "active", "a host without routes in the table announces them in another way"
+    assert not gateway.upkeep.lacks_announcer, "a host without routes in the table announces them in another way"
     gateway.frozen_routes = set(gateway.serving.routes.items())
-    stopped = read_readiness()
-    assert stopped.state == "degraded"
-    assert "rocinante-announce" in stopped.reason
-    gateway.is_announcer_running = True
     assert read_readiness().state == "active"
+    assert gateway.upkeep.lacks_announcer
+    gateway.is_announcer_running = True
+    gateway.run(1)
+    assert not gateway.upkeep.lacks_announcer
+
+
+def test_readiness_has_the_left_out_connections_of_its_own_service(tmp_path):
+    gateway = RoutedGateway(tmp_path)
+    gateway.left_out = {CONFIG.name: LeftOut(filtered=3), "other": LeftOut(local=1)}
+    readiness = decide_readiness(gateway.serving, gateway.host.collect_takeover_facts(), CONFIG, "")
+    assert readiness.left_out == LeftOut(filtered=3)
 
 
 def test_gateway_whose_routes_stay_after_a_fault_still_attracts_traffic(tmp_path):
