@@ -26,7 +26,12 @@ def deployment(cluster, tmp_path_factory):
                 "blog": web_service([app], learned=True, **options)["web"],
                 "tools": {"header": "Mcp-Session-Id", "learned": True, "backends": [app.address], **options},
                 "rest": {"header": "X-Session", "learned": True, "backends": [app.address]},
-                "shop": {"cookie": "sid", "backends": [item.address for item in apps], "check": check},
+                "shop": {
+                    "cookie": "sid",
+                    "learned": False,
+                    "backends": [item.address for item in apps],
+                    "check": check,
+                },
             }
 
         services = [list_services(CHECK), list_services(CHECK), list_services(True, mirror=False)]
