@@ -147,10 +147,19 @@ class AgentCheckServer:
         return next(filter(None, denials), "")
 
     def are_links_live(self) -> bool:
-        """Asks the cluster whether it has the recent writes of all other datacenters."""
+        """Returns whether each link delivers another message. Its state and its lag do not show that, because they stay
+        the same for the first seconds of a partition. Blocks."""
+        deadline_s = time.monotonic() + constants.LINKS_TIMEOUT_S
+        first_bytes: dict[str, int] = {}
         with suppress(RocinanteError):
-            links = self._client.links(timeout_s=constants.LINKS_TIMEOUT_S)
-            return all(link.state is LinkState.LIVE and link.lag_ms <= BACKEND_LINK_LAG_MS_MAX for link in links)
+            while time.monotonic() < deadline_s:
+                links = self._client.links(timeout_s=constants.LINKS_TIMEOUT_S)
+                if any(link.state is not LinkState.LIVE or link.lag_ms > BACKEND_LINK_LAG_MS_MAX for link in links):
+                    break
+                first_bytes = first_bytes or {link.datacenter: link.bytes_total for link in links}
+                if all(link.bytes_total > first_bytes.get(link.datacenter, 0) for link in links):
+                    return True
+                time.sleep(constants.LINKS_POLL_S)
         return False
 
     def list_local_servers(self) -> list[HaproxyServer]:

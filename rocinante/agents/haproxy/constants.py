@@ -152,6 +152,8 @@ RENEWAL_SCAN_INTERVAL_S_MAX: Final = 10.0
 CLIENT_RENEWAL_SHARE: Final = 1 / 4
 """Interval at which the entries of connected clients are renewed, as a share of `expire`."""
 LINKS_TIMEOUT_S: Final = 2.0
+"""Longest wait of a renewal for a message on each link. An idle link has two per second."""
+LINKS_POLL_S: Final = 0.05
 BACKLOG_S: Final = 2.0
 """Time after reconnecting in which a HAProxy may push the entries that it used while it was disconnected."""
 ADOPTED_ENTRIES_MAX: Final = 200_000

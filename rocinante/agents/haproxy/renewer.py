@@ -6,8 +6,8 @@ shows which clients are still connected. For other keys, and for a backend that 
 as behind the PROXY protocol, `SessionHolds` matches entries and connections by time. The agent checks say which backend
 a server's name means.
 
-A renewal is a write, and would undo a move that has not arrived yet. While a link to another datacenter is down or
-lags, entries are therefore renewed only in this agent's HAProxy."""
+A renewal is a write, and would undo a move that has not arrived yet. It therefore waits for the next message from each
+linked datacenter. If one is silent or lags, entries are renewed only in this agent's HAProxy."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import cache
 from typing import Final, cast
 
 from rocinante.agents.haproxy import constants
@@ -158,7 +159,8 @@ class EntryRenewer:
         sockets: KernelSocketTable,
         are_links_live: Callable[[], bool],
     ) -> None:
-        self._are_links_live = are_links_live
+        self._are_links_live = cache(are_links_live)
+        """The tables of one scan share its wait."""
         self._replicator = replicator
         self._list_servers = list_servers
         self._sockets = sockets
@@ -185,6 +187,7 @@ class EntryRenewer:
 
     async def renew(self) -> float:
         """Scans the socket table, and renews the entries that are due. Returns the CPU time of the scan."""
+        self._are_links_live.cache_clear()
         self._select_tables()
         if not (tables := list(self._tables.values())):
             return 0.0

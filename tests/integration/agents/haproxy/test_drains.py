@@ -178,7 +178,10 @@ def test_connection_keeps_its_session_at_all_balancers_and_blocks_a_drain(site, 
 
 
 @pytest.mark.exclusive
-def test_renewal_during_a_partition_does_not_undo_a_move(site, tmp_path):
+@pytest.mark.parametrize("fault", ["partition", "stall"])
+def test_renewal_during_a_partition_does_not_undo_a_move(site, tmp_path, fault):
+    """A stalled link still counts as live when the first renewal is due."""
+
     def get_server(name):
         return {entry.values()["server_key"] for entry in sites.clients(name).sticks.list()}
 
@@ -188,8 +191,7 @@ def test_renewal_during_a_partition_does_not_undo_a_move(site, tmp_path):
         site.request(balancer, "/websocket")
         wait_until(lambda: get_server("dc2") == {"s1"})
         (entry,) = sites.clients("dc2").sticks.list("app")
-        sites.partition("dc1", "dc2")
-        sites.wait_links("down")
+        getattr(sites, fault)("dc1", "dc2")
         moved = StickEntry(entry.key, encode_data(entry.table, {"server_id": 2, "server_key": "s2"}))
         sites.clients("dc2").sticks.put(entry.table, [moved])
         lifetimes_ms = [0]
