@@ -85,13 +85,16 @@ def listen_unix(path: Path, option: str = "--control") -> socket.socket:
     return sock
 
 
-def listen_for_proxy(path: Path) -> socket.socket:
-    """Returns a listening Unix socket for a proxy that runs as another user. Raises `AgentError`.
-
-    The directory's permissions control access, so a missing one is not created."""
+def require_socket_directory(path: Path) -> None:
+    """Raises `AgentError` if the directory of a proxy's socket is missing. Its permissions control access, so the agent
+    does not create it."""
     if not path.parent.is_dir():
         advice = "create it, with access for the proxy's group only, or pass --listen with another path or IP:PORT"
         raise AgentError(f"--listen {path}: the directory does not exist; {advice}")
+
+
+def listen_for_proxy(path: Path) -> socket.socket:
+    """Returns a listening Unix socket for a proxy that runs as another user. Raises `AgentError`."""
     sock = listen_unix(path, "--listen")
     sock.listen(socket.SOMAXCONN)  # unlike with TCP, a full queue fails the proxy's connection at once
     path.chmod(0o666)

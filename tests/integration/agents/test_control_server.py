@@ -11,11 +11,13 @@ import uvloop
 from typer.testing import CliRunner
 
 from rocinante.agents.control_client import default_socket_path, send_control_request
-from rocinante.agents.control_server import ControlServer, listen_for_proxy, listen_unix, parse_address_option
+from rocinante.agents.control_server import ControlServer, listen_unix, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.cli.agent.commands import app
+from rocinante.cli.main import run
 from rocinante.errors import EXIT_USAGE
 from rocinante.net.http1 import HttpReply
+from tests.support.ports import free_port
 
 LARGE_BODY = "# " + "x" * (8 << 20) + "\n"
 
@@ -81,7 +83,19 @@ def test_control_option_may_precede_subcommand(
     assert f"cannot reach an agent at {tmp_path / agent}" in run_cli(subcommand)
 
 
-def test_socket_for_a_proxy_needs_the_directory_that_protects_it(tmp_path: Path) -> None:
-    with pytest.raises(AgentError, match="the directory does not exist"):
-        listen_for_proxy(tmp_path / "missing" / "http")
+@pytest.mark.parametrize(
+    ("agent", "option", "text"),
+    [
+        ("affinity", "--services", "services: {web: {backends: ['127.0.0.1:1']}}"),
+        ("ratelimit", "--limits", "domain: a"),
+    ],
+)
+def test_agent_reports_a_missing_socket_directory_before_it_waits_for_the_cluster(
+    tmp_path, capsys, agent, option, text
+):
+    (file := tmp_path / "file.yaml").write_text(text)
+    options = [f"{option}={file}", f"--listen={tmp_path}/missing/http", f"--control={tmp_path}/control"]
+    options += [f"--state-dir={tmp_path}"] * (agent == "affinity")
+    assert run(["agent", agent, "-c", f"127.0.0.1:{free_port()}", *options]) == 1
+    assert "the directory does not exist" in capsys.readouterr().err
     assert not (tmp_path / "missing").exists()
