@@ -186,8 +186,10 @@ class BackendPool:
 
     def may_serve_elsewhere(self, backend: Backend | None) -> bool:
         """Returns whether a backend that seems dead or unknown may still serve its users in another datacenter."""
-        if not self.is_partitioned or backend is None:
-            return self.is_partitioned
+        return self.is_partitioned and (backend is None or self.is_foreign(backend))
+
+    def is_foreign(self, backend: Backend) -> bool:
+        """Returns whether only other hosts can list a backend, and it is not disabled."""
         is_own = backend in self._records and not self._records[backend].is_guest
         return not is_own and self.states.get(backend) is not BackendState.DISABLED
 

@@ -230,7 +230,7 @@ def check_site(
     has_services = not haproxy or services != DEFAULT_SERVICES_FILE or services.exists()
     configs = load_services(services) if has_services else {}
     problems, warnings = check_cookies(configs)
-    problems += caddy_check.check_site(caddy) if caddy else []
+    problems += caddy_check.check_site(caddy, configs) if caddy else []
     if nginx:
         findings = nginx_check.check_site(nginx, configs.values())
         problems += findings.problems
@@ -318,11 +318,13 @@ def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams:
 def _render_caddy(services: list[ServiceConfig], options: ProxyOptions, relay: str, *, has_keepalive: bool) -> str:
     from rocinante.agents.affinity.listeners import parse_local_address
     from rocinante.agents.affinity.proxy_config import caddy
+    from rocinante.agents.affinity.proxy_config.digests import compute_caddy_digest
 
     standby = parse_local_address(relay, "--relay") if relay else constants.CADDY_STANDBY_ADDRESS
     if isinstance(standby, Path) or standby == options.agent:
         raise InvalidArgument("--relay", "must be IP:PORT for caddy, and not the agent's address")
-    return caddy.render_snippets(services, options, standby, has_keepalive=has_keepalive)
+    digests = {service.name: compute_caddy_digest(service) for service in services}
+    return caddy.render_snippets(services, options, standby, has_keepalive=has_keepalive, digests=digests)
 
 
 def _render_nginx(
@@ -336,6 +338,7 @@ def _render_nginx(
 ) -> str:
     from rocinante.agents.affinity.listeners import parse_local_address
     from rocinante.agents.affinity.proxy_config import nginx_leases, nginx_router, nginx_stream
+    from rocinante.agents.affinity.proxy_config.digests import format_nginx_digest
 
     if part is StreamPart.SCRIPT:
         return nginx_stream.render_script()
@@ -344,6 +347,8 @@ def _render_nginx(
     if relay or isinstance(base, Path):
         base = parse_local_address(relay or constants.DEFAULT_RELAY_ADDRESS, "--relay")
     if part is StreamPart.STREAM:
-        return nginx_stream.render_stream_part(services, options, base, has_queue=has_queue)
-    key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
-    return nginx_router.render_upstreams_part(services, options, base, key)
+        text = nginx_stream.render_stream_part(services, options, base, has_queue=has_queue)
+    else:
+        key = nginx_leases.derive_lease_key(options.agent) if has_leases else ""
+        text = nginx_router.render_upstreams_part(services, options, base, key)
+    return text + "".join(map(format_nginx_digest, services))

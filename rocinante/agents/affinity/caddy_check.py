@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import IO, Any, Final
 
+from rocinante.agents.affinity.proxy_config.digests import compute_caddy_digest
+from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import ConfigError
 from rocinante.limits import MIB
 
@@ -19,20 +21,32 @@ _RULES: Final = {
 }
 """The directives that Caddy runs after a `handle` block, by the name of their handler."""
 _ERROR_PAGE_HANDLERS: Final = ("rewrite", "static_response", "error", "file_server", "reverse_proxy")
+_CHOSEN_BACKEND: Final = re.compile(r"\{rocinante\.backend\.([^}]+)\}")
 _GATEWAY_ERROR: Final = re.compile(r"status_code\}.*(?:(?:==|[\[,]) *502\b|>= *500\b)")
 """Finds an expression that selects the status of a refused connection, such as that of `handle_errors 5xx`."""
 
 
-def check_site(stream: IO[bytes]) -> list[str]:
+def check_site(stream: IO[bytes], services: Mapping[str, ServiceConfig]) -> list[str]:
     """Returns the problems in the output of `caddy adapt`, which has no line numbers. Raises ConfigError."""
     try:
         servers = list(json.loads(stream.read(_CONFIG_BYTES_MAX))["apps"]["http"]["servers"].values())
         problems = [problem for server in servers for problem in _check_server(server)]
+        routes = {"routes": [route for server in servers for route in server.get("routes", ())]}
+        problems += _find_outdated(routes, services)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise ConfigError(["--caddy: expected the output of a successful `caddy adapt`, with a site"]) from None
-    if "rocinante" not in json.dumps([handler for server in servers for handler in _list_handlers(server, "vars")]):
+    if not problems and "rocinante" not in json.dumps(list(_list_handlers(routes, "vars"))):
         problems.append("--caddy: no site imports a snippet of Rocinante (docs/caddy.md)")
     return list(dict.fromkeys(problems))
+
+
+def _find_outdated(routes: Any, services: Mapping[str, ServiceConfig]) -> Iterator[str]:
+    variables = {key: value for handler in _list_handlers(routes, "vars") for key, value in handler.items()}
+    for name in sorted(_list_services(routes, "operation")):
+        if name not in services:
+            yield f"--caddy: a site imports rocinante_{name}:choose, but the services file has no service {name}"
+        elif variables.get(f"digest.{name}") != f"sha256:{compute_caddy_digest(services[name])}":
+            yield f"--caddy: the snippets of {name} are outdated: run `rocinante proxy config caddy` again"
 
 
 def _check_server(server: Any) -> Iterator[str]:
@@ -41,7 +55,10 @@ def _check_server(server: Any) -> Iterator[str]:
         name = ", ".join(hosts or server.get("listen", ()))
         yield from (f"{name}: {problem}" for problem in _find_skipped_rules([site]))
         errors = {"routes": [item for item in server.get("errors", {}).get("routes", ()) if _list_hosts(item) == hosts]}
-        services, recovered = _list_services(site, "step"), _list_services(errors, "attempt")
+        services, recovered = _list_services(site, "operation"), _list_services(errors, "attempt")
+        upstreams = json.dumps([handler.get("upstreams") for handler in _list_handlers(site, "reverse_proxy")])
+        for service in sorted(set(_CHOSEN_BACKEND.findall(upstreams)) - services):
+            yield f"{name}: no backend is chosen: add `import rocinante_{service}:choose` before the reverse_proxy"
         for service in sorted(services - recovered):
             yield f"{name}: retries need `import rocinante_{service}:recover` in handle_errors"
         for service in sorted(services):
@@ -91,7 +108,7 @@ def _list_gateway_error_handlers(node: Any) -> Iterator[Any]:
 
 
 def _list_services(route: Any, variable: str) -> set[str]:
-    """Returns the services for which a route sets a variable. A lookup sets `step`, and a retry `attempt`."""
+    """Returns the services for which a route sets a variable. A lookup sets `operation`, and a retry `attempt`."""
     keys = (key for handler in _list_handlers(route, "vars") for key in handler)
     prefix = f"rocinante.{variable}."
     return {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import grp
+import os
+import pwd
 import re
+import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import IO, Final, NamedTuple
 
-from rocinante.agents.affinity.nginx_dump import Directive, parse_dump
+from rocinante.agents.affinity.nginx_dump import Directive, parse_dump, read_dump, uses_agent
+from rocinante.agents.affinity.proxy_config.digests import format_nginx_digest
 from rocinante.agents.affinity.proxy_config.nginx_names import format_public_name
 from rocinante.backends.settings import ServiceConfig
 
@@ -27,12 +34,14 @@ class SiteFindings(NamedTuple):
 
 def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> SiteFindings:
     """Checks the output of `nginx -T`. Raises ConfigError if it cannot be parsed."""
-    directives = parse_dump(dump)
+    texts = read_dump(dump)
+    directives = parse_dump(texts)
+    agent_files = {name: text for name, text in texts.items() if uses_agent(text)}
     by_name = {format_public_name(service.name): service for service in services}
     generated = [item for item in directives if item.is_generated]
     is_handover = any(item.name == "add_header" and "$rocinante_marker" in item.args[1:2] for item in generated)
     own = [item for item in directives if not item.is_generated]
-    problems = list(_check_everywhere(own))
+    problems = [*_check_everywhere(own), *_check_user(own, agent_files.values())]
     warnings: list[tuple[Directive, str]] = []
     passes = [item for item in own if item.name in ("proxy_pass", "grpc_pass")]
     targets = {item: target for item in passes if (target := _TARGET.fullmatch("".join(item.args)))}
@@ -53,7 +62,7 @@ def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> SiteFind
         warnings += bypasses
     else:
         problems += bypasses
-    lines = _format(problems)
+    lines = [*_find_outdated(agent_files, by_name), *_format(problems)]
     if not targets and not all(service.protocol.is_layer4 for service in services):
         lines.append(f"--nginx: no proxy_pass has a target of Rocinante, such as http://${next(iter(by_name))}")
     return SiteFindings(lines, _format(warnings))
@@ -61,6 +70,33 @@ def check_site(dump: IO[bytes], services: Collection[ServiceConfig]) -> SiteFind
 
 def _format(findings: Iterable[tuple[Directive, str]]) -> list[str]:
     return list(dict.fromkeys(f"{item.place}: {item.name}: {text}" for item, text in findings))
+
+
+def _find_outdated(files: Mapping[str, str], by_name: Mapping[str, ServiceConfig]) -> Iterator[str]:
+    for file, text in files.items():
+        for name, service in by_name.items():
+            if re.search(rf"\b{name}__", text) and format_nginx_digest(service).rstrip() not in text:
+                yield f"{file}: its service {service.name} is outdated: run `rocinante proxy config nginx` again"
+
+
+def _check_user(directives: Sequence[Directive], texts: Iterable[str]) -> _Problems:
+    """Finds the directories of sockets on this host that nginx's workers cannot enter."""
+    directories = sorted({Path(path) for text in texts for path in re.findall(r"\bunix:(/[-\w./@]*)/", text)})
+    for item in (item for item in directives if item.name == "user" and item.args):
+        for directory in directories:
+            with suppress(KeyError, OSError):  # the dump may be from another host
+                if not _may_enter(item.args[0], item.args[-1], directory):
+                    group = directory.group()
+                    fix = f"add {item.args[0]} to the group {group}, and restart nginx"
+                    yield item, f"the workers cannot reach the sockets in {directory}: {fix}"
+
+
+def _may_enter(user: str, group: str, directory: Path) -> bool:
+    """Assumes that an ACL grants access. Raises KeyError and OSError."""
+    status, user_id = directory.stat(), pwd.getpwnam(user).pw_uid
+    is_member = status.st_gid in os.getgrouplist(user, grp.getgrnam(group).gr_gid)
+    mask = stat.S_IXUSR if user_id == status.st_uid else stat.S_IXGRP if is_member else stat.S_IXOTH
+    return user_id == 0 or bool(status.st_mode & mask) or "system.posix_acl_access" in os.listxattr(directory)
 
 
 def _find_bypasses(

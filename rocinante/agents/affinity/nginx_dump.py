@@ -41,15 +41,24 @@ class Directive:
         return block.children[name] if block else []
 
 
-def parse_dump(stream: IO[bytes]) -> list[Directive]:
-    """Returns all directives in the order in which nginx reads them. Raises ConfigError."""
+def read_dump(stream: IO[bytes]) -> dict[str, str]:
+    """Returns the text of each file, beginning with the main one. Raises ConfigError."""
     data = stream.read(_DUMP_BYTES_MAX + 1)
     _, *parts = _FILE_HEADER.split(decode_text(data, "replace"))
     if not parts or len(data) > _DUMP_BYTES_MAX:
         raise ConfigError(
             [f"--nginx: expected the output of a successful `nginx -T`, of up to {_DUMP_BYTES_MAX // MIB} MiB"]
         )
-    texts = dict(zip(parts[::2], parts[1::2], strict=True))
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def uses_agent(text: str) -> bool:
+    """Returns whether a file is generated, and not for a handover."""
+    return text.startswith(_GENERATED) and "--handover" not in text.partition("\n")[0]
+
+
+def parse_dump(texts: Mapping[str, str]) -> list[Directive]:
+    """Returns all directives in the order in which nginx reads them. Raises ConfigError."""
     files = {name: _parse_file(name, text) for name, text in texts.items()}
     directives: list[Directive] = []
 
@@ -65,7 +74,8 @@ def parse_dump(stream: IO[bytes]) -> list[Directive]:
             for name in _match_files(files, directive.args) if directive.name == "include" else ():
                 add(files[name], name, parent, depth + 1)
 
-    add(files[parts[0]], parts[0], Directive("", (), "", None), 0)
+    main = next(iter(files))
+    add(files[main], main, Directive("", (), "", None), 0)
     return directives
 
 
@@ -76,7 +86,7 @@ def _match_files(files: Mapping[str, object], patterns: Sequence[str]) -> Iterat
 
 
 def _parse_file(name: str, text: str) -> Any:
-    if text.startswith(_GENERATED) and "--handover" not in text.partition("\n")[0]:
+    if uses_agent(text):
         # Its Lua is beyond the parser, and its top level has no indentation.
         text = "\n".join(line if re.match(r"(add_header|map \"\") .*[;}]$", line) else "" for line in text.splitlines())
     with tempfile.TemporaryDirectory() as directory:

@@ -5,6 +5,7 @@
     TAG            the backend that a cookie with this tag names, or its replacement if its sessions must move
     new-DIGIT      a backend for new users, for each hexadecimal digit
     not-ADDRESS    the one to try if that backend refuses the connection
+    keep-TAG       exists for a backend of other hosts. If it is unreachable from here, its users keep their cookie
 
 A key is a link to a file with the name and the content `KEY@ADDRESS@MARKER`. That suits all three proxies: nginx can
 only resolve a link, Caddy can only match a name, and Envoy can only read a file.
@@ -83,12 +84,13 @@ def plan_routes(pool: BackendPool, now_s: float, known: KnownBackends) -> Routes
     ending = find_ending(pool, now_s).all
     usable = {*pool.records, *filter(pool.config.allows_guest, known.listed)}
     named = {*usable, *known.listed, *known.list_removed(pool)}
+    foreign = filter(pool.is_foreign, {*pool.records, *known.listed})
     named -= {backend for backend in ending if pool.may_serve_elsewhere(backend)}  # an unknown cookie is kept
     routes = plan_choices(weights, named)
     for backend in named:
         if route := backend if backend in usable and backend not in ending else routes.get(f"not-{backend}"):
             routes[_get_tag(pool.config.name, backend)] = route
-    return routes
+    return routes | {f"keep-{_get_tag(pool.config.name, backend)}": backend for backend in foreign}
 
 
 def plan_choices(weights: Mapping[Backend, int], backends: Iterable[Backend]) -> dict[str, Backend]:

@@ -406,10 +406,24 @@ def test_check_finds_a_caddy_site_that_ignores_the_chosen_backend(lab, capsys, f
         assert problem in capsys.readouterr().err
 
 
-def check_caddy(lab, form, edit):
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
+def test_check_finds_a_caddy_site_that_chooses_no_backend(lab, capsys, form):
+    assert check_caddy(lab, form, lambda text: text.replace("import rocinante_web:choose", "")) == 2
+    (problem,) = capsys.readouterr().err.splitlines()
+    assert "add `import rocinante_web:choose`" in problem
+
+
+@each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
+def test_check_finds_outdated_caddy_snippets(lab, capsys, form, tmp_path):
+    (file := tmp_path / "services.yaml").write_text("services: {web: {backends: ['10.0.0.5:80']}}")
+    assert check_caddy(lab, form, lambda text: text, f"--services={file}") == 2
+    assert "the snippets of web are outdated" in capsys.readouterr().err
+
+
+def check_caddy(lab, form, edit, *options):
     directory = lab.deploy(form).directory
     (directory / "edited").write_text(edit((directory / "Caddyfile").read_text()))
     program = "caddy" if form.program == "caddy" else find_current("caddy")
     command = program, "adapt", "--adapter=caddyfile", f"--config={directory}/edited"
     (directory / "adapted").write_bytes(subprocess.check_output(command, stderr=subprocess.DEVNULL))
-    return run(["proxy", "check", f"--services={directory}/services.yaml", f"--caddy={directory}/adapted"])
+    return run(["proxy", "check", f"--services={directory}/services.yaml", f"--caddy={directory}/adapted", *options])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.proxy_config.cookie_routes import plan_file_routes
@@ -18,6 +18,7 @@ def render_snippets(
     standby: tuple[str, int] = constants.CADDY_STANDBY_ADDRESS,
     *,
     has_keepalive: bool = False,
+    digests: Mapping[str, str] | None = None,
 ) -> str:
     """Returns the snippets of all services. `standby` is the address of the server that responds in place of an absent
     agent. `has_keepalive` reuses backend connections. Raises InvalidArgument."""
@@ -30,6 +31,7 @@ def render_snippets(
         standby=(address := format_local_address(standby, "")),
         standby_host=address.rpartition(":")[0],
         has_keepalive=has_keepalive,
+        digests=digests or {},
         FALLBACK_RETRIES=constants.FALLBACK_RETRIES,
     )
 

@@ -42,13 +42,16 @@ def render_part(services: Sequence[ServiceConfig], options: ProxyOptions, *, has
         http_services=http_services,
         tcp_services=[service for service in services if service.protocol.is_layer4],
         options=options,
-        script=render_script(http_services, options, has_leases=has_leases) if http_services else "",
+        script=render_script(http_services, options, has_leases=has_leases, is_retry=True) if http_services else "",
     )
 
 
-def render_script(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True) -> str:
-    """Returns the script for the routes of HTTP services. Raises InvalidArgument."""
+def render_script(
+    services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True, is_retry: bool = False
+) -> str:
+    """Returns the script for a site, or with `is_retry` for the internal listeners. Raises InvalidArgument."""
     settings: _LuaTable = {
+        "IS_RETRY": is_retry,
         "WAIT_MS": 1000 * options.wait_s,
         "COOKIE_WAIT_MS": options.cookie_wait_ms,
         "FALLBACK_RETRIES": constants.FALLBACK_RETRIES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -26,16 +26,10 @@ class ProxyOptions:
     agent: LocalAddress
     routes_directory: Path | None = None
     """Set if the agent's `--routes-dir` is known, and so has the addresses of host names."""
-
-    @property
-    def wait_s(self) -> int:
-        """The time for which a request waits for the agent."""
-        return constants.PROXY_WAIT_S
-
-    @property
-    def cookie_wait_ms(self) -> int:
-        """Replaces `wait_s` for the first lookup of an issued cookie, which the proxy can route itself."""
-        return constants.FALLBACK_WAIT_MS
+    wait_s: int = field(default_factory=lambda: constants.PROXY_WAIT_S)
+    """The time for which a request waits for the agent."""
+    cookie_wait_ms: int = field(default_factory=lambda: constants.FALLBACK_WAIT_MS)
+    """Replaces `wait_s` for the first lookup of an issued cookie, which the proxy can route itself."""
 
     def format_routes_path(self, service: ServiceConfig) -> str:
         """Raises InvalidArgument."""
@@ -87,11 +81,11 @@ def compute_fingerprint(service: ServiceConfig, queue: QueueTarget | None = None
     return sha256("\n".join(map(str, settings)).encode()).hexdigest()[:12]
 
 
-def format_local_address(address: LocalAddress, unix_prefix: str, field: str = "socket") -> str:
+def format_local_address(address: LocalAddress, unix_prefix: str, option: str = "socket") -> str:
     """Formats an address for nginx or Caddy. Raises InvalidArgument."""
     if isinstance(address, Path):
         if not re.fullmatch(r"/[-\w./@]+", str(address), re.ASCII):
-            raise InvalidArgument(field, f"{str(address)!r} must be an absolute path of letters, digits and -_./@")
+            raise InvalidArgument(option, f"{str(address)!r} must be an absolute path of letters, digits and -_./@")
         return f"{unix_prefix}{address}"
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -111,6 +111,26 @@ def test_new_host_keeps_users_of_draining_backends_if_its_agent_fails_before_any
     assert user.find_backend(proxy) == old.address
 
 
+@pytest.mark.parametrize("kind", [*PROXIES, "current-caddy"])
+def test_fallback_keeps_the_cookie_of_a_user_whose_site_is_unreachable(site, client, tmp_path, kind):
+    remote, *local = site.start_apps(3)
+    home = start_generated(site, "nginx", site.start_agent(client.endpoints, web_service([remote], **ISSUED)))
+    user = User()
+    user.find_backend(home)
+    cookies = dict(user.cookies)
+    routes = f"--routes-dir={tmp_path}"
+    agent = site.start_agent(client.endpoints, web_service(local, **ISSUED), routes)
+    proxy = start_generated(site, kind, agent, options=[routes])
+    wait_until((tmp_path / "web" / f"not-{remote.address}").exists, "the routes have the other site's backend")
+    agent.kill()
+    remote.stop()
+    (substitute,) = {user.find_backend(proxy) for _ in range(4)}
+    assert substitute != remote.address
+    assert user.cookies == cookies
+    remote.start()
+    assert user.find_backend(proxy) == remote.address
+
+
 @pytest.mark.parametrize("has_routes", [False, True])
 @pytest.mark.parametrize("kind", [*PROXIES, "current-nginx", "current-caddy"])
 def test_fallback_skips_a_backend_that_refuses_and_follows_the_last_states(site, client, tmp_path, kind, has_routes):

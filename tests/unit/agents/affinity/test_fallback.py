@@ -93,6 +93,7 @@ def test_routes_know_the_backends_of_other_hosts_and_replace_removed_ones(tmp_pa
     assert list_targets(before, known) == [A, B, None]
     record_listed(known, A, C)
     assert list_targets(pool, known) == [A, A, C]
+    assert [backend for key, backend in plan_routes(pool, 0, known).items() if key.startswith("keep-")] == [C]
     restarted = KnownBackends(RouteDirectory(tmp_path).read(name), name)
     assert list_targets(pool, restarted) == [A, A, C]
     pool.apply_states({C: BackendState.DISABLED})

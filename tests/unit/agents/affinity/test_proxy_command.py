@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 
 import pytest
 
@@ -90,3 +91,30 @@ def test_nginx_has_no_internal_port_by_default(run_with, settings):
     text = run_with(settings, "proxy config nginx")[1].out
     assert "listen unix:/run/rocinante-proxy/nginx/" in text
     assert not re.search(r"\b127\.\d", text)
+
+
+def check_nginx(run_with, tmp_path, settings, user="root"):
+    site = "server { proxy_set_header Host $host; location / { proxy_pass http://$rocinante_web; } }"
+    files = {"nginx.conf": f"user {user}; http {{ include file; {site} }}", "file": (tmp_path / "file").read_text()}
+    (tmp_path / "dump").write_text("".join(f"# configuration file /{name}:\n{text}\n" for name, text in files.items()))
+    status, output = run_with(settings, f"proxy check --nginx {tmp_path}/dump")
+    assert status == (2 if output.err else 0)
+    return output.err
+
+
+def test_check_finds_an_outdated_nginx_file_whatever_its_options(run_with, tmp_path):
+    run_with(WEB, f"proxy config nginx --no-leases --agent 127.0.0.1:9 --output {tmp_path}/file")
+    assert not check_nginx(run_with, tmp_path, f"{WEB}, ttl: 2h")
+    for settings in "cookie: other, issued: true", f"{WEB}, cookieAttributes: Path=/; Secure":
+        assert "/file: its service web is outdated" in check_nginx(run_with, tmp_path, settings)
+
+
+@pytest.mark.root
+def test_check_finds_nginx_workers_that_cannot_reach_the_sockets(run_with, tmp_path):
+    (sockets := tmp_path / "sockets").mkdir()
+    sockets.chmod(0o750)
+    shutil.chown(sockets, group="daemon")
+    run_with(WEB, f"proxy config nginx --agent {sockets}/http --relay 127.0.0.1:9 --output {tmp_path}/file")
+    assert "add bin to the group daemon" in check_nginx(run_with, tmp_path, WEB, "bin")
+    for user in "root", "daemon", "bin daemon", "user-of-another-host":
+        assert not check_nginx(run_with, tmp_path, WEB, user)

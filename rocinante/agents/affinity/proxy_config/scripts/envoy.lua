@@ -1,4 +1,10 @@
-local leases, leased_bytes = {}, 0    -- of this worker, by service and key (agents/services/leases.py)
+local leased_bytes    -- of this worker, which keeps each service's leases by key (agents/services/leases.py)
+
+local function forget_leases()
+  leased_bytes = 0
+  for _, service in pairs(SERVICES) do service.leases = {} end
+end
+forget_leases()
 
 local function call_agent(handle, service, operation, headers, query, wait_ms)
   headers[":method"], headers[":authority"] = "GET", "agent"
@@ -24,27 +30,30 @@ local function find_key(service, headers)
 end
 
 -- The backend is metadata, which no client can set. `may_retry` allows an attempt through the internal listener.
-local function forward(handle, backend, may_retry, response)
+local function forward(handle, headers, backend, may_retry, response)
   local metadata = handle:streamInfo():dynamicMetadata()
   metadata:set("rocinante", "backend", backend)
-  if response then metadata:set("rocinante", "response", response) end
-  if may_retry then handle:headers():replace("x-envoy-retry-on", "connect-failure") end
+  -- In a namespace of its own, so that other responses have nothing to convert.
+  if response then metadata:set("rocinante.response", "plan", response) end
+  if may_retry then headers:replace("x-envoy-retry-on", "connect-failure") end
 end
 
--- Returns a function that gives the backend and the marker for a key of the route directory (route_directory.py).
+-- Returns the backend and the marker for a key of the route directory (route_directory.py).
+local function read_route(service, key)
+  local file = io.open(service.directory .. "/" .. key)
+  if not file then return nil end
+  local text = file:read("*a")
+  file:close()
+  return text:match("@(.+)@(.+)")
+end
+
+-- Returns a function like `read_route`, which also knows the routes of this file.
 local function open_routes(service)
-  local function read_file(key)
-    local file = io.open(service.directory .. "/" .. key)
-    if not file then return nil end
-    local text = file:read("*a")
-    file:close()
-    return text:match("@(.+)@(.+)")
-  end
   local is_current = next(service.markers) == nil    -- a directory that knows no backend of this file is outdated
-  for _, marker in pairs(service.markers) do is_current = is_current or read_file(get_tag(marker)) ~= nil end
+  for _, marker in pairs(service.markers) do is_current = is_current or read_route(service, get_tag(marker)) ~= nil end
   return function(key)
     local backend, marker
-    if is_current then backend, marker = read_file(key) end
+    if is_current then backend, marker = read_route(service, key) end
     return backend or service.routes[key], marker or service.markers[service.routes[key]]
   end
 end
@@ -73,50 +82,50 @@ local function fall_back(handle, service, key, state)
   local backend = backends[attempt]
   if not backend then return handle:respond({[":status"] = "503"}, "no backend without the affinity agent\n") end
   headers:replace("x-affinity-fallback", attempt .. " " .. digit)
-  -- An unknown cookie may be valid at another host, so nothing replaces it.
-  local has_moved = format and (is_known or not tag) and get_tag(markers[backend]) ~= tag
+  -- An unknown cookie may be valid at another host, and so may one whose backend this host cannot reach.
+  local is_kept = tag and (not is_known or read_route(service, "keep-" .. tag))
+  local has_moved = format and not is_kept and get_tag(markers[backend]) ~= tag
   local response = has_moved and {cookie = format_marker(format, markers[backend])}
-  forward(handle, backend, attempt < #backends and attempt <= FALLBACK_RETRIES, response)
+  forward(handle, headers, backend, attempt < #backends and attempt <= FALLBACK_RETRIES, response)
 end
 
-local function forward_decision(handle, service, backend, cookie, is_retry)
+local function forward_decision(handle, headers, service, backend, cookie)
   local response = cookie and {cookie = cookie}
   if service.issuing_header then
-    local headers = handle:headers()
-    response = {cookie = cookie, headers = describe_request(service, headers), method = headers:get(":method")}
+    response = {cookie = cookie, service = service.name, headers = describe_request(service, headers), method = headers:get(":method")}
+    response.headers["x-affinity-backend"] = backend
   end
-  forward(handle, backend, not is_retry, response)
+  forward(handle, headers, backend, not IS_RETRY, response)
 end
 
 function envoy_on_request(handle)
-  local route = handle:metadata()
-  local service = SERVICES[route:get("service")]
+  local service = SERVICES[handle:metadata():get("service")]
   if not service then return end
-  local headers, is_retry = handle:headers(), route:get("is_retry")
+  local headers = handle:headers()
   local key, now_ms, state = find_key(service, headers), handle:timestamp(), headers:get("x-affinity-fallback")
-  if state and is_retry then return fall_back(handle, service, key, state) end
+  if state and IS_RETRY then return fall_back(handle, service, key, state) end
   if state then headers:remove("x-affinity-fallback") end
   -- Envoy cannot retry a body that exceeds its buffer, so the agent tests the connection beforehand.
   -- No gRPC call states its size, and a test for each one would cost more than the call.
   local size = tonumber(headers:get("content-length") or "") or (service.is_grpc or headers:get(":method") == "GET") and 0
   local is_repeatable = size and size <= 1000000
-  local lease = is_repeatable and key and leases[service.name .. " " .. key]
+  local lease = is_repeatable and key and service.leases[key]
   if lease and lease.start_ms <= now_ms and now_ms < lease.end_ms then
-    return forward_decision(handle, service, lease.backend)
+    return forward_decision(handle, headers, service, lease.backend)
   end
   local request = describe_request(service, headers)
   request["x-affinity-lease-key"] = HAS_LEASES and key or nil
-  local operation = (is_retry or not is_repeatable) and "retry" or "route"
-  local query = not is_retry and service.routes and "?fallback="
-  local decision = call_agent(handle, service, operation, request, query, not is_retry and service.is_issued and COOKIE_WAIT_MS)
+  local operation = (IS_RETRY or not is_repeatable) and "retry" or "route"
+  local query = not IS_RETRY and service.routes and "?fallback="
+  local decision = call_agent(handle, service, operation, request, query, not IS_RETRY and service.is_issued and COOKIE_WAIT_MS)
   local backend, lease_ms = decision["x-affinity-backend"], tonumber(decision["x-affinity-lease"] or "")
   if lease_ms then    -- it began before the call, so it ends before the agent expects it to
     leased_bytes = leased_bytes + #key + 200
-    if leased_bytes > LEASED_BYTES_MAX then leases, leased_bytes = {}, 0 end
-    leases[service.name .. " " .. key] = {backend = backend, start_ms = now_ms, end_ms = now_ms + lease_ms}
+    if leased_bytes > LEASED_BYTES_MAX then forget_leases() end
+    service.leases[key] = {backend = backend, start_ms = now_ms, end_ms = now_ms + lease_ms}
   end
   if backend then
-    forward_decision(handle, service, backend, decision["x-affinity-cookie"], is_retry)
+    forward_decision(handle, handle:headers(), service, backend, decision["x-affinity-cookie"])
   elseif service.routes and not (decision[":status"] == "503" and decision["date"]) then    -- only the agent's has a date
     fall_back(handle, service, key)
   else
@@ -125,24 +134,23 @@ function envoy_on_request(handle)
 end
 
 function envoy_on_response(handle)
-  local route = handle:metadata()
-  local service = SERVICES[route:get("service")]
-  if not service then return end
-  local headers, is_retry = handle:headers(), route:get("is_retry")
-  if headers:get("x-affinity-retried") then    -- a later attempt has handled the response
-    leases, leased_bytes = {}, 0    -- a backend has failed, so its sessions may have moved
-    if not is_retry then headers:remove("x-affinity-retried") end
+  local headers = handle:headers()
+  -- A later attempt has handled such a response.
+  if headers:get("x-affinity-retried") and SERVICES[handle:metadata():get("service")] then
+    forget_leases()    -- a backend has failed, so its sessions may have moved
+    if not IS_RETRY then headers:remove("x-affinity-retried") end
     return
   end
-  if is_retry then headers:replace("x-affinity-retried", "1") end
-  local metadata = handle:streamInfo():dynamicMetadata():get("rocinante")
-  local response = metadata and metadata.response
-  if not response then return end
+  if IS_RETRY then headers:replace("x-affinity-retried", "1") end
+  local metadata = handle:streamInfo():dynamicMetadata():get("rocinante.response")
+  if not metadata then return end
+  local response = metadata.plan
   if response.headers then
+    local service = SERVICES[response.service]
     local issued = headers:get(service.issuing_header)
     local query = service.ends_by_delete and response.method == "DELETE" and "?delete=" .. headers:get(":status")
     if issued or query then
-      response.headers["x-affinity-backend"], response.headers["x-affinity-issued"] = metadata.backend, issued
+      response.headers["x-affinity-issued"] = issued
       call_agent(handle, service, "observe", response.headers, query)
     end
   end

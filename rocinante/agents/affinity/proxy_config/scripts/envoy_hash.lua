@@ -1,4 +1,5 @@
 -- The agent's hash of a known key: `session_flow` in flows/session.py, and `_rendezvous` in backends/policy.py.
+-- Envoy's Lua has no hash functions, and its own hash policies would choose other backends than the agent has.
 local band, bnot, bxor, ror, rshift, tobit = bit.band, bit.bnot, bit.bxor, bit.ror, bit.rshift, bit.tobit
 
 -- Both hashes start with the fractional bits of the primes' square roots, and SHA-256 also uses their cube roots.
