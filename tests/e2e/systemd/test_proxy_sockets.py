@@ -80,12 +80,12 @@ def test_users_stay_logged_in_and_local_users_lose_their_access(lab: Lab, packag
     browse_after("true")
     host.install(package)
     browse_after(f"systemctl restart {AGENTS}")
-    assert count_listeners(8081) == 1
+    assert count_listeners(8081) == 0
     browse_after("rocinante proxy config nginx --output /etc/nginx/conf.d/rocinante.conf; systemctl reload nginx")
     host.wait(lambda: count_listeners(8082) == 1, "nginx has closed its ports")
-    host.sh("rm /etc/systemd/system/rocinante-*.service.d/tcp-port.conf; systemctl daemon-reload")
+    host.sh("rm /etc/systemd/system/rocinante-affinity.service.d/tcp-port.conf; systemctl daemon-reload")
     browse_after(f"systemctl restart {AGENTS}")
-    assert count_listeners(8081) + count_listeners(8082) == 0
+    assert count_listeners(8082) == 0
     host.wait(
         lambda: {item["balancers"] for item in json.loads(host.sh("rocinante backend list -o json"))} == {1},
         "the agent has replaced the reports that it made with other listeners",

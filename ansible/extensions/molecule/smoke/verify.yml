@@ -49,7 +49,6 @@
       ansible.builtin.include_tasks: ../tasks/limit.yml
       vars:
         limit_user: smoke
-        ratelimit_listen: 127.0.0.1:8081  # the agent keeps the port that it had in the previous release
 
     - name: List the agents
       ansible.builtin.include_tasks: ../tasks/agents.yml

@@ -31,12 +31,9 @@
     mode: "0644"
     validate: rocinante agent ratelimit check %s
 
-- name: Find out whether the proxy may still use the agent's port, or the package has no socket
-  ansible.builtin.shell:
-    cmd: |
-      grep --only-matching --max-count=1 --perl-regexp '^\w+=--listen \K127\.0\.0\.1:8081\b' /etc/default/rocinante-ratelimit && exit
-      grep --quiet /run/rocinante-proxy /usr/lib/tmpfiles.d/rocinante.conf
-      [ $? != 1 ] || echo 127.0.0.1:8081
+- name: Find out whether the proxy may still use the agent's port
+  ansible.builtin.command:
+    argv: [grep, --only-matching, --max-count=1, --perl-regexp, '^\w+=--listen \K127\.0\.0\.1:8081\b', /etc/default/rocinante-ratelimit]
   register: ratelimit_port
   changed_when: false
   failed_when: false
