@@ -24,7 +24,10 @@ class ActionModule(ActionBase):  # type: ignore[misc]
         super().run(tmp, task_vars)
         variables = task_vars or {}
         _, options = self.validate_argument_spec(OPTIONS)
-        reports = {item["configure_host"]: item for item in options.pop("reports") if "files" in item}
+        reports = {item["configure_host"]: item for item in options.pop("reports") if not item.get("unreachable")}
+        for host, report in reports.items():
+            if "files" not in report:  # this node alone may have the newest secrets
+                return {"error": f"Cannot read the secrets of {host}: {report.get('msg')}. Repair or stop that host."}
         inventory = Inventory(variables["groups"], variables["hostvars"])
         try:
             nodes = [
