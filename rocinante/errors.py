@@ -85,6 +85,12 @@ class Reason(StrEnum):
     """The duration of a command's `--wait` has passed. The change itself remains in effect."""
     FAILOVER_NOT_SAFE = "FAILOVER_NOT_SAFE"
     """The balancers in `failover status --without` cannot be stopped now."""
+    MOVE_IN_PROGRESS = "MOVE_IN_PROGRESS"
+    """Another evacuation, return or drill of the same services is running."""
+    MOVE_FAILED = "MOVE_FAILED"
+    """An evacuation, return or drill was refused, undone, or not verified."""
+    EVACUATION_HAS_OTHER_OWNER = "EVACUATION_HAS_OTHER_OWNER"
+    """The request has an owner, and the place was evacuated with another one, or with none."""
 
 
 HTTP_STATUS: Final[dict[Code, int]] = {

@@ -28,6 +28,7 @@ What a node decides:
     evidence             what the balancers have confirmed, and still use
     drains, deadlines    when a backend is safe to stop, and when a drain ends regardless
     failover             who would take over, from the `failover_members` and the links that `failover_status` collects
+    evacuation           moves the traffic of a host or datacenter, and verifies the move
 """
 
 __all__: list[str] = []

@@ -5,6 +5,7 @@
 - the state of every balancer and link of the service is known;
 - the cluster has the connections or sessions of the lost balancers, and no successor leaves them out;
 - no remaining balancer may get traffic that it could not serve, also because its settings differ;
+- the traffic did not stop when the place was last evacuated;
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
 
@@ -18,15 +19,17 @@ from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
-from rocinante.backends.failover_members import Member
+from rocinante.backends.evacuation.records import MoveRecord, RecordRole
+from rocinante.backends.failover_members import Member, format_age
 from rocinante.backends.votes import Vote
 from rocinante.formats.backends import BackendStatus
+from rocinante.formats.evacuation import TrafficMove
 from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverScenario, ServiceFailover
 
 _NAMES_MAX: Final = 5
 _CAUSES_MAX: Final = 3
 _OTHER_SETTINGS: Final = "has other addresses, another session key or another --group"
-_DELAYS_FLOWS: Final = "delays its new connections: run `rocinante agent conntrack share` there"
+_DELAYS_FLOWS: Final = "delays its new connections: use `rocinante failover evacuate`, which shares them first"
 _RANKS: Final = {outcome: rank for rank, outcome in enumerate(FailoverOutcome)}
 
 
@@ -39,6 +42,14 @@ class ServiceFacts(NamedTuple):
     has_links: bool
     reported_ms: int = 0
     """Every balancer that is not silent or stopped has reported since this time."""
+    move_records: Sequence[MoveRecord] = ()
+    now_ms: int = 0
+
+    @property
+    def verifications(self) -> dict[str, TrafficMove]:
+        """By the place in lower case."""
+        moves = (item.move for item in self.move_records if item.role is RecordRole.VERIFICATION)
+        return {move.place.lower(): move for move in moves}
 
 
 class _Loss(NamedTuple):
@@ -67,6 +78,7 @@ def assess_service(facts: ServiceFacts, without: Collection[str] = ()) -> Servic
         tuple(member.status for member in members),
         tuple(scenarios),
         tuple(facts.link_problems.values()),
+        tuple(move for _, move in sorted(facts.verifications.items())),
     )
 
 
@@ -119,6 +131,7 @@ class _Site:
     ready: list[Member] = field(default_factory=list)
     degraded: list[Member] = field(default_factory=list)
     unavailable: list[Member] = field(default_factory=list)
+    evacuated: list[Member] = field(default_factory=list)
     stranded: list[Member] = field(default_factory=list)
     """The ready ones without a usable backend."""
     failing: dict[str, list[Member]] = field(default_factory=lambda: defaultdict(list))
@@ -144,6 +157,7 @@ class _Fleet:
     def __init__(self, facts: ServiceFacts, lost_datacenters: Set[str], *, is_planned: bool) -> None:
         self._is_planned = is_planned
         self._facts = facts
+        self._verifications = facts.verifications
         self._lost_backends = {
             item.address: item
             for item in facts.backends
@@ -166,6 +180,9 @@ class _Fleet:
 
     def _add(self, member: Member, site: _Site) -> None:
         state = member.status.state
+        if state is BalancerState.EVACUATED:
+            site.evacuated.append(member)
+            return
         has_backend = False
         for address, entry in member.entries.items():
             self._flows[address] = max(self._flows[address], entry.flows)
@@ -189,10 +206,13 @@ class _Fleet:
         findings = _Findings()
         parts: dict[tuple[tuple[object, ...], str], list[Member]] = defaultdict(list)
         for member in loss.members:
-            if member.status.state.is_known:
+            if member.status.state.is_known and member.status.state is not BalancerState.EVACUATED:
                 parts[member.group, member.status.datacenter].append(member)
         for (group, datacenter), members in parts.items():
             self._examine(members, self._groups[group], datacenter, lost, findings)
+        verification = self._verifications.get(loss.place.lower()) if parts else None
+        if verification and verification.has_interrupted:
+            findings.faults.append(self._describe_verification(verification))
         unknown = [*self._facts.link_problems.values(), *map(Member.describe_state, self._unknown[:_CAUSES_MAX])]
         if findings.faults or findings.left_out:
             outcome, causes = FailoverOutcome.UNSAFE, [*findings.faults, *findings.left_out, *unknown]
@@ -211,7 +231,9 @@ class _Fleet:
         if findings.left_out and not (findings.faults or findings.gaps or unknown) and (affected := counts[1]):
             ending = min(affected, sum(findings.left_out.values()))
             counts = affected - ending, ending, counts[2]
-        result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or self._describe_success(loss.members, counts)
+        result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or self._describe_success(
+            loss.members, counts, verification
+        )
         successors = sum(len(site.ready) for site in sites) - lost_ready
         return FailoverScenario(
             loss.place, loss.datacenter, bool(loss.datacenters), outcome, result, names, successors, *counts
@@ -242,7 +264,8 @@ class _Fleet:
             faults += [f"{item} cannot use the backend {address}" for item in failing]
         if not successors:
             faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
-            found.gaps.append(self._explain_gap(members[0]))
+            evacuated = _take((site.evacuated for site in sites.values()), lost)
+            found.gaps += [f"{item} is evacuated" for item in evacuated] or [self._explain_gap(members[0])]
         elif carriers := [item for item in members if item.status.connections != 0]:
             filtering = _take((site.filtering for site in successors), lost)
             parts = chain(*map(Member.list_unshared, carriers), *map(Member.list_uninstalled, filtering))
@@ -286,10 +309,27 @@ class _Fleet:
             affected = None if total is None or ending is None else max(total - ending, 0)
         return (affected, 0, doomed) if outcome is FailoverOutcome.SAFE else (0, affected, doomed)
 
-    def _describe_success(self, members: Sequence[Member], counts: tuple[int | None, int | None, int | None]) -> str:
+    def _describe_verification(self, move: TrafficMove) -> str:
+        age = format_age(move, self._facts.now_ms)
+        if move.has_succeeded:
+            return f"verified {age}"
+        cause = move.message.partition(": ")[2].partition(". ")[0]
+        return (
+            f"its evacuation was undone {age} ({cause}): repair that, and run `rocinante failover drill {move.place}`"
+        )
+
+    def _describe_success(
+        self,
+        members: Sequence[Member],
+        counts: tuple[int | None, int | None, int | None],
+        verification: TrafficMove | None,
+    ) -> str:
+        """Reports show only that connections are replicated. That they continue is known from a move."""
         kept, _, doomed = counts
         if all(item.keeps_connections for item in members):
-            noun, verbs = "connection", ("continues", "continue")
+            is_verified = verification is not None and verification.has_succeeded
+            noun = "connection"
+            verbs = ("continues", "continue") if is_verified else ("is replicated", "are replicated")
         else:
             noun, verbs = "session", ("keeps its backend", "keep their backends")
         if kept is None:
@@ -298,6 +338,8 @@ class _Fleet:
             text = f"{'' if doomed and not self._is_planned else 'all '}{kept:,} {noun}s {verbs[1]}"
         else:
             text = f"1 {noun} {verbs[0]}" if kept else "new clients are served" if doomed else f"it has no {noun}s"
+        if verification:
+            text += f"; {self._describe_verification(verification)}"
         if delay_ms := max((item.sync_delay_ms for item in members), default=0):
             text += f"; it does not share those younger than {delay_ms / 1000:g} s"
         if not doomed:

@@ -9,11 +9,13 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends import records
+from rocinante.backends.evacuation.records import names_host
 from rocinante.backends.index import Balancer
-from rocinante.backends.readiness import NOT_REPORTED, LeftOut
+from rocinante.backends.readiness import NOT_REPORTED, LeftOut, Readiness
 from rocinante.backends.votes import BackendEntry
 from rocinante.formats.agents import AgentView
 from rocinante.formats.duration import format_duration
+from rocinante.formats.evacuation import TrafficMove
 from rocinante.formats.failover import BalancerState, BalancerStatus
 
 _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
@@ -42,6 +44,12 @@ class Member:
     """Whether it can send a session to a backend that it does not list."""
     sync_delay_ms: int = 0
     left_out: LeftOut = NOT_REPORTED.left_out
+    readiness: Readiness = NOT_REPORTED
+    is_reporting: bool = False
+    evacuations: tuple[TrafficMove, ...] = ()
+    """The stored ones of its host and its datacenter."""
+    own_state: tuple[BalancerState, str] = BalancerState.UNKNOWN, ""
+    """The state and reason that it has apart from them."""
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
@@ -79,7 +87,7 @@ class _StandbyNeeds(NamedTuple):
     """Those that have a balancer that may hold the virtual addresses."""
 
 
-def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
+def list_members(balancers: Iterable[Balancer], now_ms: int, evacuations: Sequence[TrafficMove] = ()) -> list[Member]:
     balancers = list(balancers)
     active = [
         item.report
@@ -95,7 +103,7 @@ def list_members(balancers: Iterable[Balancer], now_ms: int) -> list[Member]:
             if item.is_inactive or item.report.readiness.state is not BalancerState.STANDBY
         },
     )
-    return [_build_member(item, *_find_state(item, needs, now_ms)) for item in balancers]
+    return [_build_member(item, _find_state(item, needs, now_ms), evacuations, now_ms) for item in balancers]
 
 
 def describe_stranger(agent: AgentView, datacenter: str) -> Member:
@@ -145,12 +153,32 @@ def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[
     return readiness.state, readiness.reason
 
 
-def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Member:
+def format_age(move: TrafficMove, now_ms: int) -> str:
+    return f"{format_duration(max(1000, now_ms - move.updated_ms))} ago"
+
+
+def _describe_evacuation(move: TrafficMove, now_ms: int) -> str:
+    details = (f"by {move.requested_by}" * bool(move.requested_by), f"for the owner {move.owner}" * bool(move.owner))
+    text = " ".join(filter(None, (f"{move.place} was evacuated {format_age(move, now_ms)}", *details)))
+    return f"{text}: {move.message}" if move.message else text
+
+
+def _build_member(
+    balancer: Balancer, own_state: tuple[BalancerState, str], evacuations: Iterable[TrafficMove], now_ms: int
+) -> Member:
+    """A host that reports is evacuated only if it says so, because it may not have the stored state."""
     report = balancer.report
     readiness = report.readiness
     is_kernel = report.kind in _KERNEL_KINDS
+    state, reason = own_state
+    stored = tuple(
+        item for item in evacuations if is_kernel and names_host(item.place, report.host, balancer.datacenter)
+    )
+    if bool(stored) if balancer.is_inactive else readiness.is_evacuated:
+        state = BalancerState.EVACUATED
+        reason = _describe_evacuation(stored[0], now_ms) if stored else "its evacuation is being verified"
     connections = sessions = None
-    if state in (BalancerState.WITHDRAWN, BalancerState.FAILED):
+    if state in (BalancerState.EVACUATED, BalancerState.WITHDRAWN, BalancerState.FAILED):
         connections = 0
     elif state.is_known and not is_kernel:
         sessions = readiness.sessions
@@ -160,7 +188,7 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
     return Member(
         BalancerStatus(report.host, balancer.datacenter, kind, state, reason, connections, sessions),
         (kind, readiness.takeover_group, balancer.datacenter if readiness.is_local else ""),
-        report.entries,
+        {} if state is BalancerState.EVACUATED else report.entries,
         readiness.is_replicated,
         report.has_failover,
         is_kernel,
@@ -168,4 +196,8 @@ def _build_member(balancer: Balancer, state: BalancerState, reason: str) -> Memb
         report.kind != records.HAPROXY_AGENT,
         readiness.sync_delay_ms,
         readiness.left_out,
+        readiness=readiness,
+        is_reporting=not balancer.is_inactive,
+        evacuations=stored,
+        own_state=own_state,
     )

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
+from rocinante.backends.evacuation.records import describe_progress
 from rocinante.backends.evidence import NodeKnowledge, ServiceEvidence
 from rocinante.backends.failover import ServiceFacts, assess_service, find_worst, summarize
 from rocinante.backends.failover_members import add_hosts_without_service, describe_stranger, list_members
@@ -14,6 +15,7 @@ from rocinante.backends.status import describe_backends
 from rocinante.errors import NotFound
 from rocinante.formats.agents import AgentView
 from rocinante.formats.datacenter_links import LinkState
+from rocinante.formats.evacuation import TrafficMove
 from rocinante.formats.failover import FailoverStatus
 
 
@@ -23,16 +25,19 @@ def read_service_facts(service: ServiceIndex, agents: Iterable[AgentView], node:
     balancers = list(service.balancers.values())
     skews_ms = {link.datacenter: max(link.clock_skew_ms, 0) for link in node.links}
     times_ms = (item.updated_ms - skews_ms.get(item.datacenter, 0) for item in balancers if not item.is_inactive)
+    records = [record for _, record in sorted(service.move_records.items())]
     return ServiceFacts(
         service.name,
         [
-            *list_members(balancers, node.now_ms),
+            *list_members(balancers, node.now_ms, [item.move for item in records if item.is_evacuation]),
             *(describe_stranger(item, node.datacenter) for item in evidence.strangers),
         ],
         describe_backends(service, node.datacenter, node.now_ms),
         _find_lagging_links(service, balancers, node) | dict(evidence.list_unconfirmed_datacenters()),
         bool(node.links),
         min(times_ms, default=node.now_ms),
+        records,
+        node.now_ms,
     )
 
 
@@ -64,7 +69,14 @@ def check_failover(
     results = tuple(result for _, result in pairs if result.scenarios)
     outcome = find_worst(result.outcome for result in results)
     reported_ms = min((facts.reported_ms for facts, result in pairs if result.scenarios), default=now_ms)
-    return FailoverStatus(outcome, summarize(results, without), results, now_ms, min(reported_ms, now_ms))
+    moves = _list_moves(services, now_ms)
+    return FailoverStatus(outcome, summarize(results, without), results, now_ms, min(reported_ms, now_ms), moves)
+
+
+def _list_moves(services: Iterable[ServiceFacts], now_ms: int) -> tuple[TrafficMove, ...]:
+    copies = (record.move for facts in services for record in facts.move_records if record.is_progress)
+    newest = {move.id: move for move in sorted(copies, key=lambda move: move.updated_ms)}
+    return tuple(describe_progress(move, now_ms) for move in sorted(newest.values(), key=lambda move: -move.started_ms))
 
 
 def _check_places(services: Sequence[ServiceFacts], without: Collection[str]) -> None:

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from rocinante.backends import constants
 from rocinante.backends.due_queue import DueQueue
+from rocinante.backends.evacuation.records import MoveRecord, decode_move_record
 from rocinante.backends.hosts import BalancerProcess, HostIndex, ReportId
 from rocinante.backends.records import (
     BackendIntent,
@@ -178,6 +179,7 @@ class ServiceIndex:
         self.revision = 0
         """Grows with each change that can affect the verdict."""
         self.intents: dict[bytes, BackendIntent] = {}
+        self.move_records: dict[bytes, MoveRecord] = {}
         self.inactive: set[int] = set()
         """The balancers that are silent, or have stopped while their proxy may have users."""
         self.cookie_scopes: dict[int, int] = {}
@@ -249,7 +251,9 @@ class ServiceIndex:
         if kind == StatusKind.REPORT:
             self._put_report_part(key, flow)
         elif kind == StatusKind.INTENT:
-            _set_or_remove(self.intents, key, flow and decode_intent(unpack_variable_fields(flow.value)[1]))
+            data = unpack_variable_fields(flow.value)[1] if flow else b""
+            _set_or_remove(self.intents, key, decode_intent(data))
+            _set_or_remove(self.move_records, key, decode_move_record(data))
         elif kind == StatusKind.VERDICT:
             _set_or_remove(self.verdict_records, key, flow and flow.value)
             self.revision += 1

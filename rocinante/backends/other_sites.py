@@ -40,11 +40,16 @@ def find_other_sites(config: ServiceConfig, backends: Collection[BackendStatus],
     return OtherSites(serving, are_needed)
 
 
+def list_serving_sites(services: Mapping[str, OtherSites]) -> frozenset[str]:
+    """Returns the other datacenters that can serve all these services."""
+    return frozenset.intersection(*(sites.serving for sites in services.values())) if services else frozenset()
+
+
 def explain_handover(services: Mapping[str, OtherSites]) -> str:
     """Returns why a director with these services must give up its addresses, or "" if it keeps them."""
     if not (stranded := sorted(name for name, sites in services.items() if sites.are_needed)):
         return ""
-    common = frozenset.intersection(*(sites.serving for sites in services.values()))
+    common = list_serving_sites(services)
     return f"{stranded[0]} has no usable backend here, and {min(common)} can serve its clients" if common else ""
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
+from rocinante.backends.evacuation.traffic import Traffic, TrafficWindow
 from rocinante.formats.failover import BalancerState
 from rocinante.pb.v1 import backend_pb2 as pb
 
@@ -47,6 +49,11 @@ class Readiness(NamedTuple):
     sync_delay_ms: int = 0
     """The age that a gateway's new flows must reach before it shares them."""
     left_out: LeftOut = LeftOut()
+    is_evacuated: bool = False
+    move_id: str = ""
+    move_phase: str = ""
+    """The evacuation, return or drill that it follows."""
+    window: TrafficWindow = TrafficWindow()
 
 
 NOT_REPORTED: Final = Readiness()
@@ -66,7 +73,11 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
         lagging_links=readiness.lagging_links[:_LAGGING_LINKS_MAX],
     )
     left_out = readiness.left_out._asdict() if any(readiness.left_out) else None
-    return pb.BalancerReport.Readiness(**bounded._asdict() | {"left_out": left_out})
+    fields = bounded._asdict() | {"left_out": left_out}
+    if (window := fields.pop("window")).number:
+        traffic = list(map(math.ceil, window.traffic))
+        fields |= {"window_number": window.number, "sampling": window.sampling, "traffic": traffic}
+    return pb.BalancerReport.Readiness(**fields)
 
 
 def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
@@ -85,4 +96,10 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.is_local,
         message.sync_delay_ms,
         LeftOut._make(getattr(message.left_out, name) for name in LeftOut._fields),
+        is_evacuated=message.is_evacuated,
+        move_id=message.move_id,
+        move_phase=message.move_phase,
+        window=TrafficWindow(
+            message.window_number, message.sampling or 1, Traffic(*message.traffic[: len(Traffic._fields)])
+        ),
     )

@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rocinante.backends import constants
+from rocinante.backends.evacuation.records import MoveRecord, decode_move_record
 from rocinante.backends.records import (
     decode_enable_marker,
     decode_intent,
@@ -51,6 +52,8 @@ class ServiceView(NamedTuple):
     """Grows whenever the cluster may have lost this balancer's records."""
     enabled_ms: Mapping[str, int] = MappingProxyType({})
     """The time at which each backend that has an enable marker was enabled."""
+    move_records: tuple[MoveRecord, ...] = ()
+    datacenter: str = ""
 
     def get_current_verdict(self, address: str) -> BackendVerdict:
         """Returns the verdict on a backend. Without the cluster, none counts as down, because it may have recovered."""
@@ -118,7 +121,7 @@ class ViewBuilder:
         """Applies the records. Unless they are current, the verdict stays, because responses may be missing."""
         self.begin_update()
         verdict = self._find_verdict(records, now_s) if is_current else self.view.verdict
-        view = self.view._replace(is_loaded=True, is_current=is_current, verdict=verdict)
+        view = self.view._replace(is_loaded=True, is_current=is_current, verdict=verdict, datacenter=records.datacenter)
         if (encoded := [record.data for record in records.select(StatusKind.INTENT)]) != self._encoded_intents:
             self._encoded_intents = encoded
             intents = list(filter(None, map(decode_intent, encoded)))
@@ -128,6 +131,7 @@ class ViewBuilder:
                 enabled_ms={
                     marker.address: marker.changed_ms for marker in map(decode_enable_marker, encoded) if marker
                 },
+                move_records=tuple(filter(None, map(decode_move_record, encoded))),
             )
         self.view = view
 

@@ -1,4 +1,5 @@
-"""The `rocinante failover` command, which shows what the loss of a balancer or a datacenter would mean."""
+"""The `rocinante failover` command, which shows what the loss of a balancer or a datacenter would mean, and moves its
+traffic away."""
 
 from __future__ import annotations
 
@@ -8,13 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from rocinante.cli.backend import OwnerOption, ReasonOption
 from rocinante.cli.backend_wait import Obstacle, Wait
 from rocinante.cli.common import ClusterCliGroup, ConditionNotMet, get_settings, print_result, subcommand
-from rocinante.cli.help import option
+from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_lines, print_table
 from rocinante.cli.param_types import duration_parser
 from rocinante.errors import InvalidArgument, OutcomeUnknown, Reason, RocinanteError, Unavailable
 from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.formats.evacuation import MoveAction
 from rocinante.formats.failover import (
     BalancerStatus,
     FailoverOutcome,
@@ -27,7 +30,9 @@ from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
 if TYPE_CHECKING:
     from rocinante.client import Client
 
-app = typer.Typer(cls=ClusterCliGroup, help="Show whether a failover would succeed.", no_args_is_help=True)
+app = typer.Typer(
+    cls=ClusterCliGroup, help="Check a failover, and evacuate hosts and datacenters.", no_args_is_help=True
+)
 
 _BALANCER_COLUMNS: Final = ("SERVICE", "DATACENTER", "HOST", "KIND", "STATE", "CARRIES", "REASON")
 _SCENARIO_COLUMNS: Final = ("IF THIS FAILS", "SERVICE", "TAKEN OVER BY", "RESULT")
@@ -35,18 +40,20 @@ _CSV_COLUMNS: Final = (
     "service", "place", "datacenter", "outcome", "taken_over_by", "kept", "lost", "lost_with_backends", "result"
 )  # fmt: skip
 _NAMES_MAX: Final = 2
+_Place = Annotated[str, argument("PLACE", "A host or a datacenter, as `failover status` names it.")]
+_Force = Annotated[bool, option("--force", "Begin although the status is not safe.")]
 
 
 @app.callback()
 def failover() -> None:
-    """Show whether a failover would succeed."""
+    """Check a failover, and evacuate hosts and datacenters."""
 
 
 @subcommand(
     app,
     "status",
     "rocinante failover status",
-    "rocinante failover status --without gateway1 && systemctl stop bird",
+    "rocinante failover status --without proxy1 && systemctl stop nginx",
     "rocinante failover status --without dc1 --wait 5m",
 )
 def show_status(
@@ -76,6 +83,62 @@ def show_status(
     if places and status.outcome is not FailoverOutcome.SAFE:
         reason = Reason.WAIT_TIMED_OUT if wait_s else Reason.FAILOVER_NOT_SAFE
         raise ConditionNotMet(f"{','.join(places)} cannot be stopped now: {status.summary}", reason=reason)
+
+
+@subcommand(
+    app,
+    "evacuate",
+    "rocinante failover evacuate dc1 --reason 'power work'",
+    "rocinante failover evacuate gateway1 && ssh gateway1 reboot",
+)
+def evacuate(
+    ctx: typer.Context,
+    place: _Place,
+    reason: ReasonOption = "",
+    owner: OwnerOption = None,
+    force: Annotated[
+        bool, option("--force", "Begin although the status is not safe, and keep a move that cannot be verified.")
+    ] = False,
+) -> None:
+    """Move the traffic away from the gateways and directors of a host or datacenter, and verify the move.
+
+    The move is undone if the connections stop, or if traffic still passes these hosts. They stay evacuated until
+    `failover return`, also across reboots. The exit status is 4 if the move is refused, undone or not verified.
+
+    JSON output: an item of `moves` in `GET /v1/failover/status`."""
+    _move(ctx, MoveAction.EVACUATE, place, reason=reason, owner=owner, force=force)
+
+
+@subcommand(app, "return", "rocinante failover return dc1")
+def return_traffic(ctx: typer.Context, place: _Place, owner: OwnerOption = None, force: _Force = False) -> None:
+    """End an evacuation, and verify that the connections continue.
+
+    The hosts stay evacuated if the connections stop. The exit status is 4 if the move is refused or undone.
+
+    JSON output: an item of `moves` in `GET /v1/failover/status`."""
+    _move(ctx, MoveAction.RETURN, place, owner=owner, force=force)
+
+
+@subcommand(app, "drill", "rocinante failover drill dc1")
+def drill(ctx: typer.Context, place: _Place, force: _Force = False) -> None:
+    """Evacuate a host or datacenter and return to it, so that `failover status` knows whether its failover works.
+
+    The exit status is 4 if a move is refused or undone, or if there is no traffic to verify it.
+
+    JSON output: an item of `moves` in `GET /v1/failover/status`."""
+    _move(ctx, MoveAction.DRILL, place, force=force)
+
+
+def _move(
+    ctx: typer.Context, action: MoveAction, place: str, *, reason: str = "", owner: str | None = None, force: bool
+) -> None:
+    settings = get_settings(ctx)
+    with settings.connect() as client:
+        move = client.backends.move_traffic(action, place, reason=reason, owner=owner, force=force)
+    if move.has_succeeded or settings.is_json_or_yaml or settings.is_csv:
+        print_result(ctx, dataclass_to_dict(move), move.message.splitlines())
+    if not move.has_succeeded:
+        raise ConditionNotMet(". ".join(move.message.splitlines()), reason=Reason.MOVE_FAILED)
 
 
 def _confirm(client: Client, service: str, places: Sequence[str], wait_s: float | None) -> FailoverStatus:
@@ -131,7 +194,7 @@ def _format_balancer(service: str, item: BalancerStatus) -> tuple[str, ...]:
 
 def _format_successors(item: FailoverScenario) -> str:
     if not item.successors:
-        return "unknown" if item.outcome is FailoverOutcome.UNKNOWN else "nobody"
+        return {FailoverOutcome.UNKNOWN: "unknown", FailoverOutcome.SAFE: "-"}.get(item.outcome, "nobody")
     others = item.successors - _NAMES_MAX
     return ", ".join(item.taken_over_by[:_NAMES_MAX]) + (f" and {others:,} more" if others > 0 else "")
 

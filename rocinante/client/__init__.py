@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         LinkState,
         LinkView,
     )
+    from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, TrafficMove
     from rocinante.formats.failover import (
         BalancerState,
         BalancerStatus,
@@ -68,10 +69,11 @@ __all__ = [
     "FlowAffinity", "FlowChange", "FlowCount", "FlowCounts", "FlowEntry", "FlowLookupResult", "FlowMirror",
     "FlowOutcome", "FlowOutcomes", "FlowPage", "FlowSelection", "FlowWatch", "FlowWriter", "FoundStick",
     "KeyConflict", "KeyConflicts", "KeyMirror", "KeyValue", "KeyWrite", "KvEvent", "KvWatch", "LinkAction",
-    "LinkActionResult", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow",
+    "LinkActionResult", "LinkState", "LinkView", "LogEntry", "Member", "Members", "MirroredFlow", "MoveAction",
+    "MoveOutcome", "MovePhase",
     "PeerStatus", "PutFlowsResult", "PutResult", "RangeResult", "RestClient", "ServiceFailover", "ServiceStatus",
     "SnapshotResult", "SortTarget", "StateDigest", "Status", "StickChange", "StickPage", "StickTableInfo", "StickWatch",
-    "StopConfirmation", "TimeChange", "Txn", "TxnResult", "WriterCounters",
+    "StopConfirmation", "TimeChange", "TrafficMove", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
 _LAZY_EXPORTS: Final = {
@@ -80,6 +82,7 @@ _LAZY_EXPORTS: Final = {
         "BackendChange BackendChanges BackendFailure BackendHealth BackendPlan BackendState BackendStatus BackendUsage "
         "ServiceStatus"
     ),
+    "formats.evacuation": "MoveAction MoveOutcome MovePhase TrafficMove",
     "formats.failover": (
         "BalancerState BalancerStatus FailoverOutcome FailoverScenario FailoverStatus ServiceFailover StopConfirmation"
     ),

@@ -205,6 +205,11 @@ def _translate_backend_request(request: Any) -> tuple[RestRequest, Callable[[Any
             return RestRequest("GET", "/v1/failover/status", query), lambda body: ParseDict(
                 body, backend_pb2.FailoverStatus(), ignore_unknown_fields=True
             )
+        case backend_pb2.MoveTrafficRequest():
+            content = json.dumps({"action": request.action, "place": request.place} | MessageToDict(request)).encode()
+            return RestRequest("POST", "/v1/failover/moves", body=content, content_type=JSON), lambda body: ParseDict(
+                body, backend_pb2.TrafficMove(), ignore_unknown_fields=True
+            )
         case backend_pb2.ForgetBalancersRequest():
             content = json.dumps({"place": request.place}).encode()
             return RestRequest(

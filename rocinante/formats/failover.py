@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Final
 
+from rocinante.formats.evacuation import TrafficMove
+
 FAULT_DETECTION_MS: Final = 5_000
 """Time in which a balancer or a node notices a fault of its own."""
 
@@ -17,6 +19,8 @@ class BalancerState(StrEnum):
     """It can take over, and another host holds its addresses."""
     DEGRADED = "degraded"
     """It may get traffic, but could not serve all of it."""
+    EVACUATED = "evacuated"
+    """An operator has moved its traffic away. If it runs, it is the last resort."""
     WITHDRAWN = "withdrawn"
     """Its BGP or VRRP daemon has been stopped, so it gets no traffic."""
     FAILED = "failed"
@@ -99,6 +103,9 @@ class ServiceFailover:
     balancers: tuple[BalancerStatus, ...]
     scenarios: tuple[FailoverScenario, ...]
     link_problems: Annotated[tuple[str, ...], "The links that are down or lag, which makes outcomes unknown"] = ()
+    verifications: Annotated[
+        tuple[TrafficMove, ...], "The last evacuation or drill of each place that the traffic has confirmed or refuted"
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +117,9 @@ class FailoverStatus:
     services: tuple[ServiceFailover, ...]
     now_ms: Annotated[int, "The cluster time (Unix ms)"]
     reported_ms: Annotated[int, "Every balancer that is not silent or stopped has reported since this cluster time"]
+    moves: Annotated[
+        tuple[TrafficMove, ...], "The evacuations, returns and drills of the last ten minutes, the newest first"
+    ] = ()
 
 
 class StopConfirmation:

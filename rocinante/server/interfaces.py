@@ -21,6 +21,7 @@ from rocinante.formats.datacenter_links import LinkAction as LinkAction
 from rocinante.formats.datacenter_links import LinkActionResult as LinkActionResult
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
+from rocinante.formats.evacuation import MoveRequest, TrafficMove
 from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
@@ -496,6 +497,11 @@ class LocalRpcInterface(Protocol):
         end. Waits while the queue is full, and runs until it is canceled."""
 
 
+class TrafficMoverInterface(Protocol):
+    def begin(self, request: MoveRequest) -> Future[TrafficMove]:
+        """Begins an evacuation, a return or a drill, unless one with its ID is known."""
+
+
 class NodeInterface(Protocol):
     """The interface of a node for the gRPC and REST APIs. All methods may be called from any thread and return without
     blocking."""
@@ -515,6 +521,9 @@ class NodeInterface(Protocol):
 
     @property
     def monitor(self) -> ClusterMonitorInterface: ...
+
+    @property
+    def moves(self) -> TrafficMoverInterface: ...
 
     @property
     def request_timeout_s(self) -> float:

@@ -48,8 +48,11 @@ class FakeHost:
     def resume(self, previous: Serving) -> Serving:
         return previous
 
-    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
-        return decide_serving(HostFacts(has_rules, PASSED, backend_path), previous)
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool, is_evacuated: bool) -> Serving:
+        return decide_serving(HostFacts(has_rules, PASSED, backend_path, is_evacuated=is_evacuated), previous)
+
+    def share_flows(self):
+        """It delays none."""
 
     def collect_takeover_facts(self):
         return TakeoverFacts(Replication(), is_standby=False)

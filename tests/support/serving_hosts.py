@@ -42,6 +42,7 @@ class Host:
         self.now_s = 1000.0
         self.has_rules = self.is_forwarding = self.gets_responses = True
         self.backend_path = PASSED
+        self.is_evacuated = False
         self.start_agent()
 
     def start_agent(self):
@@ -50,7 +51,9 @@ class Host:
         self.serving = self.host.resume(self._fault_file.load())
 
     def decide(self):
-        self.serving = self.host.decide(self.serving, self.backend_path, has_rules=self.has_rules)
+        self.serving = self.host.decide(
+            self.serving, self.backend_path, has_rules=self.has_rules, is_evacuated=self.is_evacuated
+        )
         self._fault_file.update(self.serving)
 
     def run(self, seconds=10):
@@ -98,6 +101,9 @@ class FakeReplication:
     @property
     def facts(self):
         return self
+
+    def suspend_sync_delay(self):
+        self.sync_delay_ms = 0
 
     def find_takeover_problem(self):
         return self.problem

@@ -32,6 +32,7 @@ class FaultFile:
 
     def update(self, serving: Serving) -> None:
         texts = {key: f"{item.reason}\n" for key in self._paths if (item := serving.select(key)).state.is_fault}
+        texts = texts or (dict.fromkeys(self._paths, f"{serving.handover}\n") if serving.handover else {})
         self.problem = serving.family_fault
         if texts == self._written:
             return

@@ -15,8 +15,11 @@ class BalancerHost(Protocol):
     def resume(self, previous: Serving) -> Serving:
         """Completes the previous process' decision, of which the fault file has only a part."""
 
-    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool, is_evacuated: bool) -> Serving:
         """Returns the result of `decide_serving`, and publishes its routes."""
+
+    def share_flows(self) -> None:
+        """Stops delaying new flows for a while, because the traffic is about to move."""
 
     def collect_takeover_facts(self) -> TakeoverFacts: ...
 

@@ -22,6 +22,7 @@ class BalancingMetrics(AgentMetrics):
     can_serve: Annotated[
         bool, Gauge("1 if rules are in effect, and no fault of this host keeps clients from them.")
     ] = False
+    evacuated: Annotated[bool, Gauge("1 if this host is evacuated, and so is only the last resort.")] = False
     fault: str = ""
     state: ServingState = ServingState.STARTING
     services: tuple[str, ...] = ()
@@ -45,15 +46,17 @@ class BalancingMetrics(AgentMetrics):
 
     @property
     def summary(self) -> str:
-        return f"{self.backends_up} of {self.backends} backends up" if self.services else "no TCP or UDP service"
+        text = f"{self.backends_up} of {self.backends} backends up" if self.services else "no TCP or UDP service"
+        return text + ", evacuated" * self.evacuated
 
     def format_line(self, *_rates: float) -> str:
         return self.summary
 
     def health(self) -> AgentHealth:
-        """Fails only if this host cannot serve, because keepalived then moves the address. Any other problem may be
-        the next host's too."""
-        return AgentHealth(self.can_serve, "" if self.can_serve else self.why, self.summary, 0, 0.0)
+        """Fails only if this host cannot serve or is evacuated, because keepalived then moves the address. Any other
+        problem may be the next host's too."""
+        problem = "this host is evacuated" * self.evacuated if self.can_serve else self.why
+        return AgentHealth(self.can_serve and not self.evacuated, problem, self.summary, 0, 0.0)
 
     def reported_health(self) -> AgentHealth:
         return AgentHealth(self.ready, self.why, self.summary, 0, 0.0)

@@ -19,6 +19,7 @@ import uvloop
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.config import load_balanced_services
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlane
+from rocinante.agents.balancer.evacuation import EvacuationParticipant
 from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.host import BalancerHost
 from rocinante.agents.balancer.metrics import BalancingMetrics
@@ -27,6 +28,7 @@ from rocinante.agents.balancer.readiness import decide_readiness
 from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.agents.balancer.serving import UNKNOWN
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
+from rocinante.agents.balancer.traffic_meter import TrafficMeter
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.services.service_runtime import RuntimeOptions, Service, ServiceRuntime
@@ -35,6 +37,7 @@ from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import BACKENDS_MAX, CONNECTION_REPORT_INTERVAL_S
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import ServiceConfig
+from rocinante.backends.view import ServiceView
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
 from rocinante.flows import Backend
@@ -63,6 +66,7 @@ class BalancerOptions:
     get_idle_times: Callable[[], Mapping[str, Mapping[Backend, float]]] = dict
     """Returns, by service and backend, the seconds for which none of the connections in the last count has had a packet
     at this host. A missing key is unknown. Must not block."""
+    meter: TrafficMeter | None = None
 
 
 class BalancerRunner:
@@ -82,6 +86,7 @@ class BalancerRunner:
         self._fault_file = FaultFile(options.control)
         self._host = host
         self._serving = host.resume(self._fault_file.load())
+        self._evacuation = EvacuationParticipant(options.meter, options.state_directory)
         self._reachability = ReachabilityMonitor()
         self._backend_path = UNKNOWN
         self._make_client = make_client
@@ -155,6 +160,7 @@ class BalancerRunner:
             self._call_on_loop(self._stopping.set)
             await asyncio.wait([asyncio.wrap_future(self._result)])
         self._synchronizer.close()
+        self._evacuation.close()
         self._file.watcher.close()
         self._runtime.close()
 
@@ -190,6 +196,7 @@ class BalancerRunner:
             await self._start_services()
             group.create_task(self._synchronize())
             group.create_task(self._find_guests())
+            group.create_task(self._evacuation.measure(lambda: self._synchronizer.applied, self._update_reports))
             while True:
                 await asyncio.sleep(service_constants.TICK_S)
                 await self._file.reload_if_due(self._reload_services, self._report)
@@ -298,6 +305,7 @@ class BalancerRunner:
         for name, rules in self._rules.items():
             problem = rules_problem if name in self.configs else "the service has been removed from its file"
             readiness = decide_readiness(self._serving, facts, self._services[name].config, conflict or problem)
+            readiness = self._evacuation.complete(name, readiness)
             if has_new_counts or (rules.used_return_addresses, rules.readiness) != (addresses, readiness):
                 rules.used_return_addresses, rules.readiness = addresses, readiness
                 self._services[name].monitor.status.publish()
@@ -315,7 +323,16 @@ class BalancerRunner:
 
     def _update_serving(self) -> None:
         previous, previous_fault = self._serving, self._fault
-        self._serving = self._host.decide(previous, self._backend_path, has_rules=self._synchronizer.has_rules)
+        evacuation, was_evacuated = self._evacuation, self._evacuation.is_evacuated
+        views = {name: service.monitor.status.view for name, service in self._services.items()}
+        evacuation.update(dict.fromkeys(self.configs, ServiceView()) | views)
+        if evacuation.is_evacuated != was_evacuated:
+            self._flow_counts_due_s = 0.0
+        if evacuation.is_moving:
+            self._host.share_flows()
+        self._serving = self._host.decide(
+            previous, self._backend_path, has_rules=self._synchronizer.has_rules, is_evacuated=evacuation.is_evacuated
+        )
         self._fault_file.update(self._serving)
         if self._serving != previous:  # routes and VRRP priorities follow at once, so the status must too
             self._update_metrics()
@@ -348,6 +365,7 @@ class BalancerRunner:
             why=why,
             forwarding=synchronizer.has_rules,
             can_serve=self._serving.state.can_serve,
+            evacuated=self._evacuation.is_evacuated,
             fault=self._fault,
             state=self._serving.state,
             services=tuple(self.configs),

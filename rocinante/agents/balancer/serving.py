@@ -12,6 +12,9 @@ Each address family, which is identified by its IP version, has its own state.
 | TESTING_RETURN_PATH | no | announced | withdrawn |
 | LAST_RESORT, STANDBY, PREFERRED | no | announced | announced |
 
+An evacuated host keeps its state. It announces its routes as a last resort, and fails `/ready`, which lowers its VRRP
+priority. The traffic therefore returns to it if all others die, without a decision that would need the cluster.
+
 A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves."""
 
 from __future__ import annotations
@@ -110,6 +113,7 @@ class HostFacts(NamedTuple):
     listen_addresses: frozenset[bytes] = frozenset()
     own_return_addresses: frozenset[bytes] = frozenset()
     other_return_addresses: frozenset[bytes] = frozenset()
+    is_evacuated: bool = False
 
 
 class ServingState(StrEnum):
@@ -158,6 +162,8 @@ class Serving(NamedTuple):
     may_reset: bool = False
     """Whether the host may reset a client for whose connection it has no entry."""
     families: Mapping[int, Serving] = MappingProxyType({})
+    handover: str = ""
+    """Why it has the fault file without a fault, or ""."""
 
     @classmethod
     def combine(cls, families: Mapping[int, Serving]) -> Serving:
@@ -218,7 +224,10 @@ def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[Se
         ServingState.BACKENDS_UNREACHABLE: facts.backend_path.select(version),
         ServingState.DROPPING: facts.passage.select(version),
         # A VRRP pair shares its return address, so moving the traffic within it would not repair that route.
-        ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path.select(version),
+        # The responses to an evacuated gateway's address go to the others.
+        ServingState.NO_RETURN_PATH: PASSED
+        if facts.is_vrrp_member or facts.is_evacuated
+        else facts.return_path.select(version),
     }
     for fault, finding in findings.items():
         if finding.outcome is Outcome.FAILED:
@@ -252,8 +261,9 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
         routes |= dict.fromkeys(facts.listen_addresses, service)
         if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
             routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
-    if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
+    if facts.is_vrrp_member and (facts.copies is FlowCopies.OUTDATED or facts.is_evacuated):
         # Any gateway with current copies is better. Without one, the pair must not tie, because it cannot share flows.
         return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.OUTDATED_MASTER)
     # With outdated copies, a gateway still has the entries for its own return address, and only it has the newest.
-    return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if facts.copies is FlowCopies.MISSING else routes
+    is_last_resort = facts.copies is FlowCopies.MISSING or facts.is_evacuated
+    return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if is_last_resort else routes

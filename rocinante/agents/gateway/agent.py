@@ -22,6 +22,7 @@ from rocinante.agents.gateway.prerequisites import NO_ANNOUNCER, list_missing_pr
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.tcp_reset import ResetSender
+from rocinante.agents.gateway.traffic_meter import NftablesTrafficMeter
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
 from rocinante.agents.gateway.upkeep_thread import SystemQueries, UpkeepThread
 from rocinante.agents.state_file import JsonStateFile
@@ -83,6 +84,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             list_used_return_addresses=self._upkeep.list_used_addresses,
             take_scanned_counts=self._plane.take_scanned_counts,
             get_idle_times=lambda: self._plane.idle_times,
+            meter=NftablesTrafficMeter(table, lambda: self._plane.return_paths),
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 

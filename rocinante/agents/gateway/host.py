@@ -56,7 +56,7 @@ class GatewayHost:
         self._zone = zone
         self.down_interface = ""
         self.is_vrrp_member = bool(virtual_addresses)
-        self._had_bgp_session = False
+        self._had_bgp_session = self._must_share = False
         self.passage = PASSED
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
@@ -69,6 +69,9 @@ class GatewayHost:
     def observe(self, configured_addresses: Collection[bytes], now_s: float) -> None:
         """Reads the host's settings for the listen addresses of the file, and the progress of the replication."""
         self._forwarding = check_forwarding(configured_addresses, self._is_forwarding_enabled)
+        if self._must_share:
+            self._must_share = False
+            self._gateway.suspend_sync_delay()
         takeovers = self._gateway.finished_takeovers
         if was_absent(self._observed_s, now_s):
             self._copies = _outdate(self._copies)
@@ -81,7 +84,7 @@ class GatewayHost:
         self.serving = self._announcements.resume(previous)
         return self.serving
 
-    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool, is_evacuated: bool) -> Serving:
         observed_s = self._observed_s  # read first, so that a new time never accompanies old facts
         paths = self._rules.return_paths
         facts = self._facts = self._facts._replace(
@@ -95,13 +98,21 @@ class GatewayHost:
             listen_addresses=self._list_listen_addresses(paths),
             own_return_addresses=paths.own,
             other_return_addresses=paths.others,
+            is_evacuated=is_evacuated,
         )
         self.serving = decide_serving(facts, previous)
-        has_routes = self.serving.state.attracts_clients and not self._return_check.has_just_failed
+        has_routes = self.serving.state.attracts_clients and not (self._return_check.has_just_failed or is_evacuated)
         self._gateway.is_withdrawn = not (has_routes or (facts.is_vrrp_member and not paths.own))
         unattended = decide_serving(facts._replace(copies=_outdate(facts.copies)), previous)
         self._announcements.write(self.serving, unattended, facts.copies, observed_s)
         return self.serving
+
+    @property
+    def is_evacuated(self) -> bool:
+        return self._facts.is_evacuated
+
+    def share_flows(self) -> None:
+        self._must_share = True
 
     def collect_takeover_facts(self) -> TakeoverFacts:
         """Without a return address, the responses reach only a gateway that shares its other addresses or its site."""

@@ -65,7 +65,9 @@ class NftablesTable:
             return False
         unfilled = {} if previous or self.exists() else ruleset.maps
         self._close_events()
-        self._run_nft(render_changes(ruleset, previous) if previous else render_table(ruleset, fills_maps=not unfilled))
+        self.run_script(
+            render_changes(ruleset, previous) if previous else render_table(ruleset, fills_maps=not unfilled)
+        )
         self.transactions += 1 + len(unfilled)
         for name, buckets in unfilled.items():
             self._socket.fill_map(TABLE_NAME, name, buckets.encode_values())
@@ -121,7 +123,8 @@ class NftablesTable:
             )
         self._holds_hooks = True
 
-    def _run_nft(self, script: str) -> None:
+    def run_script(self, script: str) -> None:
+        """Runs `nft`. Thread-safe. Raises DataPlaneError."""
         command = [self._program, "-f", "-"]
         try:
             result = subprocess.run(
@@ -131,4 +134,4 @@ class NftablesTable:
             raise DataPlaneError(f"cannot run nft: {error}") from None
         if result.returncode:
             cause = result.stderr.strip().partition("\n")[0] or f"exit status {result.returncode}"
-            raise DataPlaneError(f"nft failed to update the table {TABLE_NAME}: {cause}")
+            raise DataPlaneError(f"nft failed to update the rules: {cause}")

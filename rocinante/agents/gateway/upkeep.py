@@ -75,8 +75,9 @@ class GatewayUpkeep:
                 self._learn_addresses(plan, now_s)
                 self._update_return_paths()
                 self._return_check.duplicates = self._find_duplicates()
-                # The responses for a standby go to the gateway with which it shares its address.
-                self._return_check.run_round({} if self._gateway.is_standby else plan)
+                # The responses for a standby go to the gateway with which it shares its address, and those for an
+                # evacuated gateway to any other.
+                self._return_check.run_round({} if self._gateway.is_standby or self._host.is_evacuated else plan)
             self._reset_stalled_connections(self._check_links(), now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:

@@ -22,7 +22,7 @@ from rocinante.agents.ipvs.services import BalancerLink, RealServer, Services
 from rocinante.agents.ipvs.sync_protocol import METHOD_NAT
 from rocinante.agents.ipvs.track_files import TrackFiles
 from rocinante.backends.flow_planner import Plan
-from rocinante.backends.other_sites import explain_handover
+from rocinante.backends.other_sites import explain_handover, list_serving_sites
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import EXIT_USAGE
 
@@ -47,6 +47,8 @@ class IpvsDataPlane:
         """Whether the kernel can forward to its real servers, as of its last inspection. Any thread may read it."""
         self.handover = ""
         """Why the director leaves its clients to another datacenter, or "". Any thread may read it."""
+        self.serving_sites: frozenset[str] = frozenset()
+        """The other datacenters that can serve all of its services. Any thread may read it."""
         try:  # keepalived ignores the track files of a directory that is missing when it starts
             self._files.directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -61,7 +63,8 @@ class IpvsDataPlane:
 
     def apply(self, plan: Plan) -> None:
         self._plan = plan
-        self.handover = explain_handover({name: service.other_sites for name, service in plan.items()})
+        other_sites = {name: service.other_sites for name, service in plan.items()}
+        self.handover, self.serving_sites = explain_handover(other_sites), list_serving_sites(other_sites)
         removed = {server for server, setting in self._settings.items() if setting.is_removed}
         self._settings = server_plan.build_settings(plan)
         self._counter = ServerCounter()

@@ -18,9 +18,15 @@ class DirectorHost:
     def resume(self, previous: Serving) -> Serving:
         return previous
 
-    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool) -> Serving:
+    def decide(self, previous: Serving, backend_path: Finding, *, has_rules: bool, is_evacuated: bool) -> Serving:
         path = Finding.failed(reason) if (reason := self._plane.handover) else backend_path
-        return decide_serving(HostFacts(has_rules, self._plane.forwarding, path), previous)
+        serving = decide_serving(HostFacts(has_rules, self._plane.forwarding, path), previous)
+        # Anycast and DNS follow only the fault file, which has no last resort, so it needs another datacenter.
+        sites = self._plane.serving_sites if is_evacuated else ()
+        return serving._replace(handover=f"evacuated, and {min(sites)} can serve its clients") if sites else serving
+
+    def share_flows(self) -> None:
+        """A director delays none."""
 
     def collect_takeover_facts(self) -> TakeoverFacts:
         return TakeoverFacts(self._plane.link.replication, is_standby=not self._plane.link.is_active, zone=self._zone)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -78,6 +79,12 @@ class IpvsKernel:
             return (self.proc / name).read_text()
         except FileNotFoundError:  # the module was unloaded
             return ""
+
+    def count_packets(self) -> tuple[int, int]:
+        """Returns the incoming and outgoing packets of all services. The kernel's own totals can be 2 s old."""
+        rows = (line.split() for line in (self.proc / "net/ip_vs_stats_percpu").read_text().splitlines()[2:])
+        cpus = list(takewhile(lambda fields: fields[0] != "~", rows))
+        return sum(int(fields[2], 16) for fields in cpus), sum(int(fields[3], 16) for fields in cpus)
 
     def read_refresh_period_s(self) -> int:
         return int(self._read_text(f"{SYSCTL_DIRECTORY}/sync_refresh_period") or 0)

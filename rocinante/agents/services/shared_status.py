@@ -127,6 +127,10 @@ class SharedStatus:
         return (workers[0].denial or workers[1].denial) if (workers := self._workers) else ""
 
     @property
+    def view(self) -> ServiceView:
+        return self._view
+
+    @property
     def idle_sessions(self) -> Mapping[Backend, int]:
         return parse_address_keys(self._view.verdict.idle_sessions)
 

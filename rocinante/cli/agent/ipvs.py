@@ -120,10 +120,12 @@ def ipvs(
             from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
             from rocinante.agents.ipvs.data_plane import IpvsDataPlane
             from rocinante.agents.ipvs.host import DirectorHost
+            from rocinante.agents.ipvs.traffic_meter import IpvsTrafficMeter
             from rocinante.backends.records import IPVS_AGENT
 
+            path, meter = Path(services), IpvsTrafficMeter(kernel)
             options = BalancerOptions(
-                Path(services), IPVS_AGENT, location, state_dir, control=control, uses_last_valid=use_last_valid
+                path, IPVS_AGENT, location, state_dir, control=control, uses_last_valid=use_last_valid, meter=meter
             )
             plane = IpvsDataPlane(kernel, state_dir, link)
             balancer = BalancerRunner(

@@ -463,6 +463,7 @@ class AsyncBackends(AsyncWrapper):
     set_state = wrap_blocking(backends.BackendClient.set_state)
     change_states = wrap_blocking(backends.BackendClient.change_states)
     check_failover = wrap_blocking(backends.BackendClient.check_failover)
+    move_traffic = wrap_blocking(backends.BackendClient.move_traffic)
     forget = wrap_blocking(backends.BackendClient.forget)
     track = wrap_factory(BackendTracker, backends.BackendClient.track)
 

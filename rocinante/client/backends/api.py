@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
+from rocinante.client.backends.moves import move_traffic
 from rocinante.client.connection import Connection
 from rocinante.client.methods import ClientMethod
 from rocinante.errors import InvalidArgument
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
 from rocinante.formats.dataclass_convert import message_to_dataclass
+from rocinante.formats.evacuation import MoveAction, TrafficMove
 from rocinante.formats.failover import FailoverStatus
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
@@ -84,6 +86,19 @@ class CommonBackends:
             stale=stale,
         )
         return message_to_dataclass(FailoverStatus, self._connection.read(_CHECK_FAILOVER, request, timeout_s))
+
+    def move_traffic(
+        self, action: MoveAction | str, place: str, *, reason: str = "", owner: str | None = None, force: bool = False
+    ) -> TrafficMove:
+        """Runs an `evacuate`, a `return` or a `drill` of the gateways and directors of a host or datacenter, and
+        returns its result within about a minute. Check its `has_succeeded`, because an undone move raises no error.
+
+        With `owner`, raises FailedPrecondition instead of changing an evacuation that has another owner, or none.
+        `force` begins the move although `check_failover` is not safe, and keeps an evacuation that is not verified.
+        Raises NotFound for an unknown place, and FailedPrecondition during another move."""
+        _reject_empty(owner=owner)
+        request = pb.MoveTrafficRequest(action=str(action), place=place, reason=reason, owner=owner, force=force)
+        return move_traffic(self._connection, request, lambda: self.check_failover(sessions=False))
 
     def forget(self, place: str, *, timeout_s: float | None = None) -> tuple[str, ...]:
         """Ends the wait for the silent and stopped balancers of a host or datacenter that has been retired, and

@@ -37,7 +37,7 @@ from rocinante.flows.session import StatusKind
 from rocinante.formats.failover import BalancerState
 
 logger = logging.getLogger(__name__)
-_HOST_CHARACTERS_MAX: Final = 64
+HOST_CHARACTERS_MAX: Final = 64
 _PROBLEM_CHARACTERS_MAX: Final = 120
 
 
@@ -59,7 +59,7 @@ class StatusPublisher:
     def __init__(self, connection: Connection, service: str, kind: str, identity: BalancerIdentity) -> None:
         self._connection = connection
         self._flows = FlowTableClient(connection)
-        host = socket.gethostname()[:_HOST_CHARACTERS_MAX]
+        host = socket.gethostname()[:HOST_CHARACTERS_MAX]
         self._header = BalancerReport(0, 0, {}, service, kind, host, os.getpid())._replace(**identity._asdict())
         self._is_persistent = kind != PYTHON_BALANCER
         self._due_s = math.inf

@@ -6,6 +6,50 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class MoveTrafficRequest(_message.Message):
+    __slots__ = ("action", "place", "reason", "owner", "force", "id")
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    action: str
+    place: str
+    reason: str
+    owner: str
+    force: bool
+    id: str
+    def __init__(self, action: _Optional[str] = ..., place: _Optional[str] = ..., reason: _Optional[str] = ..., owner: _Optional[str] = ..., force: _Optional[bool] = ..., id: _Optional[str] = ...) -> None: ...
+
+class TrafficMove(_message.Message):
+    __slots__ = ("id", "action", "place", "phase", "outcome", "has_succeeded", "has_interrupted", "message", "owner", "requested_by", "started_ms", "updated_ms")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    HAS_SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    HAS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_BY_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    UPDATED_MS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    action: str
+    place: str
+    phase: str
+    outcome: str
+    has_succeeded: bool
+    has_interrupted: bool
+    message: str
+    owner: str
+    requested_by: str
+    started_ms: int
+    updated_ms: int
+    def __init__(self, id: _Optional[str] = ..., action: _Optional[str] = ..., place: _Optional[str] = ..., phase: _Optional[str] = ..., outcome: _Optional[str] = ..., has_succeeded: _Optional[bool] = ..., has_interrupted: _Optional[bool] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., requested_by: _Optional[str] = ..., started_ms: _Optional[int] = ..., updated_ms: _Optional[int] = ...) -> None: ...
+
 class CheckFailoverRequest(_message.Message):
     __slots__ = ("service", "without", "skip_sessions", "stale")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
@@ -19,32 +63,36 @@ class CheckFailoverRequest(_message.Message):
     def __init__(self, service: _Optional[str] = ..., without: _Optional[_Iterable[str]] = ..., skip_sessions: _Optional[bool] = ..., stale: _Optional[bool] = ...) -> None: ...
 
 class FailoverStatus(_message.Message):
-    __slots__ = ("outcome", "summary", "services", "now_ms", "reported_ms")
+    __slots__ = ("outcome", "summary", "services", "now_ms", "reported_ms", "moves")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
     REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
     outcome: str
     summary: str
     services: _containers.RepeatedCompositeFieldContainer[ServiceFailover]
     now_ms: int
     reported_ms: int
-    def __init__(self, outcome: _Optional[str] = ..., summary: _Optional[str] = ..., services: _Optional[_Iterable[_Union[ServiceFailover, _Mapping]]] = ..., now_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
+    moves: _containers.RepeatedCompositeFieldContainer[TrafficMove]
+    def __init__(self, outcome: _Optional[str] = ..., summary: _Optional[str] = ..., services: _Optional[_Iterable[_Union[ServiceFailover, _Mapping]]] = ..., now_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ..., moves: _Optional[_Iterable[_Union[TrafficMove, _Mapping]]] = ...) -> None: ...
 
 class ServiceFailover(_message.Message):
-    __slots__ = ("name", "outcome", "balancers", "scenarios", "link_problems")
+    __slots__ = ("name", "outcome", "balancers", "scenarios", "link_problems", "verifications")
     NAME_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     SCENARIOS_FIELD_NUMBER: _ClassVar[int]
     LINK_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    VERIFICATIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     outcome: str
     balancers: _containers.RepeatedCompositeFieldContainer[BalancerStatus]
     scenarios: _containers.RepeatedCompositeFieldContainer[FailoverScenario]
     link_problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., balancers: _Optional[_Iterable[_Union[BalancerStatus, _Mapping]]] = ..., scenarios: _Optional[_Iterable[_Union[FailoverScenario, _Mapping]]] = ..., link_problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    verifications: _containers.RepeatedCompositeFieldContainer[TrafficMove]
+    def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., balancers: _Optional[_Iterable[_Union[BalancerStatus, _Mapping]]] = ..., scenarios: _Optional[_Iterable[_Union[FailoverScenario, _Mapping]]] = ..., link_problems: _Optional[_Iterable[str]] = ..., verifications: _Optional[_Iterable[_Union[TrafficMove, _Mapping]]] = ...) -> None: ...
 
 class BalancerStatus(_message.Message):
     __slots__ = ("host", "datacenter", "kind", "state", "reason", "connections", "sessions")
@@ -321,7 +369,7 @@ class BackendChange(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., previous_state: _Optional[str] = ..., changed: _Optional[bool] = ..., deadline_ms: _Optional[int] = ...) -> None: ...
 
 class BackendIntent(_message.Message):
-    __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms", "owner", "deadline_ms", "cut_sessions", "cut_connections")
+    __slots__ = ("service", "address", "state", "reason", "changed_by", "changed_ms", "owner", "deadline_ms", "cut_sessions", "cut_connections", "move_record")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -332,6 +380,7 @@ class BackendIntent(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     CUT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     CUT_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    MOVE_RECORD_FIELD_NUMBER: _ClassVar[int]
     service: str
     address: str
     state: str
@@ -342,7 +391,18 @@ class BackendIntent(_message.Message):
     deadline_ms: int
     cut_sessions: int
     cut_connections: int
-    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ...) -> None: ...
+    move_record: MoveRecord
+    def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., move_record: _Optional[_Union[MoveRecord, _Mapping]] = ...) -> None: ...
+
+class MoveRecord(_message.Message):
+    __slots__ = ("role", "move", "sampling")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    MOVE_FIELD_NUMBER: _ClassVar[int]
+    SAMPLING_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    move: TrafficMove
+    sampling: int
+    def __init__(self, role: _Optional[str] = ..., move: _Optional[_Union[TrafficMove, _Mapping]] = ..., sampling: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
     __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness")
@@ -401,7 +461,7 @@ class BalancerReport(_message.Message):
         uninstalled: int
         def __init__(self, masqueraded: _Optional[int] = ..., local: _Optional[int] = ..., filtered: _Optional[int] = ..., uninstalled: _Optional[int] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +474,12 @@ class BalancerReport(_message.Message):
         IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
         SYNC_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
         LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+        IS_EVACUATED_FIELD_NUMBER: _ClassVar[int]
+        MOVE_ID_FIELD_NUMBER: _ClassVar[int]
+        MOVE_PHASE_FIELD_NUMBER: _ClassVar[int]
+        WINDOW_NUMBER_FIELD_NUMBER: _ClassVar[int]
+        SAMPLING_FIELD_NUMBER: _ClassVar[int]
+        TRAFFIC_FIELD_NUMBER: _ClassVar[int]
         state: str
         reason: str
         is_replicated: bool
@@ -426,7 +492,13 @@ class BalancerReport(_message.Message):
         is_local: bool
         sync_delay_ms: int
         left_out: BalancerReport.LeftOut
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ...) -> None: ...
+        is_evacuated: bool
+        move_id: str
+        move_phase: str
+        window_number: int
+        sampling: int
+        traffic: _containers.RepeatedScalarFieldContainer[int]
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

@@ -17,6 +17,7 @@ A permission has the same syntax in the access file, in messages and in the audi
     backends: write shop     the states of a service's backends. `backends: read` is part of `sessions: read`
     keys: read /config/      or `keys: write …`, which includes read; without a prefix, all keys
     sticks: read             or `sticks: write`, which includes read
+    failover                 evacuate and return gateways and directors. It includes `backends: read`
     metrics                  read /metrics
 """
 
@@ -42,6 +43,7 @@ class PermissionKind(StrEnum):
     BACKENDS = "backends"
     KEYS = "keys"
     STICKS = "sticks"
+    FAILOVER = "failover"
     METRICS = "metrics"
 
 
@@ -52,7 +54,7 @@ DATA_KINDS: Final = frozenset({PermissionKind.FLOWS, PermissionKind.KEYS, Permis
 _SYNTAX_ERROR: Final = (
     "expected admin, peer, link: DATACENTER, flows: read, flows: write, sessions: read SERVICE, "
     "sessions: write SERVICE, backends: read SERVICE, backends: write SERVICE, keys: read PREFIX, keys: write PREFIX, "
-    "sticks: read, sticks: write or metrics"
+    "sticks: read, sticks: write, failover or metrics"
 )
 _ZONE: Final = re.compile(r"zone ([0-9]{1,5})")
 _ZONE_MAX: Final = 0xFFFF
@@ -85,7 +87,7 @@ class GrantedPermission(NamedTuple):
             return True
         if self.kind is PermissionKind.FLOWS:
             return self.write >= write and self.zone in (None, SESSION_ZONE)
-        if self.kind is PermissionKind.SESSIONS and kind is PermissionKind.BACKENDS:
+        if self.kind in (PermissionKind.SESSIONS, PermissionKind.FAILOVER) and kind is PermissionKind.BACKENDS:
             return not write
         return self.kind is kind and self.write >= write
 
@@ -204,6 +206,7 @@ ADMIN_READ_ONLY: Final = _build_requirement(GrantedPermission(PermissionKind.ADM
 """The requirement for read-only methods that only administrators may call."""
 PEER: Final = _build_requirement(GrantedPermission(PermissionKind.PEER))
 LINK: Final = RequiredPermission("link: DATACENTER", GrantedPermission(PermissionKind.LINK), allows_scoped=True)
+FAILOVER: Final = _build_requirement(GrantedPermission(PermissionKind.FAILOVER), is_write=True)
 METRICS: Final = _build_requirement(GrantedPermission(PermissionKind.METRICS))
 READ_FLOWS: Final = _build_requirement(GrantedPermission(PermissionKind.FLOWS), allows_scoped=True)
 WRITE_FLOWS: Final = _build_requirement(

@@ -41,6 +41,7 @@ ANONYMOUS_PERMISSIONS: Final = (
     GrantedPermission(PermissionKind.LINK),
     GrantedPermission(PermissionKind.FLOWS, write=True),
     GrantedPermission(PermissionKind.STICKS, write=True),
+    GrantedPermission(PermissionKind.FAILOVER),
     GrantedPermission(PermissionKind.METRICS),
 )
 """The permissions that anonymous callers keep once etcd authentication is enabled, if they had full access before:

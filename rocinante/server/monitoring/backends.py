@@ -198,6 +198,17 @@ class BackendDirectory:
         facts = [self._with_sessions(item, counts_sessions=counts_sessions) for item in facts]
         return check_failover(facts, without, node.now_ms, neighbors)
 
+    def read_movable_services(self) -> list[ServiceFacts]:
+        """Returns the facts of the services that have, or had, a gateway or director."""
+        node = self._gather_knowledge()
+        with self.feed.open_index() as index:
+            return [
+                read_service_facts(service, (), node)
+                for service in index.services.values()
+                if service.move_records
+                or any(item.report.kind in (CONNTRACK_AGENT, IPVS_AGENT) for item in service.balancers.values())
+            ]
+
     def _with_sessions(self, facts: ServiceFacts, *, counts_sessions: bool) -> ServiceFacts:
         """Only the loss of a datacenter with proxies needs the number of each backend's sessions."""
         if not facts.has_links or all(member.keeps_connections for member in facts.members):

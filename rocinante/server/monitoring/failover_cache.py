@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Container
 from dataclasses import replace
 
+from rocinante.backends.evacuation.records import names_host
 from rocinante.backends.failover import find_worst, summarize
 from rocinante.flows.session import try_abbreviate
 from rocinante.formats.failover import FailoverStatus
@@ -36,4 +37,10 @@ class FailoverCache:
             return status
         selected = tuple(item for item in status.services if try_abbreviate(item.name) in services)
         outcome = find_worst(item.outcome for item in selected)
-        return replace(status, outcome=outcome, summary=summarize(selected), services=selected)
+        balancers = [item for service in selected for item in service.balancers]
+        moves = tuple(
+            move
+            for move in status.moves
+            if any(names_host(move.place, item.host, item.datacenter) for item in balancers)
+        )
+        return replace(status, outcome=outcome, summary=summarize(selected), services=selected, moves=moves)

@@ -42,6 +42,7 @@ from rocinante.server.node.health import HealthMonitor
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.drain_deadlines import DeadlineEnforcer
 from rocinante.server.node.maintenance.expiry import build_flow_timeouts
+from rocinante.server.node.maintenance.traffic_moves import TrafficMover
 from rocinante.server.node.maintenance.verdicts import VerdictPublisher
 from rocinante.server.node.persistence.snapshot_stream import (
     FullSnapshotReader,
@@ -186,7 +187,9 @@ class Node:
         feed = self.monitor.backends.feed
         verdicts = VerdictPublisher(self, feed, self.replica, loop, self._verdict_worker.submit, self._monotonic)
         self.replica.on_status = verdicts.observe_status
-        self._deadlines = DeadlineEnforcer(self, self.monitor.backends, self.replica.proposer.propose_internal)
+        propose = self.replica.proposer.propose_internal
+        self._deadlines = DeadlineEnforcer(self, self.monitor.backends, propose)
+        self.moves = TrafficMover(self, self.monitor, propose, loop, self._verdict_worker.submit, self._monotonic)
         self.replica.start(loop)
         self.links.start(loop)
         self._housekeeping.start()

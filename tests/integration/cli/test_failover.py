@@ -98,7 +98,7 @@ def test_status_lists_the_balancers_and_each_loss(gateways):
 def test_stop_is_allowed_after_new_reports(gateways):
     result = gateways.run("--without", "gateway1")
     assert result.status == 0
-    assert "all 487 connections continue" in result.text
+    assert "all 487 connections are replicated" in result.text
     assert "waiting for the balancers to confirm" in result.err
 
 

@@ -64,7 +64,7 @@ def sites():
 def test_host_is_taken_over_within_its_datacenter(sites):
     scenario = sites.find("lb1")
     assert (scenario.outcome, scenario.taken_over_by, scenario.successors) == (SAFE, ("lb2",), 1)
-    assert (scenario.kept, scenario.lost, scenario.result) == (30, 0, "all 30 connections continue")
+    assert (scenario.kept, scenario.lost, scenario.result) == (30, 0, "all 30 connections are replicated")
     assert [item.connections for item in sites.check().services[0].balancers] == [30, 20, 0]
     assert sites.check().summary == "every balancer can be taken over"
 
@@ -74,7 +74,7 @@ def test_connections_that_end_with_their_backends_are_counted_apart(sites):
     assert (scenario.outcome, scenario.taken_over_by) == (SAFE, ("lb3",))
     assert (scenario.kept, scenario.lost, scenario.lost_with_backends) == (0, 0, 50)
     (planned,) = sites.check("dc1").services[0].scenarios
-    assert planned.result == "all 50 connections continue; its backends still have 50 connections"
+    assert planned.result == "all 50 connections are replicated; its backends still have 50 connections"
     (hosts,) = sites.check("lb1", "LB2").services[0].scenarios
     assert (hosts.outcome, hosts.taken_over_by, hosts.kept, hosts.lost_with_backends) == (SAFE, ("lb3",), 50, 0)
 

@@ -6,7 +6,7 @@ from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.handlers import backends, drains, failover
-from rocinante.server.auth.permissions import READ_BACKENDS, WRITE_BACKENDS
+from rocinante.server.auth.permissions import FAILOVER, READ_BACKENDS, WRITE_BACKENDS
 
 
 class BackendService(GrpcService):
@@ -20,6 +20,7 @@ class BackendService(GrpcService):
             "Forget": RpcMethod(WRITE_BACKENDS, self.forget),
             "CountSessions": RpcMethod(READ_BACKENDS, self.count_sessions),
             "CheckFailover": RpcMethod(READ_BACKENDS, self.check_failover),
+            "MoveTraffic": RpcMethod(FAILOVER, self.move_traffic),
         }
 
     async def list_services(self, ctx: GrpcContext, request: pb.ListBackendsRequest) -> pb.ListBackendsResponse:
@@ -57,6 +58,10 @@ class BackendService(GrpcService):
             linearizable=not request.stale,
         )
         return await ctx.offload(lambda: dataclass_to_message(pb.FailoverStatus, status))
+
+    async def move_traffic(self, ctx: GrpcContext, request: pb.MoveTrafficRequest) -> pb.TrafficMove:
+        fields = {field.name: getattr(request, field.name) for field in request.DESCRIPTOR.fields}
+        return dataclass_to_message(pb.TrafficMove, await failover.move_traffic(ctx, **fields))
 
     async def forget(self, ctx: GrpcContext, request: pb.ForgetBalancersRequest) -> pb.ForgetBalancersResponse:
         return pb.ForgetBalancersResponse(forgotten=await drains.forget_balancers(ctx, request.place))

@@ -152,13 +152,17 @@ async def change_states(
     )
 
 
-def _check_options(state: str, reason: str, owner: str, deadline_after_ms: int) -> None:
-    if state not in list(BackendState):
-        raise InvalidArgument("state", f"must be one of {', '.join(BackendState)}")
+def check_reason_and_owner(reason: str, owner: str) -> None:
     if len(reason) > _REASON_CHARACTERS_MAX or not reason.isprintable():
         raise InvalidArgument("reason", f"must be one line of at most {_REASON_CHARACTERS_MAX} printable characters")
     if not _OWNER_PATTERN.fullmatch(owner):
         raise InvalidArgument("owner", f"must be at most {_OWNER_CHARACTERS_MAX} printable ASCII characters")
+
+
+def _check_options(state: str, reason: str, owner: str, deadline_after_ms: int) -> None:
+    if state not in list(BackendState):
+        raise InvalidArgument("state", f"must be one of {', '.join(BackendState)}")
+    check_reason_and_owner(reason, owner)
     if not 0 <= deadline_after_ms <= 1000 * DRAIN_DEADLINE_S_MAX:
         raise InvalidArgument("deadline_after_ms", f"must be between 0 and {1000 * DRAIN_DEADLINE_S_MAX}")
     if deadline_after_ms and state != BackendState.DRAINING:

@@ -20,7 +20,7 @@ from rocinante.server.api.rest.routing import (
     response_spec,
     text_param,
 )
-from rocinante.server.auth.permissions import READ_BACKENDS, WRITE_BACKENDS
+from rocinante.server.auth.permissions import FAILOVER, READ_BACKENDS, WRITE_BACKENDS
 
 routes = RouteGroup("flows")
 SERVICE: Final = text_param("service", "List only this service")
@@ -34,6 +34,7 @@ WITHOUT: Final = list_param(
 )
 OLD_SESSIONS: Final = flag_param("skip_sessions", "Use session counts that are up to a minute old, which saves a scan")
 FORGET_BODY: Final = JsonBody("ForgetBalancersRequest", {"place": "lb3"})
+MOVE_BODY: Final = JsonBody("TrafficMoveRequest", {"action": "drill", "place": "dc1"})
 STATE_BODY: Final = JsonBody(
     "BackendStateRequest", {"address": "10.0.0.5:8000", "state": "draining", "service": "web", "force": True}
 )
@@ -100,6 +101,22 @@ def check_failover(ctx: RestContext) -> JsonObject:
         ctx, ctx[SERVICE], ctx[WITHOUT], counts_sessions=not ctx[OLD_SESSIONS], linearizable=ctx[LINEARIZABLE]
     )
     return dataclass_to_dict(ctx.run_synchronously(status))
+
+
+@routes(
+    "POST /v1/failover/moves",
+    FAILOVER,
+    TIMEOUT,
+    body=MOVE_BODY,
+    responses=response_spec("The move has begun", "TrafficMove"),
+    errors=(404,),
+)
+def move_traffic(ctx: RestContext) -> JsonObject:
+    """Begins the evacuation, the return or the drill of a host or datacenter.
+
+    Poll `GET /v1/failover/status` until the item of `moves` with this `id` has the phase `finished`."""
+    ctx.audit_subject = ", ".join(f"{name}: {value}" for name, value in ctx.fields.items())
+    return dataclass_to_dict(ctx.run_synchronously(failover.move_traffic(ctx, **ctx.fields)))
 
 
 @routes(

@@ -188,6 +188,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "build_ruleset": Rules,
         "NftablesTable": on_host(FakeNftables),
         "NftablesSocket": on_host(FakeNftables),
+        "NftablesTrafficMeter": lambda *_: None,
         "FilteredTable": on_host(FakeFilteredTable),
         "CtnetlinkClient": on_host(lambda host: CtnetlinkClient(host.netlink.open)),
         "find_transit_interfaces": lambda _addresses: frozenset(),

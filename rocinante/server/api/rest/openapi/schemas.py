@@ -11,6 +11,7 @@ from rocinante.formats.backends import BackendChanges, BackendState, ServiceStat
 from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.dataclass_convert import rename_keys
+from rocinante.formats.evacuation import MoveAction, TrafficMove
 from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
@@ -181,6 +182,21 @@ _MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
         services=list_of(object_schema(**field_schemas(ServiceStatus))), now_ms=_UNIX_TIME
     ),
     "FailoverStatus": object_schema(**field_schemas(FailoverStatus)),
+    "TrafficMove": object_schema(**field_schemas(TrafficMove)),
+    "TrafficMoveRequest": object_schema(
+        action={"type": "string", "enum": [*MoveAction]},
+        place=with_description(TEXT, "The name of a host or datacenter"),
+        reason=optional_field(with_description(TEXT, "A note for other operators, of at most 200 characters")),
+        owner=optional_field(
+            with_description(TEXT, "Refuses the move if the place was evacuated with another owner, or with none")
+        ),
+        force=optional_field(
+            with_description(BOOLEAN, "Begins although the status is not safe, and keeps an unverified evacuation")
+        ),
+        id=optional_field(
+            with_description(TEXT, "Up to 32 letters and digits. A repeated request with it begins no second move")
+        ),
+    ),
     "ForgetBalancersRequest": object_schema(place=with_description(TEXT, "The name of a host or datacenter")),
     "ForgottenBalancers": object_schema(forgotten=with_description(list_of(TEXT), "Each as SERVICE: BALANCER")),
     "BackendStateRequest": object_schema(

@@ -1,0 +1,104 @@
+"""A balancer's part in an evacuation (backends/evacuation): it follows the move, and measures its traffic meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.balancer.traffic_meter import TrafficMeter
+from rocinante.agents.state_file import JsonStateFile
+from rocinante.backends.evacuation.follower import MoveFollower
+from rocinante.backends.evacuation.traffic import WINDOW_S, Traffic, TrafficWindow
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.readiness import Readiness
+from rocinante.backends.view import ServiceView
+from rocinante.client.backends.publisher import HOST_CHARACTERS_MAX
+
+log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_FILE_NAME: Final = "evacuated.json"
+
+
+class EvacuationParticipant:
+    """Runs on the balancer's event loop. The state directory keeps a host evacuated if it boots without its cluster."""
+
+    def __init__(self, meter: TrafficMeter | None, state_directory: Path | None) -> None:
+        self._meter = meter
+        self._file = JsonStateFile(state_directory / _FILE_NAME) if state_directory else None
+        saved = self._file.read().get("places") if self._file else None
+        self._follower = MoveFollower(
+            socket.gethostname()[:HOST_CHARACTERS_MAX], map(str, saved) if isinstance(saved, list) else ()
+        )
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="traffic-meter")
+        self._has_move = asyncio.Event()
+        self._windows: Mapping[str, TrafficWindow] = {}
+        self._number = 0
+
+    @property
+    def is_evacuated(self) -> bool:
+        return self._follower.is_evacuated
+
+    @property
+    def is_moving(self) -> bool:
+        return self._follower.move is not None
+
+    def update(self, views: Mapping[str, ServiceView]) -> None:
+        follower = self._follower
+        places, was_evacuated = follower.places, follower.is_evacuated
+        follower.update(views, time.monotonic())
+        if follower.places != places and self._file:
+            self._file.write({"places": sorted(follower.places)})
+        if follower.is_evacuated != was_evacuated:
+            log.warning("this host is %s", "evacuated" if follower.is_evacuated else "no longer evacuated")
+        (self._has_move.set if self.is_moving else self._has_move.clear)()
+
+    def complete(self, service: str, readiness: Readiness) -> Readiness:
+        readiness = readiness._replace(is_evacuated=self.is_evacuated)
+        if (move := self._follower.move) is None:
+            return readiness
+        window = self._windows.get(service, TrafficWindow())
+        return readiness._replace(move_id=move.id, move_phase=move.phase, window=window)
+
+    async def measure(self, get_plan: Callable[[], Plan | None], on_window: Callable[[], None]) -> None:
+        """Runs until it is cancelled. A failure leaves the reports without a new window, which ends the move."""
+        while (meter := self._meter) is not None:
+            with suppress(DataPlaneError):
+                await self._call(meter.stop)  # also that of a process that has ended during a move
+            await self._has_move.wait()
+            try:
+                await self._measure_windows(meter, get_plan() or {}, on_window)
+            except DataPlaneError as error:
+                log.warning("cannot measure the traffic: %s", error)
+                await asyncio.sleep(WINDOW_S)
+            self._windows = {}
+
+    async def _measure_windows(self, meter: TrafficMeter, plan: Plan, on_window: Callable[[], None]) -> None:
+        samplings = self._follower.samplings
+        await self._call(lambda: meter.start(plan, samplings))
+        await asyncio.sleep(WINDOW_S)
+        await self._call(meter.read)  # the variance needs a previous window
+        while True:
+            await asyncio.sleep(WINDOW_S)
+            if not self.is_moving or self._follower.samplings != samplings:
+                return
+            traffic = await self._call(meter.read)
+            self._number += 1
+            self._windows = {
+                name: TrafficWindow(self._number, sampling, traffic.get(name, Traffic()))
+                for name, sampling in samplings.items()
+            }
+            on_window()
+
+    def close(self) -> None:
+        self._executor.shutdown(wait=False)
+
+    async def _call(self, operation: Callable[[], _T]) -> _T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, operation)

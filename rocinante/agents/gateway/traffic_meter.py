@@ -1,0 +1,172 @@
+"""Measures a gateway's traffic with an nftables table that exists only during a move.
+
+The rules see the packets on the clients' side: a request when it arrives, and a response when it leaves, after all
+firewalls. They record each direction of a connection in these sets, whose elements expire after one window:
+
+| Set | Has the connections |
+| --- | --- |
+| seen | with any packet but a reset |
+| marked, first | whose first TCP segment of the window has been noted, and the acknowledgment number of that segment |
+| advanced | with a later segment that has another acknowledgment number |
+| opened | whose client has sent a SYN |
+| routed | of other gateways, whose responses this host forwards unchanged |
+
+Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
+
+from __future__ import annotations
+
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from rocinante.agents.gateway.entry_filter import make_filter
+from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.backends.evacuation.traffic import WINDOW_S, Traffic
+from rocinante.backends.flow_planner import Plan
+from rocinante.flows import format_address
+
+TABLE_NAME: Final = "rocinante_meter"
+_DELETION: Final = f"add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n"
+_SET_SIZE: Final = 32_768
+_WINDOW_MS: Final = round(1000 * WINDOW_S)
+_HEADERS: Final = {4: "ip", 16: "ip6"}
+"""By the size of an address."""
+
+
+class _Direction(NamedTuple):
+    name: str
+    client: str
+    service: str
+    """The first letters of the address and port fields that have them."""
+    hook: str
+
+
+_REQUESTS: Final = _Direction("requests", "s", "d", "prerouting priority raw - 2")
+_RESPONSES: Final = _Direction("responses", "d", "s", "postrouting priority srcnat + 2")
+
+
+class NftablesTrafficMeter:
+    """Implements `TrafficMeter`."""
+
+    def __init__(self, table: NftablesTable, get_return_paths: Callable[[], ReturnPaths]) -> None:
+        self._table = table
+        self._get_return_paths = get_return_paths
+        self._services: Mapping[tuple[object, ...], str] = {}
+        """By the protocol, address and port of each frontend."""
+        self._previous: Mapping[str, tuple[set[bytes], ...]] = {}
+
+    def start(self, plan: Plan, samplings: Mapping[str, int]) -> None:
+        plan = {name: service for name, service in plan.items() if name in samplings}
+        self._services = {
+            make_filter(item)[:3]: name for name, service in plan.items() for item in service.config.frontends
+        }
+        self._previous = {}
+        self._table.run_script(render_meter(plan, samplings, self._get_return_paths()))
+
+    def stop(self) -> None:
+        with closing(NftablesSocket()) as nftables:
+            if nftables.has_table(TABLE_NAME):
+                self._table.run_script(_DELETION)
+
+    def read(self) -> Mapping[str, Traffic]:
+        with closing(NftablesSocket()) as nftables:
+            requests, received, opened = (
+                self._read_set(nftables, _REQUESTS, name) for name in ("seen", "advanced", "opened")
+            )
+            responses, delivered = (self._read_set(nftables, _RESPONSES, name) for name in ("seen", "advanced"))
+            routed = sum(len(nftables.list_elements(TABLE_NAME, f"routed_{header}")) for header in _HEADERS.values())
+        current, result = {}, {}
+        for name in set(self._services.values()):
+            answered = {key for key in responses[name] if _get_protocol(key) == socket.IPPROTO_UDP}
+            current[name] = sets = requests[name], responses[name], received[name] | answered, delivered[name]
+            # A connection that is active with the probability p differs between two windows with 2p(1-p).
+            changes = (len(new ^ old) for new, old in zip(sets, self._previous.get(name, sets), strict=True))
+            new_counts = len(opened[name]), len(opened[name] & received[name])
+            result[name] = Traffic._make((*map(len, sets), *new_counts, routed, max(changes) / 2))
+        self._previous = current
+        return result
+
+    def _read_set(self, nftables: NftablesSocket, direction: _Direction, name: str) -> Mapping[str, set[bytes]]:
+        """Returns the keys of each service."""
+        found: dict[str, set[bytes]] = defaultdict(set)
+        for size, header in _HEADERS.items():
+            address_at, port_at = (size, 2 * size + 2) if direction is _REQUESTS else (0, 2 * size)
+            for key in nftables.list_elements(TABLE_NAME, f"{name}_{direction.name}_{header}"):
+                address, port = key[address_at : address_at + size], int.from_bytes(key[port_at : port_at + 2])
+                found[self._services.get((_get_protocol(key), address, port), "")].add(key)
+        return found
+
+
+def _get_protocol(key: bytes) -> int:
+    return key[-4]
+
+
+def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -> str:
+    """Returns the nft script that replaces the table."""
+    lines = []
+    for size, header in _HEADERS.items():
+        ends = f"{header} saddr . {header} daddr . @th,0,32"
+        connection, segment = f"{ends} . meta l4proto", f"{ends} . tcp ackseq"
+        lines.append(_declare_set(f"routed_{header}", connection))
+        for direction in _REQUESTS, _RESPONSES:
+            suffix = f"{direction.name}_{header}"
+            lines += (_declare_set(f"{name}_{suffix}", connection) for name in ("seen", "marked", "advanced", "opened"))
+            # It outlasts the mark, so that its absence means another number.
+            lines.append(_declare_set(f"first_{suffix}", segment, 2 * _WINDOW_MS))
+            lines += _declare_chain(
+                f"record_{suffix}",
+                "tcp flags & rst != 0 return",
+                f"update @seen_{suffix} {{ {connection} }}",
+                f"tcp flags & (syn | ack) == syn update @opened_{suffix} {{ {connection} }}",
+                f"{connection} @marked_{suffix} {segment} != @first_{suffix} "
+                f"update @advanced_{suffix} {{ {connection} }}",
+                f"{connection} != @marked_{suffix} update @first_{suffix} {{ {segment} }} "
+                f"add @marked_{suffix} {{ {connection} }}",
+            )
+            chains, dispatch = _build_service_chains(plan, samplings, direction, size)
+            if direction is _RESPONSES and (
+                others := [format_address(item) for item in paths.others if len(item) == size]
+            ):
+                dispatch.append(
+                    f"{header} daddr {{ {', '.join(sorted(others))} }} update @routed_{header} {{ {connection} }}"
+                )
+            lines += [*chains, *_declare_chain(suffix, f"type filter hook {direction.hook}", *dispatch)]
+    return "\n".join([f"{_DELETION}table inet {TABLE_NAME} {{", *lines, "}", ""])
+
+
+def _build_service_chains(
+    plan: Plan, samplings: Mapping[str, int], direction: _Direction, size: int
+) -> tuple[list[str], list[str]]:
+    """Returns the chains that select a sample by the client's address and port, and the rule that leads to them."""
+    header = _HEADERS[size]
+    suffix = f"{direction.name}_{header}"
+    chains = [
+        line
+        for sampling in sorted(set(samplings.values()))
+        for line in _declare_chain(
+            f"sample{sampling}_{suffix}",
+            f"jhash {header} {direction.client}addr . th {direction.client}port mod {sampling} seed 1 != 0 return"
+            * (sampling > 1),
+            f"goto record_{suffix}",
+        )
+    ]
+    elements = ", ".join(
+        f"{item.address.host} . {item.protocol} . {item.address.port} : goto sample{samplings[name]}_{suffix}"
+        for name, service in plan.items()
+        for item in service.config.frontends
+        if len(item.address.address) == size
+    )
+    key = f"{header} {direction.service}addr . meta l4proto . th {direction.service}port"
+    return chains, [f"{key} vmap {{ {elements} }}"] if elements else []
+
+
+def _declare_set(name: str, key: str, timeout_ms: int = _WINDOW_MS) -> str:
+    return f"set {name} {{ typeof {key}; flags dynamic,timeout; timeout {timeout_ms}ms; size {_SET_SIZE}; }}"
+
+
+def _declare_chain(name: str, *rules: str) -> Iterator[str]:
+    yield from (f"chain {name} {{", *rules, "}")

@@ -1,0 +1,126 @@
+"""The gateways and directors that take part in a move, as its node sees them at one moment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from rocinante.backends.evacuation.records import MoveRecord, describe_progress, names_host
+from rocinante.backends.evacuation.traffic import Traffic, add_traffic
+from rocinante.backends.failover import ServiceFacts
+from rocinante.backends.failover_members import Member
+from rocinante.backends.failover_status import check_failover
+from rocinante.formats.evacuation import MoveAction, MovePhase, TrafficMove
+from rocinante.formats.failover import BalancerState, FailoverOutcome
+
+
+class ServiceTraffic(NamedTuple):
+    total: Traffic
+    place: Traffic
+    """The part that passes the balancers of the place."""
+
+
+class Round(NamedTuple):
+    """One new measurement of every balancer."""
+
+    services: Mapping[str, ServiceTraffic]
+    hosts: Mapping[str, Traffic]
+    """By the description of the balancer, for all services."""
+
+
+class Fleet:
+    """`services` are all that have a gateway or director. Those with one in the place take part in the move."""
+
+    def __init__(self, services: Sequence[ServiceFacts], place: str, now_ms: int) -> None:
+        self._place = place
+        self._now_ms = now_ms
+        self._all = [
+            facts._replace(members=[item for item in facts.members if item.keeps_connections]) for facts in services
+        ]
+        self.services = [
+            facts for facts in self._all if any(map(self.contains, facts.members)) or self._find_state(facts)
+        ]
+        members = [(facts.name, item) for facts in self.services for item in facts.members]
+        self.inside = [item for _, item in members if self.contains(item)]
+        self.reporting = [(name, item) for name, item in members if item.is_reporting]
+
+    def contains(self, member: Member) -> bool:
+        return names_host(self._place, member.status.host, member.status.datacenter)
+
+    @property
+    def place(self) -> str:
+        """The name as the balancers report it."""
+        names = (name for item in self.inside for name in (item.status.host, item.status.datacenter))
+        return next((name for name in names if name.lower() == self._place.lower()), self._place)
+
+    @property
+    def counts_packets(self) -> bool:
+        return any(item.status.kind == "director" for item in self.inside)
+
+    @property
+    def evacuation(self) -> TrafficMove | None:
+        """The stored evacuation of the place itself."""
+        return next((record.move for facts in self.services if (record := self._find_state(facts))), None)
+
+    @property
+    def other_evacuation(self) -> TrafficMove | None:
+        """That of another place, if such evacuations cover all balancers of this one."""
+        found = [
+            next((move for move in item.evacuations if move.place.lower() != self._place.lower()), None)
+            for item in self.inside
+        ]
+        return found[0] if found and all(found) else None
+
+    def _find_state(self, facts: ServiceFacts) -> MoveRecord | None:
+        records = (item for item in facts.move_records if item.is_evacuation)
+        return next((item for item in records if item.move.place.lower() == self._place.lower()), None)
+
+    def list_moves(self) -> Iterator[TrafficMove]:
+        records = (record for facts in self.services for record in facts.move_records)
+        return (describe_progress(item.move, self._now_ms) for item in records if item.is_progress)
+
+    def has_result(self, move: TrafficMove) -> bool:
+        return any(item.id == move.id and item.phase is MovePhase.FINISHED for item in self.list_moves())
+
+    def list_following(self, move: TrafficMove) -> list[tuple[str, Member]]:
+        current = move.id, move.phase
+        return [pair for pair in self.reporting if (pair[1].readiness.move_id, pair[1].readiness.move_phase) == current]
+
+    def describe_empty(self) -> str:
+        status = self.inside[0].status
+        subject = f"{status.host} carries" if status.host == self.place else f"{self.place}'s {status.kind}s carry"
+        return f"{subject} nothing, and can be stopped"
+
+    def explain_risk(self, action: MoveAction) -> str:
+        """Returns why the reports forbid the move, or "". An earlier failure does not: only a move refutes it."""
+        if action is not MoveAction.RETURN:
+            status = check_failover([item._replace(move_records=()) for item in self._all], [self._place], self._now_ms)
+            return "" if status.outcome is FailoverOutcome.SAFE else status.summary
+        unready = (item for item in self.inside if not item.own_state[0].is_ready)
+        delaying = (item for _, item in self.reporting if item.sync_delay_ms or not item.is_replicated)
+        problems = (
+            *(f"{item} is {item.own_state[0]}: {item.own_state[1]}" for item in unready),
+            *(f"{item} has not shared its connections" for item in delaying if item.status.state.is_ready),
+            *(problem for facts in self.services for problem in facts.link_problems.values()),
+        )
+        return next(iter(problems), "")
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether no balancer of the place attracts traffic."""
+        idle = (BalancerState.STANDBY, BalancerState.WITHDRAWN, BalancerState.FAILED, BalancerState.EVACUATED)
+        return all(item.status.state in idle for item in self.inside)
+
+    def sum_windows(self) -> Round:
+        windows = [(name, item, item.readiness.window.traffic) for name, item in self.reporting]
+        services = {
+            facts.name: ServiceTraffic(
+                add_traffic(traffic for name, _, traffic in windows if name == facts.name),
+                add_traffic(traffic for name, item, traffic in windows if name == facts.name and self.contains(item)),
+            )
+            for facts in self.services
+        }
+        hosts: dict[str, Traffic] = {}
+        for _, item, traffic in windows:
+            hosts[str(item)] = add_traffic((hosts.get(str(item), Traffic()), traffic))
+        return Round(services, hosts)
