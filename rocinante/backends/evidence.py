@@ -79,6 +79,7 @@ class ServiceEvidence:
         self._excluded_balancers: list[Balancer] = []
         for _, balancer in sorted(service.balancers.items()):
             is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)
+            is_excluded |= balancer.is_inactive and service.is_evacuated(balancer)
             (self._excluded_balancers if is_excluded else self._balancers).append(balancer)
         self.strangers = list(self._select_agents_without_report(agents))
         """The balancers that only the registry of agents knows."""
@@ -284,7 +285,8 @@ def list_absent(service: ServiceIndex, now_ms: int) -> Iterator[str]:
     """Yields the agents that have been silent or stopped for longer than a restart takes."""
     for instance in sorted(service.inactive):
         balancer = service.balancers[instance]
-        if now_ms - balancer.updated_ms >= REPORT_SILENT_MS and balancer.report.kind != PYTHON_BALANCER:
+        is_awaited = balancer.report.kind != PYTHON_BALANCER and not service.is_evacuated(balancer)
+        if is_awaited and now_ms - balancer.updated_ms >= REPORT_SILENT_MS:
             yield _describe_absence(balancer, now_ms)
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from rocinante.backends import constants
 from rocinante.backends.due_queue import DueQueue
-from rocinante.backends.evacuation.records import MoveRecord, decode_move_record
+from rocinante.backends.evacuation.records import MoveRecord, decode_move_record, names_host
 from rocinante.backends.hosts import BalancerProcess, HostIndex, ReportId
 from rocinante.backends.records import (
     BackendIntent,
@@ -233,6 +233,14 @@ class ServiceIndex:
     def get_datacenter_deadline_ms(self, datacenter: str) -> int:
         """Returns when the record that a datacenter has had the service expires, or 0 if there is none."""
         return max((time_ms for name, time_ms in self._datacenter_records.values() if name == datacenter), default=0)
+
+    def is_evacuated(self, balancer: Balancer) -> bool:
+        """Returns whether a balancer's last report confirms a stored evacuation. Its host may then be stopped."""
+        places = (record.move.place for record in self.move_records.values() if record.is_evacuation)
+        report = balancer.report
+        return report.readiness.is_evacuated and any(
+            names_host(name, report.host, balancer.datacenter) for name in places
+        )
 
     def list_report_keys(self, instance: int) -> list[bytes]:
         return sorted(self._parts[instance])

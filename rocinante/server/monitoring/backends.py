@@ -26,7 +26,7 @@ from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
-from rocinante.formats.failover import FailoverStatus
+from rocinante.formats.failover import BalancerState, FailoverStatus
 from rocinante.formats.health import BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE, Alert
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
@@ -85,6 +85,8 @@ class BackendDirectory:
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
         self.failovers_at_risk: Mapping[str, bool] = {}
+        self.evacuated_hosts: Collection[tuple[str, str]] = ()
+        """Each with its datacenter, as of the last periodic check."""
         self.alerts: list[Alert] = []
         node.state.on_flow_changes = self._note_changes
         node.state.on_time_correction = self.feed.note_time_correction
@@ -148,6 +150,10 @@ class BackendDirectory:
         self.alerts = [alert for service in services for alert in _list_alerts(service)]
         failover = self.get_recent_failover(None)
         self.failovers_at_risk = {service.name: service.outcome.is_at_risk for service in failover.services}
+        balancers = (item for service in failover.services for item in service.balancers)
+        self.evacuated_hosts = {
+            (item.host, item.datacenter) for item in balancers if item.state is BalancerState.EVACUATED
+        }
         oldest_s = now_s - constants.FORMER_BACKEND_S
         recent = {key: time_s for key, time_s in self._listed_s.items() if time_s > oldest_s}
         self._listed_s = recent | dict.fromkeys(backends, now_s)

@@ -424,7 +424,8 @@ class ClusterMonitor:
         return self._anomalies.surges if status.leader == status.id else ()
 
     def _check_links_and_agents(self, status: NodeStatus, now_ms: int) -> list[Alert]:
-        agents = self._node.agents.list_reports()
+        evacuated = self.backends.evacuated_hosts  # an operator is working on them
+        agents = [item for item in self._node.agents.list_reports() if (item.host, status.datacenter) not in evacuated]
         silent = {agent.instance: agent.last_contact_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)

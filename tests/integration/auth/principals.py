@@ -23,6 +23,7 @@ PERMISSIONS: Final = {
     "reads keys": ["keys: read"],
     "writes keys": ["keys: write"],
     "writes /a/": ["keys: write /a/", "keys: read /b/"],
+    "evacuates": ["failover"],
     "reads sticks": ["sticks: read"],
     "writes sticks": ["sticks: write"],
 }

@@ -234,6 +234,7 @@ _REFUSED_METHODS: Final = {
     "etcdserverpb.Maintenance": "Defragment Hash HashKV Snapshot MoveLeader",
     "v3lockpb.Lock": "Lock Unlock",
     "v3electionpb.Election": "Campaign Proclaim Resign Leader Observe",
+    "rocinante.v1.Backend": "MoveTraffic",
     "rocinante.v1.Stick": "Put Clear ClearServer List Tables Watch",
     "rocinante.v1.Cluster": "AddMember PromoteMember RemoveMember TransferLeader SetTime FinalizeUpgrade",
     "rocinante.v1.Admin": "SetGrpc Stop Snapshot Digest Save Log",
@@ -246,7 +247,7 @@ _REFUSED_ROUTES: Final = (
     "POST /v1/admin/transfer, POST /v1/admin/time, POST /v1/admin/finalize, POST /v1/admin/snapshot, GET /v1/backends, "
     "GET /v1/services, GET /v1/history/changes, GET /v1/links/conflicts, GET /v1/log, GET /v1/committed, GET /v1/kv, "
     "GET /v1/kv/{key}, PUT /v1/kv/{key}, DELETE /v1/kv/{key}, GET /v1/limits, GET /v1/stick, GET /v1/stick/{table}, "
-    "DELETE /v1/limits, DELETE /v1/stick/{table}, POST /v1/flows/cut"
+    "DELETE /v1/limits, DELETE /v1/stick/{table}, POST /v1/flows/cut, POST /v1/failover/moves"
 )
 
 

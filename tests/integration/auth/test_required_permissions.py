@@ -67,7 +67,8 @@ METHODS: Final = (
     (READS_FLOWS, "rocinante.v1.Flow", "Get"),
     (READS_ALL_FLOWS, "rocinante.v1.Flow", "List Count Rank Watch"),
     (AUTHENTICATED, "rocinante.v1.Flow", "WaitApplied"),
-    (READS_ALL_FLOWS, "rocinante.v1.Backend", "List CountSessions CheckFailover"),
+    ({"evacuates", *READS_ALL_FLOWS}, "rocinante.v1.Backend", "List CountSessions CheckFailover"),
+    ({"operator", "evacuates"}, "rocinante.v1.Backend", "MoveTraffic"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "SetState"),
     (WRITES_FLOWS - {"writes zone 7"}, "rocinante.v1.Backend", "Change Forget"),
     (WRITES_STICKS, "rocinante.v1.Stick", "Put Clear ClearServer"),
@@ -106,9 +107,13 @@ ROUTES: Final = (
     ),
     (
         READS_ALL_FLOWS,
-        "GET /v1/backends, GET /v1/services, GET /v1/history/changes, GET /v1/flows, GET /v1/flows/count, "
+        "GET /v1/backends, GET /v1/services, GET /v1/history/changes, GET /v1/flows, GET /v1/flows/count",
+    ),
+    (
+        {"evacuates", *READS_ALL_FLOWS},
         "GET /v1/backends/status, GET /v1/backends/safe-to-stop, GET /v1/failover/status",
     ),
+    ({"operator", "evacuates"}, "POST /v1/failover/moves"),
     (READS_ALL_KEYS, "GET /v1/links/conflicts, GET /v1/log, GET /v1/committed, GET /v1/kv"),
     (READS_KEYS, "GET /v1/kv/{key}"),
     (WRITES_KEYS, "PUT /v1/kv/{key}, DELETE /v1/kv/{key}"),

@@ -181,6 +181,7 @@ SCENARIO = [
     ("GET", "/v1/backends/safe-to-stop", f"/v1/backends/safe-to-stop?service=web&address={DRAIN['address']}", {}, 200),
     ("GET", "/v1/failover/status", "/v1/failover/status", {}, 200),
     ("GET", "/v1/failover/status", "/v1/failover/status?without=lb3", {}, 404),
+    ("POST", "/v1/failover/moves", "/v1/failover/moves", {"json": {"action": "drill", "place": ""}}, 400),
     ("POST", "/v1/backends/forget", "/v1/backends/forget", {"json": {"place": "lb3"}}, 404),
     ("GET", "/v1/services", "/v1/services", {}, 200),
     ("GET", "/v1/history/changes", "/v1/history/changes", {}, 200),

@@ -1,0 +1,123 @@
+"""Tests evacuations through each interface, with a real node and real balancers whose traffic is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from rocinante.agents.balancer import evacuation
+from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
+from rocinante.backends.evacuation.traffic import Traffic
+from rocinante.backends.records import CONNTRACK_AGENT
+from rocinante.client import Client, MoveOutcome, RestClient
+from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, InvalidArgument
+from rocinante.formats.agents import AgentView
+from tests.support.cluster import Cluster
+from tests.support.gateway_plans import FakeHost
+from tests.support.polling import wait_until
+from tests.support.ports import refused_endpoint
+from tests.unit.agents.balancer.fake_plane import FakePlane
+
+pytestmark = pytest.mark.slow
+
+
+class Pair(ExitStack):
+    """lb1 carries 40 connections unless it is evacuated."""
+
+    def __init__(self, directory, cluster, monkeypatch):
+        super().__init__()
+        self.directory, self.cluster, self._monkeypatch = directory, cluster, monkeypatch
+        self.client = self.enter_context(Client(cluster.endpoints()))
+        backend = self.enter_context(socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN))
+        service = {"protocol": "tcp", "listen": "192.0.2.1:80", "backends": [f"127.0.0.1:{backend.getsockname()[1]}"]}
+        (directory / "services.yaml").write_text(json.dumps({"services": {"web": service}}))
+        self.runners = {}
+        self.second_works = True
+        self.callback(lambda: [self.stop(name) for name in list(self.runners)])
+
+    def start(self, name, endpoints=None):
+        def read():
+            works = self.second_works or name == "lb1"
+            return {"web": Traffic(*[40 * (works and self.is_evacuated == (name == "lb2"))] * 4)}
+
+        self._monkeypatch.setattr(socket, "gethostname", lambda: name)
+        (self.directory / name).mkdir(exist_ok=True)
+        meter = SimpleNamespace(start=lambda *_: None, stop=lambda: None, read=read)
+        options = BalancerOptions(
+            self.directory / "services.yaml", CONNTRACK_AGENT, name, self.directory / name, 0.1, meter=meter
+        )
+        runner = self.runners[name] = BalancerRunner(
+            FakePlane(), FakeHost(), options, lambda: Client(endpoints or self.cluster.endpoints()), print
+        )
+        runner.start()
+        wait_until(lambda: runner.is_started, f"{name} has started")
+
+    def stop(self, name):
+        asyncio.run(self.runners.pop(name).stop())
+
+    @property
+    def is_evacuated(self):
+        return self.runners["lb1"].metrics.evacuated
+
+
+@pytest.fixture
+def pair(tmp_path, cli, monkeypatch):
+    monkeypatch.setattr(evacuation, "WINDOW_S", 0.3)
+    with Cluster(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoint(1))
+        with Pair(tmp_path, cluster, monkeypatch) as pair:
+            pair.start("lb1")
+            pair.start("lb2")
+            wait_until(lambda: len(pair.client.backends.check_failover().services[0].balancers) == 2, "both report")
+            yield pair
+
+
+def test_commands_undo_verify_and_keep_an_evacuation(pair, cli):
+    assert cli("failover", "evacuate", "lb3").status == EXIT_FAILED
+    pair.second_works = False
+    undone = cli("failover", "evacuate", "lb1")
+    assert undone.status == EXIT_CONDITION
+    assert "0 of 40 active connections of web got a response" in undone.err
+    assert not pair.is_evacuated
+
+    pair.second_works = True
+    moved = cli("failover", "evacuate", "lb1", "--reason", "new kernel")
+    assert moved.status == 0
+    assert moved.text.endswith("40 of 40 active connections continue\nlb1 carries nothing, and can be stopped\n")
+    assert "ago: new kernel" in cli("failover", "status").text
+
+    pair.client.cluster.report_agent(AgentView("conntrack", "lb1", ready=False, problem="in repair", instance=1))
+    pair.client.cluster.report_agent(AgentView("conntrack", "lb2", ready=False, problem="is broken", instance=2))
+    wait_until(lambda: "is broken" in (text := cli("status").text) and "in repair" not in text, "only lb2 has an alert")
+    wait_until(lambda: "evacuate lb1: moved to lb2" in cli("events").text, "the result is an event")
+
+    pair.stop("lb1")
+    with refused_endpoint() as endpoint:
+        pair.start("lb1", [endpoint])
+        assert pair.is_evacuated
+        pair.stop("lb1")
+    pair.start("lb1")
+    assert json.loads(cli("-o", "json", "failover", "return", "lb1").text)["outcome"] == "moved"
+    assert not pair.is_evacuated
+
+
+def test_rest_runs_a_repeated_request_once(pair):
+    url = pair.cluster.url(1)
+    request = {"action": "evacuate", "place": "lb1", "id": "a1"}
+    first, second = (httpx.post(f"{url}/v1/failover/moves", json=request) for _ in range(2))
+    assert (first.status_code, second.status_code) == (200, 200)
+    wait_until(lambda: httpx.get(f"{url}/v1/failover/status").json()["moves"][0]["has_succeeded"], "the move ends")
+    with RestClient(url) as client:
+        assert len(client.backends.check_failover().moves) == 1
+        assert client.backends.move_traffic("return", "lb1").outcome is MoveOutcome.MOVED
+        for action, place, reason in ("jump", "lb1", ""), ("drill", " ", ""), ("evacuate", "lb1", "🔌" * 200):
+            with pytest.raises(InvalidArgument):
+                client.backends.move_traffic(action, place, reason=reason)

@@ -1,0 +1,46 @@
+"""Tests that the comparison of traffic tells a fault from chance."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from rocinante.backends.evacuation.traffic import Traffic, average_traffic, compare_traffic
+
+
+def measure(random, connections, activity, windows):
+    """Returns the average of some windows, in each of which a connection is active with the probability `activity`."""
+    active = [{item for item in range(connections) if random.random() < activity} for _ in range(windows + 1)]
+    pairs = pairwise(active)
+    return average_traffic([Traffic(*[len(new)] * 4, variance=len(old ^ new) / 2) for old, new in pairs])
+
+
+@pytest.mark.parametrize(("connections", "activity"), [(1, 1), (20, 0.9), (200, 0.3), (1000, 0.05)])
+def test_varying_traffic_is_rarely_a_fault_and_its_loss_is_never_verified(connections, activity):
+    random = Random(1)
+    faults = 0
+    for _ in range(100):
+        before = measure(random, connections, activity, 2)
+        faults += bool(compare_traffic(before, measure(random, connections, activity, 3), before.active, 3).obstacle)
+        assert not compare_traffic(before, Traffic(), before.active, 3).is_conclusive
+    assert faults <= 3
+
+
+@pytest.mark.parametrize(("stopped", "is_fault"), [(15, False), (16, True)])
+def test_steady_traffic_has_a_margin_of_three_percent(stopped, is_fault):
+    comparison = compare_traffic(Traffic(*[500] * 4), Traffic(*[500 - stopped] * 4), 500, 3)
+    assert bool(comparison.obstacle) is is_fault
+    assert comparison.continuing == pytest.approx(500 - stopped)
+
+
+def test_loss_within_the_noise_is_not_conclusive():
+    before = Traffic(*[1000] * 4, variance=400)
+    comparison = compare_traffic(before, Traffic(*[980] * 4, variance=400), 20, 3)
+    assert (comparison.obstacle, comparison.is_conclusive) == (None, False)
+
+
+def test_scanners_are_no_failed_connections():
+    traffic = Traffic(*[100] * 4, opened=50, established=5)
+    assert compare_traffic(traffic, traffic, 100, 3).is_conclusive
