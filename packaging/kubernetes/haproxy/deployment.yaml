@@ -34,7 +34,7 @@ spec:
             - name: ROCINANTE_CLUSTER
               value: rocinante-clients.$(NAMESPACE).svc:35001
             - name: ROCINANTE_TOKEN
-              valueFrom: {secretKeyRef: {name: rocinante-agents, key: token}}
+              valueFrom: {secretKeyRef: {name: rocinante-haproxy, key: token}}
           # HAProxy starts once the agent has the cluster's tables, or without them after 15 s.
           lifecycle:
             postStart:

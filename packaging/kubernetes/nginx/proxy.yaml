@@ -61,7 +61,7 @@ spec:
             - name: ROCINANTE_CLUSTER
               value: rocinante-clients.$(NAMESPACE).svc:35001
             - name: ROCINANTE_TOKEN
-              valueFrom: {secretKeyRef: {name: rocinante-agents, key: token}}
+              valueFrom: {secretKeyRef: {name: rocinante-nginx, key: token}}
           # nginx starts once the agent has the cluster's sessions, or without them after 30 s.
           lifecycle:
             postStart:

@@ -49,7 +49,7 @@ def main() -> int:
             pods.wait_ready()
             pods.wait(lambda: "begun" in api.config_map_data, "the ConfigMap records the bootstrap")
         os.environ["ROCINANTE_TOKEN"] = token = pods.execute(0, "rocinante", "secret", "token").strip()
-        secret_data["rocinante-agents"] = {"token": token}
+        secret_data["rocinante-haproxy"] = {"token": token}
         urls = [f"https://{pods.host_name(ordinal)}:8001" for ordinal in range(3)]
         with (
             timed_step("a 1.3 MB value is written over REST, which spools it to a file"),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 import textwrap
 from functools import cache
 from pathlib import Path
@@ -16,15 +18,29 @@ from rocinante.agents.services.config import load_services
 from rocinante.backends.settings import Removal
 from rocinante.config import load_config
 from rocinante.kubernetes import constants
+from rocinante.net.tokens import split_token
+from rocinante.server.auth.access_file import read_caller_entries
+from rocinante.server.auth.policy import hash_token
 from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.kustomize import MANIFESTS_DIR
-from tests.support.doc_examples import read_example
+from tests.support.doc_examples import read_commands, read_example
 
 KUBERNETES_VERSIONS: Final = ("1.29", "1.35")
 """Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
 KINDS_WITHOUT_SCHEMA: Final = {"PodMonitor"}
 """Kinds defined by the Prometheus operator, which have no Kubernetes schema."""
 OVERLAYS: Final = (".", "haproxy", "nginx", "restore")
+FAKE_KUBECTL: Final = """
+kubectl() {
+    case "$*" in
+    *" exec "*) while [ "$1" != -- ]; do shift; done; shift; PATH=$PWD/pod:$PATH "$@" ;;
+    *" get secret "*) base64 < "secrets/$5" ;;
+    *" create secret "*) cat > created; mv created "secrets/$6" ;;
+    *) cat ;;
+    esac
+}
+"""
+"""Runs the commands of a pod locally, and keeps each Kubernetes secret in a file."""
 
 
 def load_manifests() -> list[tuple[str, dict[str, Any]]]:
@@ -80,19 +96,19 @@ def test_documented_kustomization_overrides_files_and_image(tmp_path: Path) -> N
     if reason := kustomize.unavailable_reason():
         pytest.skip(reason)
     root = MANIFESTS_DIR.parents[1]
-    (overrides,) = re.findall(r"(?ms)^ +configMapGenerator.*?\n\n", (root / "docs/kubernetes.md").read_text())
+    _, overrides = re.findall(r"(?ms)^ +configMapGenerator.*?\n\n", (root / "docs/kubernetes.md").read_text())
     (tmp_path / "rocinante").symlink_to(root)
     (tmp_path / "kustomization.yaml").write_text(
         read_example("cluster/kustomization.yaml") + textwrap.dedent(overrides)
     )
-    (tmp_path / "haproxy.cfg").write_text("# mine\n")
-    (tmp_path / "rocinante.yaml").write_text("# mine\n")
+    for name in ("haproxy.cfg", "access.yaml", "rocinante.yaml"):
+        (tmp_path / name).write_text("# mine\n")
     objects = kustomize.build_overlay(str(tmp_path))
     pods = [_pod_spec(item) for item in objects if _pod_spec(item)]
     images = {item["image"] for pod in pods for item in (*pod["containers"], *pod.get("initContainers", ()))}
     assert images == {"registry.example.net/rocinante:1", "haproxy:3.0"}
     changed = [item["data"] for item in objects if item["kind"] == "ConfigMap" and "data" in item]
-    assert changed == [{"haproxy.cfg": "# mine\n"}, {"rocinante.yaml": "# mine\n"}]
+    assert changed == [{"haproxy.cfg": "# mine\n"}, {"access.yaml": "# mine\n", "rocinante.yaml": "# mine\n"}]
 
 
 def _pod_spec(document: dict[str, Any]) -> dict[str, Any]:
@@ -160,8 +176,41 @@ def test_manual_creates_every_secret_that_the_manifests_use() -> None:
     texts = "".join(path.read_text() for path in MANIFESTS_DIR.rglob("*.yaml"))
     used = re.findall(r"(?:secret|secretKeyRef|credentials): \{name: ([\w-]+), (?:items: \[\{)?key: ([\w.]+)", texts)
     manual = (MANIFESTS_DIR.parents[1] / "docs" / "kubernetes.md").read_text()
-    assert set(used) == set(re.findall(r"create secret generic (\S+) --from-file ([\w.]+)=", manual))
+    created = re.findall(r"create secret generic ([\w-]+) --from-file ([\w.]+)=", manual)
+    created += [(f"rocinante-{name}", "token") for name in re.findall(r"(?m)^add_caller (\S+) ", manual)]
+    assert set(used) == set(created)
     assert "optional" not in texts
+
+
+@pytest.mark.slow
+def test_manual_gives_each_caller_the_least_permission_and_the_current_cas(tmp_path: Path) -> None:
+    for name in ("pod", "secrets"):
+        (tmp_path / name).mkdir()
+    config = (MANIFESTS_DIR / "base/rocinante.yaml").read_text()
+    (tmp_path / "pod/rocinante.yaml").write_text(config.replace("/etc/rocinante", f"{tmp_path}/pod"))
+    program = Path(sys.executable).with_name("rocinante")
+    (tmp_path / "pod/rocinante").write_text(f'#!/bin/sh\nexec {program} --config pod/rocinante.yaml "$@"\n')
+    (tmp_path / "pod/rocinante").chmod(0o755)
+
+    def follow_with_another_ca(*titles: str) -> str:
+        script = f"umask 077; {program} secret create - >> pod/rocinante.secret 2> log\n"
+        script += "".join(read_commands(title, "kubernetes.md") for title in titles).replace("/tmp/", "pod/")
+        command = ["bash", "-eo", "pipefail", "-c", FAKE_KUBECTL + script]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stderr
+
+    assert follow_with_another_ca("give the agents a token", "create the callers") == ""
+    follow_with_another_ca("update the CAs in the agents' tokens")
+    callers = {}
+    for caller in read_caller_entries(tmp_path / "access.yaml"):
+        token, authorities = split_token((tmp_path / f"secrets/rocinante-{caller.name}").read_text())
+        assert list(caller.hashes) == [hash_token(token)]
+        callers[caller.name] = (*map(str, caller.permissions), len(authorities))
+    assert callers == {
+        "haproxy": ("sticks: write", 2),
+        "nginx": ("sessions: write web", 2),
+        "pre-stop": ("backends: read web", 1),
+        "metrics": ("metrics", 1),
+    }
 
 
 def test_pre_stop_hook_asks_about_the_backend_that_the_agents_list() -> None:
