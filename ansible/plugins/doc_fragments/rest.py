@@ -15,13 +15,13 @@ options:
     required: true
   token:
     description:
-      - The access token, if the nodes require one.
+      - The access token. If C(rocinante access token) has printed it on a node, it includes the CA.
       - The default is the environment variable E(ROCINANTE_TOKEN) of the host that runs the module.
     type: str
   ca_path:
     description:
       - A PEM file with the CA of the nodes' certificates, on the host that runs the module.
-      - By default, the module trusts the system's CAs.
+      - By default, the module trusts the CAs in O(token), or else those of the system.
     type: path
   client_cert:
     description:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import ssl
+import tempfile
 import time
 from http import HTTPStatus
 from http.client import HTTPException
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.error import HTTPError
 from urllib.parse import urlencode, urlsplit
 
@@ -32,6 +34,8 @@ _ATTEMPT_TIMEOUT_S_MIN = 0.1
 _ATTEMPT_TIMEOUT_S_MAX = 60.0
 """The longest that a node accepts."""
 _RETRY_DELAY_S = 0.5
+_AUTHORITY_SEPARATOR = r"\.(?=MII)"
+"""A token may carry CAs: `TOKEN.CA[.CA]`, each in DER format and unpadded URL-safe base64, which begins with `MII`."""
 _RETRIED_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
 
 
@@ -82,7 +86,13 @@ class RestClient:
             raise InvalidOption("endpoints must not be empty")
         if self._timeout_s <= 0:
             raise InvalidOption("timeout must be greater than 0")
-        self._headers = {"Content-Type": "application/json", **_build_authorization(options["token"] or "")}
+        token, *authorities = re.split(_AUTHORITY_SEPARATOR, (options["token"] or "").strip())
+        self._headers = {"Content-Type": "application/json", **_build_authorization(token)}
+        if authorities and not options["ca_path"]:
+            if any(endpoint.startswith("http:") for endpoint in self._endpoints):
+                raise InvalidOption("endpoints must start with https://, because the token is for a cluster with TLS")
+            self._authority_file = _write_authorities(authorities)
+            options = {**options, "ca_path": self._authority_file.name}
         self._tls = _load_tls_files(options, self._endpoints)
         self.has_retried_change = False
         """Whether an attempt of a change has failed in a way that leaves open whether it was applied."""
@@ -147,7 +157,9 @@ class RestClient:
         except (OSError, HTTPException) as error:
             cause = getattr(error, "reason", None)
             if isinstance(cause, ssl.SSLCertVerificationError):
-                text = f"its certificate is not trusted ({cause.verify_message}): check ca_path and the address"
+                text = (
+                    f"its certificate is not trusted ({cause.verify_message}): check the address, and token or ca_path"
+                )
                 raise _Rejected(text, "UNTRUSTED_CERTIFICATE") from None
             raise _NoResponse(str(cause or error)) from None
 
@@ -179,10 +191,22 @@ def _parse_endpoint(text: str) -> str:
 
 
 def _build_authorization(token: str) -> dict[str, str]:
-    token = token.strip()
     if not re.fullmatch("[!-~]*", token):
         raise InvalidOption("token must consist of printable ASCII characters without spaces")
     return {"Authorization": f"Bearer {token}"} if token else {}
+
+
+def _write_authorities(authorities: Sequence[str]) -> IO[str]:
+    """Returns a temporary file with the CAs of a token, because `open_url` accepts only a path."""
+    try:
+        text = "".join(ssl.DER_cert_to_PEM_cert(base64.urlsafe_b64decode(f"{item}==")) for item in authorities)
+        ssl.create_default_context(cadata=text)
+    except (ValueError, ssl.SSLError):
+        raise InvalidOption("the CA in token is truncated or damaged: copy the whole token as one line") from None
+    file = tempfile.NamedTemporaryFile("w", suffix=".crt")  # noqa: SIM115 (it lives as long as the client)
+    file.write(text)
+    file.flush()
+    return file
 
 
 def _load_tls_files(options: Mapping[str, Any], endpoints: Sequence[str]) -> dict[str, str]:

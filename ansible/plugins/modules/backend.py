@@ -89,7 +89,6 @@ EXAMPLES = r"""
 - name: Drain all backends of this host, and give their users 30 minutes to leave
   rocinante.cluster.backend:
     endpoints: [https://10.1.0.11:7401, https://10.1.0.12:7401, https://10.1.0.13:7401]
-    ca_path: "{{ inventory_dir }}/../authority.crt"
     token: "{{ vault_deploy_token }}"
     host: "{{ ansible_host }}"
     state: draining
@@ -101,7 +100,8 @@ EXAMPLES = r"""
 
 - name: Enable one backend unless an operator has disabled it, and wait until it is healthy
   rocinante.cluster.backend:
-    endpoints: [http://10.1.0.11:7401]
+    endpoints: [https://10.1.0.11:7401]
+    token: "{{ vault_deploy_token }}"
     host: 10.0.0.5:8000
     service: web
     state: enabled

@@ -34,7 +34,8 @@ seealso:
 EXAMPLES = r"""
 - name: Read the backends of a service
   rocinante.cluster.backend_info:
-    endpoints: [http://10.1.0.11:7401, http://10.1.0.12:7401, http://10.1.0.13:7401]
+    endpoints: [https://10.1.0.11:7401, https://10.1.0.12:7401, https://10.1.0.13:7401]
+    token: "{{ vault_deploy_token }}"
     service: web
   register: info
 

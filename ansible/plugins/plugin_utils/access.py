@@ -23,8 +23,13 @@ _ABBREVIATED_CHARACTERS: Final = 8
 """A permission may name a long service as it is stored: this many characters, a tilde and a hash."""
 
 
+def _strip_authorities(token: str) -> str:
+    """Returns the part of `TOKEN.CA` that authenticates."""
+    return token.partition(".MII")[0]
+
+
 def hash_token(token: str) -> str:
-    return blake2b(token.encode(), digest_size=32, key=b"rocinante access token").hexdigest()
+    return blake2b(_strip_authorities(token).encode(), digest_size=32, key=b"rocinante access token").hexdigest()
 
 
 def is_token(text: str) -> bool:
@@ -54,7 +59,7 @@ def _hash_caller(caller: object, path: str) -> dict[str, Any]:
     if "secret" not in caller:
         return dict(caller)
     secrets = to_strings(caller["secret"])
-    if not (secrets and all(map(_TOKEN.fullmatch, secrets))):
+    if not (secrets and all(is_token(_strip_authorities(secret)) for secret in secrets)):
         raise AnsibleError(f"{path}.secret: expected {TOKEN_FORMAT}")
     hashes = list(dict.fromkeys([*map(str.lower, hashes), *map(hash_token, secrets)]))
     entry = {"token" if key == "secret" else key: caller[key] for key in caller}

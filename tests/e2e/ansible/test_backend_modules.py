@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import socket
+import ssl
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -15,7 +16,7 @@ import yaml
 
 from rocinante.client import Client
 from rocinante.net.tls import create_client_context
-from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header
+from rocinante.net.tokens import TOKEN_ENV_VAR, attach_authorities, bearer_header
 from rocinante.server.auth.policy import hash_token
 from tests.e2e.ansible.commands import BIN, run_ansible
 from tests.e2e.ansible.modules import run_module
@@ -217,8 +218,7 @@ def test_example_stops_at_failed_host_and_resumes(shop, tmp_path):
         "ansible_python_interpreter": sys.executable,
         "deploy_backend": "{{ ansible_host }}:{{ app_port }}",
         "deploy_endpoints": shop.endpoints,
-        "deploy_ca_path": str(shop.ca.path),
-        "deploy_token": TOKENS["pipeline"],
+        "deploy_token": attach_authorities(TOKENS["pipeline"], [ssl.PEM_cert_to_DER_cert(shop.ca.path.read_text())]),
         "deploy_service": "web",
         "deploy_tasks": str(tmp_path / "update.yml"),
     }

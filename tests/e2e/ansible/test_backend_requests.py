@@ -89,6 +89,8 @@ def serve():
         ({"endpoints": ["http://user:secret@127.0.0.1:1"]}, "must be http://HOST:PORT"),
         ({"endpoints": ["http://127.0.0.1:1"], "ca_path": "ca.crt"}, "must start with https://"),
         ({"token": "secret\nsecret"}, "token must consist of"),
+        ({"token": "secret.MIIB"}, "the CA in token is truncated"),
+        ({"token": "secret.MIIB", "endpoints": ["http://127.0.0.1:1"]}, "must start with https://"),
         ({"ca_path": "/nonexistent/ca.crt"}, "cannot load ca_path /nonexistent/ca.crt"),
         ({"client_key": "client.key"}, "client_key requires client_cert"),
     ],
