@@ -90,6 +90,26 @@ def test_relative_package_is_found_or_the_places_are_listed(tmp_path, place):
 
 
 @pytest.mark.parametrize(
+    ("entry_point", "state", "needs_file"),
+    [
+        ("main", "installed", False),
+        ("missing", "installed", False),
+        ("main", "not-installed", True),
+        ("missing", "unpacked", True),
+        ("plan_agents", "installed", True),
+    ],
+)
+def test_package_file_is_needed_only_to_install_it(tmp_path, entry_point, state, needs_file):
+    (query := tmp_path / "dpkg-query").write_text(f"#!/bin/sh\nprintf {state}/1.0\n")
+    query.chmod(0o755)
+    role = {"import_role": {"name": "install", "tasks_from": entry_point}}
+    tasks = [role | {"environment": {"PATH": f"{tmp_path}:/usr/bin:/bin"}}]
+    status, output = run_locally(tmp_path, NODES, tasks, {"rocinante_package": "absent.deb"})
+    assert status == (2 if needs_file else 0), output
+    assert ("absent.deb was not found" in output) == needs_file
+
+
+@pytest.mark.parametrize(
     ("variables", "message"),
     [
         ({"preflight_supported": ["Debian 1"]}, "the supported systems are Debian 1,"),

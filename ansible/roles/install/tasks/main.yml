@@ -1,6 +1,8 @@
 ---
 - name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
+  vars:
+    install_keeps_version: true
 
 - name: Verify that the installed version matches the package
   ansible.builtin.fail:

@@ -1,6 +1,8 @@
 ---
 - name: Compare the package with the installed version
   ansible.builtin.import_tasks: versions.yml
+  vars:
+    install_keeps_version: true
 
 # The caller leaves such a host unchanged, and fails with this text.
 - name: Record whether the host has another version # noqa: var-naming[no-role-prefix]  (for the summary)

@@ -1,8 +1,4 @@
 ---
-- name: Find or download the package
-  ansible.builtin.include_tasks: obtain.yml
-  when: install_source != 'file' or install_package is not abs
-
 - name: Query the installed version
   ansible.builtin.command:
     cmd: dpkg-query --show --showformat=${db:Status-Status}/${Version} rocinante
@@ -11,11 +7,16 @@
   failed_when: install_found.rc not in [0, 1]
   check_mode: false
 
+- name: Find or download the package
+  ansible.builtin.include_tasks: obtain.yml
+  when: (install_source != 'file' or install_package is not abs) and not install_keeps_installed
+
 # A lookup, because a module would start Python on the control machine once for each host.
 - name: Read the version of the package
   ansible.builtin.set_fact:
     install_package_info: >-
-      {{ lookup('ansible.builtin.pipe', "dpkg-deb --show '--showformat=${Package}/${Version}' " ~ install_local_file | quote ~ ' 2>&1 || true')
+      {{ 'rocinante/' ~ install_version if install_keeps_installed
+         else lookup('ansible.builtin.pipe', "dpkg-deb --show '--showformat=${Package}/${Version}' " ~ install_local_file | quote ~ ' 2>&1 || true')
          .splitlines() | last | default('') }}
 
 - name: Verify that the package is rocinante

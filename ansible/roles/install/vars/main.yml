@@ -17,6 +17,11 @@ install_version: "{{ install_found.stdout.split('/') | last if install_found.rc 
 install_new_version: "{{ install_package_info.split('/') | last }}"
 install_is_present: "{{ install_state not in ['not-installed', 'config-files'] }}"
 install_is_complete: "{{ install_state in ['installed', 'triggers-pending', 'triggers-awaited'] }}"
+# A run that changes no version needs the file only for a host that lacks the package.
+install_keeps_installed: >-
+  {{ install_keeps_version | default(false) and install_source == 'file' and install_is_complete and not install_is_unused
+     and [playbook_dir, inventory_dir | default(playbook_dir, true), '.' | realpath] | product([install_package | expanduser])
+         | map('path_join') | select('file') | list | length == 0 }}
 install_is_other: "{{ not install_is_complete or install_version != install_new_version }}"
 install_is_older: "{{ install_compared.rc | default(1) == 0 }}"
 # Named by version, so that the previous package remains available for a rollback.
