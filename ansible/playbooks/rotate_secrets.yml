@@ -37,9 +37,10 @@
         configure_is_securing: true
         configure_only_plans: true
 
-    - name: Record whether the node lacks TLS or the generated callers
+    - name: Record whether the node lacks TLS or the generated callers, and whether a rotation is in progress
       ansible.builtin.set_fact:
         rotate_is_unsecured: "{{ facts_secrets.is_generated and configure_security.needs_securing }}"
+        rotate_is_interrupted: "{{ facts_secrets.is_generated and configure_security.needs_rotation }}"
 
 - name: Enable TLS and give the agents their tokens, while the nodes still accept the previous callers
   ansible.builtin.import_playbook: site.yml
@@ -67,58 +68,15 @@
         tasks_from: check_token
       when: agent_state.units | length > 0
 
-- name: Introduce the new tokens
-  hosts: rocinante
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  tasks:
-    - name: Accept both the old and the new tokens
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: rotate
-      vars:
-        configure_step: tokens_accept
-        configure_is_securing: true
+# Its new tokens existed before this run, so they may have leaked too.
+- name: Finish an interrupted rotation
+  ansible.builtin.import_playbook: replace_tokens.yml
+  vars:
+    agent_scope: >-
+      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_is_interrupted', default=false) is any else '!all' }}
 
-    - name: Present the new token
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: rotate
-      vars:
-        configure_step: tokens_present
-        configure_is_securing: true
-      when: not ansible_check_mode
-
-- name: Update the agents while the nodes accept both tokens
-  ansible.builtin.import_playbook: update_agents.yml
-
-- name: Give Prometheus its generated token
-  hosts: >-
-    {{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups and hostvars is defined
-       and hostvars['localhost'].configure_secrets.scrape_token | default('') else '!all' }}
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  roles:
-    - scrape
-
-- name: Finish the rotation
-  hosts: rocinante
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  tasks:
-    - name: Revoke the old tokens
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: rotate
-      vars:
-        configure_step: tokens_revoke
-        configure_is_securing: true
-      when: not ansible_check_mode
+- name: Replace the tokens
+  ansible.builtin.import_playbook: replace_tokens.yml
 
 - name: Verify the agents
   ansible.builtin.import_playbook: update_agents.yml

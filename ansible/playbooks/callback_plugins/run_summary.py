@@ -83,12 +83,21 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._in_collection = Path(play.get_path().rpartition(":")[0]).resolve().parent == PLAYBOOKS
         self._has_played |= self._in_collection
 
+    def _record_change(self, result: Any, suffix: str = "") -> None:
+        host, task, values = unpack(result)
+        if self._in_collection and values.get("changed"):
+            target = CONTROL_MACHINE if task.delegate_to == "localhost" else task.delegate_to or host
+            self._changes.setdefault(target, []).append(task.name + suffix)
+
+    def v2_runner_item_on_ok(self, result: Any) -> None:
+        self._record_change(result)
+
     def v2_runner_on_ok(self, result: Any) -> None:
         if not self._in_collection:
             return
-        host, task, values = unpack(result)
-        if values.get("changed"):
-            self._changes.setdefault(CONTROL_MACHINE if task.delegate_to == "localhost" else host, []).append(task.name)
+        _, task, values = unpack(result)
+        if not task.loop:  # each item may be delegated to another host
+            self._record_change(result)
         self._warnings += list_warnings(values)
         facts = values.get("ansible_facts", {})
         self._down.update(facts.get("facts_down", []))
@@ -98,10 +107,13 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         if facts.get("facts_next_step"):
             self._next_steps.append(facts["facts_next_step"])
 
+    def v2_runner_item_on_failed(self, result: Any) -> None:
+        self._record_change(result, " (failed)")
+
     def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
-        host, task, values = unpack(result)
-        if self._in_collection and values.get("changed"):
-            self._changes.setdefault(host, []).append(f"{task.name} (failed)")
+        host, task, _ = unpack(result)
+        if not task.loop:
+            self._record_change(result, " (failed)")
         if not ignore_errors:
             self._last_failures[host] = task.name
 

@@ -140,7 +140,7 @@ class Wait:
                 causes = [f"{failure['balancer']}: {failure['cause']}" for failure in backend.get("failures", ())]
                 causes += [] if backend.get("datacenters") else ["no balancer lists it"]
                 causes += ["it is flapping"] if backend.get("is_flapping") else []
-                causes += ["its health endpoint asks for a drain"] if backend.get("drains_itself") else []
+                causes += ["its health endpoint requests a drain"] if backend.get("drains_itself") else []
                 causes += ["its file drains it"] if backend.get("draining_in_file") else []
                 causes += item.service["unconfirmed"]
                 yield f"{item}: {'; '.join(causes) or 'not every balancer has found it healthy yet'}"

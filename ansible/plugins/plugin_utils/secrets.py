@@ -62,14 +62,14 @@ class SecretsPlan:
         groups = group_nodes(nodes, "tls_directory", "tls_authority")
         self._authorities = [Authorities(group, self._members) for group in groups]
         self._check_open_clusters()
-        if len(self._tokens) > 1 and not all(tokens.wanted for tokens in self._tokens):
+        if len(self._tokens) > 1 and not all(tokens.configured for tokens in self._tokens):
             raise AnsibleError("rocinante_tokens must be set for all nodes or for none")
         for datacenter in {node.datacenter for node in nodes}:
             if sum(any(node.datacenter == datacenter for node in group) for group in groups) > 1:
                 raise AnsibleError(f"the nodes of {datacenter} differ in rocinante_tls_authority or its directory")
 
     def _check_open_clusters(self) -> None:
-        if self._is_securing or not any(tokens.is_open and not tokens.wanted for tokens in self._tokens):
+        if self._is_securing or not any(tokens.is_open and not tokens.configured for tokens in self._tokens):
             return
         upgrade = f"upgrade it with -e '{{rocinante_tokens: [{ANONYMOUS}]}}', and then "
         is_old = not all(node.report["supports_secret"] for node in self._members)
@@ -99,12 +99,12 @@ class SecretsPlan:
 
     def _change_tokens(self) -> None:
         for tokens in self._tokens:
-            tokens.grant({} if tokens.wanted else self._callers.permissions)
+            tokens.grant({} if tokens.configured else self._callers.permissions)
             if self._step == "narrow":
                 tokens.narrow()
         for tokens in self._select(self._tokens, "tokens_"):
             hosts = list(self._callers.names_by_host)
-            if tokens.wanted and ANONYMOUS not in tokens.wanted and tokens.has_generated_callers and hosts:
+            if tokens.configured and ANONYMOUS not in tokens.configured and tokens.has_generated_callers and hosts:
                 raise AnsibleError(
                     f"this rotation revokes the generated token of {', '.join(hosts)}. Set rocinante_agent_token"
                 )
@@ -132,9 +132,9 @@ class SecretsPlan:
         """Returns `true`, `false` or `both`. By default, clients that use plaintext today keep working."""
         if (mode := str(node.option("tls")).lower()) not in ("true", "false", "both", ""):
             raise AnsibleError("rocinante_tls: expected true, false or both (TLS and plaintext)")
-        peers, wanted = self._list_peers(node), node.option("tokens") or ()
-        has_tls = any(each.has_tls for each in peers) if peers else ANONYMOUS not in wanted
-        return mode or str(has_tls or (self._is_securing and not wanted)).lower()
+        peers, configured = self._list_peers(node), node.option("tokens") or ()
+        has_tls = any(each.has_tls for each in peers) if peers else ANONYMOUS not in configured
+        return mode or str(has_tls or (self._is_securing and not configured)).lower()
 
     def _describe(self, node: Node, tokens: Tokens, authorities: Authorities) -> dict[str, Any]:
         tls = self._choose_tls(node)
@@ -148,7 +148,7 @@ class SecretsPlan:
         if not isinstance(names := node.option("tls_names", []), list):
             raise AnsibleError(f"rocinante_tls_names is {names!r}; expected a list of DNS names and IP addresses")
         uses_secret = tls != "false" and authorities.uses_secret(node)
-        has_access = bool(tokens.list_callers(node)) or not tokens.wanted
+        has_access = bool(tokens.list_callers(node)) or not tokens.configured
         return {
             "tls": tls,
             "tls_names": list(dict.fromkeys(map(normalize_name, names))),
@@ -169,10 +169,10 @@ class SecretsPlan:
         installs_certificate = self._choose_tls(node) != "false" and (
             node.is_configured or (self._step == "authority_present" and node.host in self._play_hosts)
         )
-        wanted = tokens.build_files(node) | {files.RECORD: json.dumps(record | tokens.to_record(), sort_keys=True)}
-        wanted |= authorities.build_files(node, tokens.format_tokens(), installs_certificate=installs_certificate)
+        desired = tokens.build_files(node) | {files.RECORD: json.dumps(record | tokens.to_record(), sort_keys=True)}
+        desired |= authorities.build_files(node, tokens.format_tokens(), installs_certificate=installs_certificate)
         exposed = {name: node.files[name] for name in node.report["wrong_modes"]}
-        return exposed | {name: text for name, text in wanted.items() if node.files.get(name) != text}
+        return exposed | {name: text for name, text in desired.items() if node.files.get(name) != text}
 
     def _build_result(self) -> dict[str, Any]:
         nodes, writes = {}, []
@@ -193,7 +193,7 @@ class SecretsPlan:
                 if name in generated.caller_tokens
             },
             "scrape_token": generated.caller_tokens.get(PROMETHEUS, ""),
-            "is_generated": not generated.wanted,
+            "is_generated": not generated.configured,
             "has_surplus": generated.has_surplus,
             "next_step": is_rotating
             * (

@@ -35,11 +35,11 @@ def _generate_token() -> str:
     return f"roc_{secrets.token_urlsafe(32)}"
 
 
-def _parse_callers(node: Node) -> list[Caller]:
-    """Returns the callers of a node's access file, or none if it is missing or damaged."""
+def _parse_callers(node: Node) -> list[Caller] | None:
+    """Returns the callers of a node's access file, or None if it is missing or damaged."""
     with suppress(yaml.YAMLError, LookupError, TypeError, ValueError):
         return [dict(caller) for caller in yaml.safe_load(node.files[files.ACCESS])["callers"]]
-    return []
+    return None
 
 
 def _is_generated(caller: Caller) -> bool:
@@ -51,27 +51,28 @@ class Tokens:
 
     def __init__(self, nodes: Sequence[Node], members: Sequence[Node]) -> None:
         self.nodes = nodes
-        self.wanted = tuple(to_strings(nodes[0].option("tokens") or None))
-        """Empty if the collection generates the tokens."""
-        is_valid = all(token == ANONYMOUS or is_token(token) for token in self.wanted)
-        if not is_valid or not len(set(self.wanted)) == len(self.wanted) <= _TOKENS_MAX:
+        self.configured = tuple(to_strings(nodes[0].option("tokens") or None))
+        """The tokens of the inventory. Empty if the collection generates them."""
+        is_valid = all(token == ANONYMOUS or is_token(token) for token in self.configured)
+        if not is_valid or not len(set(self.configured)) == len(self.configured) <= _TOKENS_MAX:
             raise AnsibleError(f"rocinante_tokens: expected 1 to 8 different tokens of {TOKEN_FORMAT}, or {ANONYMOUS}")
         self._source = find_newest([node for node in members if node in nodes], lambda node: node.tokens, files.TOKENS)
-        self.rotation = self._source.tokens if self._source else Rotation(self.wanted or (_generate_token(),))
+        self.rotation = self._source.tokens if self._source else Rotation(self.configured or (_generate_token(),))
         self.revoked: list[str] = []
         """The node tokens that this step revokes."""
         self._own_names = {caller.get("name") for node in nodes for caller in hash_secrets(node.option("access", []))}
-        if not self.wanted and any(str(name).startswith(PREFIX) for name in self._own_names):
+        if not self.configured and any(str(name).startswith(PREFIX) for name in self._own_names):
             raise AnsibleError(f"rocinante_access: names that begin with {PREFIX} are reserved for generated callers")
         self._installed = {
             caller["name"].removeprefix(PREFIX): caller
-            for caller in (_parse_callers(self._source) if self._source else ())
+            for caller in (self._source and _parse_callers(self._source)) or ()
             if _is_generated(caller) and caller["name"] not in self._own_names
         }
         self._hashes = {name: to_strings(caller.get("token")) for name, caller in self._installed.items()}
         self.permissions = {name: set(to_strings(caller.get("may"))) for name, caller in self._installed.items()}
         self.caller_tokens: dict[str, str] = {}
         self._needed: Mapping[str, set[str]] = {}
+        self._starts_rotation = False
 
     @property
     def is_open(self) -> bool:
@@ -79,7 +80,7 @@ class Tokens:
 
     @property
     def needs_rotation(self) -> bool:
-        return self.rotation.phase is not Phase.SETTLED or self.wanted not in ((), self.rotation.items)
+        return self.rotation.phase is not Phase.SETTLED or self.configured not in ((), self.rotation.items)
 
     @property
     def has_generated_callers(self) -> bool:
@@ -88,7 +89,7 @@ class Tokens:
     @property
     def has_surplus(self) -> bool:
         """Whether `narrow` would remove anything."""
-        return not self.wanted and any(
+        return not self.configured and any(
             name != _OPERATOR and may != self._needed.get(name) for name, may in self.permissions.items()
         )
 
@@ -100,26 +101,29 @@ class Tokens:
             self._use_token(name, self._find_token(name) or _generate_token())
 
     def _find_token(self, name: str) -> str:
+        """Returns the token that a caller's agents have, even if the access file has lost it."""
+        if self._source and (token := self._source.record.get("callers", {}).get(name)):
+            return str(token)
         if not self._source or name not in self._installed:
             return ""
-        token = self._source.record.get("callers", {}).get(name)
-        token = token or self._source.read_previous_file(f"{name}.token").strip()
-        return str(token) if hash_token(token) in self._hashes[name] else ""
+        token = self._source.read_previous_file(f"{name}.token").strip()
+        return token if hash_token(token) in self._hashes[name] else ""
 
     def _use_token(self, name: str, token: str) -> None:
         self.caller_tokens[name] = token
         self._hashes[name] = list(dict.fromkeys([hash_token(token), *self._hashes.get(name, ())]))[:_TOKENS_MAX]
 
     def narrow(self) -> None:
-        if not self.wanted:
+        if not self.configured:
             kept = {name: may for name, may in self.permissions.items() if name == _OPERATOR}
             self.permissions = kept | dict(self._needed)
 
     def accept(self) -> None:
-        if any(token != ANONYMOUS and self.rotation.has_revoked(token) for token in self.wanted):
+        if any(token != ANONYMOUS and self.rotation.has_revoked(token) for token in self.configured):
             raise AnsibleError("rocinante_tokens has a token that a rotation has revoked. Is the inventory outdated?")
-        if self.wanted:
-            self.rotation = self.rotation.accept(self.wanted)
+        self._starts_rotation = True
+        if self.configured:
+            self.rotation = self.rotation.accept(self.configured)
         elif self.rotation.phase is Phase.SETTLED or ANONYMOUS in self.rotation.next_items:
             self.rotation = self.rotation.accept((_generate_token(),))
             for name in self._needed:
@@ -142,20 +146,23 @@ class Tokens:
         ]
 
     def list_callers(self, node: Node) -> list[Caller]:
-        """A node that has missed a rotation may also have missed the removal of a caller from the inventory."""
-        if node.is_configured or (self._source and not set(node.tokens.items) & set(self._source.tokens.items[:1])):
+        """Returns the callers of the inventory and the generated ones. A node that the run neither configures nor
+        rotates keeps its own, unless it has missed a rotation, and so perhaps the removal of a caller."""
+        installed = _parse_callers(node)
+        is_outdated = self._source and not set(node.tokens.items) & set(self._source.tokens.items[:1])
+        if node.is_configured or self._starts_rotation or is_outdated or installed is None:
             return hash_secrets(node.option("access", [])) + self._build_generated()
-        own = [item for item in _parse_callers(node) if not _is_generated(item) or item["name"] in self._own_names]
+        own = [item for item in installed if not _is_generated(item) or item["name"] in self._own_names]
         return own + self._build_generated()
 
     def build_files(self, node: Node) -> dict[str, str | None]:
+        """With its own tokens and no callers in the inventory, an operator may maintain the access file."""
         result: dict[str, str | None] = {}
         if files.TOKENS not in node.files or node.tokens.items != self.rotation.items:
             result[files.TOKENS] = self.format_tokens()
         callers = self.list_callers(node)
-        is_missing = files.ACCESS not in node.files and not self.wanted
-        is_managed = callers or node.files.get(files.ACCESS, "").startswith(_ACCESS_HEADER)
-        if is_missing or (is_managed and callers != _parse_callers(node)):
+        is_own_file = self.configured and not node.files.get(files.ACCESS, "").startswith(_ACCESS_HEADER)
+        if not is_own_file or (callers and callers != _parse_callers(node)):
             result[files.ACCESS] = _ACCESS_HEADER + yaml.safe_dump({"callers": callers}, sort_keys=False, width=120)
         return result
 

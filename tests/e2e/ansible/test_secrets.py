@@ -57,6 +57,35 @@ def test_exposed_file_is_made_private_again(site):
     assert (site.root / "b/ansible.json").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.parametrize("has_agents", [False, True])
+@pytest.mark.parametrize("edit", ["appended", "replaced", "invalid"])
+@pytest.mark.parametrize("playbook", ["site", "rotate_secrets"])
+def test_manual_change_of_the_access_file_is_undone(site, has_agents, edit, playbook):
+    site.groups = site.groups if has_agents else {"rocinante": list("abcd")}
+    site.deploy()
+    file, caller = site.root / "a/access.yaml", f"- {{name: manual, token: '{hash_token(FIRST)}', may: admin}}\n"
+    edits = {"appended": file.read_text() + caller, "replaced": f"callers:\n{caller}", "invalid": "callers: ["}
+    file.write_text(edits[edit])
+    result = site.deploy() if playbook == "site" else site.run(*TOKEN_STEPS)
+    assert file.read_text() == (site.root / "b/access.yaml").read_text()
+    assert site.find_accepting(FIRST) == ""
+    assert not has_agents or site.find_accepting(get_agent_token(result)) == "abcd"
+
+
+def test_damaged_access_file_outside_the_limit_gets_its_callers_back(site):
+    site.variables["rocinante_access"] = [{"name": "deploy", "secret": FIRST, "may": "admin"}]
+    token = get_agent_token(site.deploy())
+    (site.root / "a/access.yaml").write_text("callers: [")
+    site.deploy("b")
+    assert site.find_accepting(FIRST) == site.find_accepting(token) == "abcd"
+
+
+def test_caller_may_have_a_token_that_includes_the_ca(site):
+    site.variables["rocinante_access"] = [{"name": "deploy", "secret": f"{FIRST}.MII{'A' * 500}", "may": "admin"}]
+    site.deploy()
+    assert site.find_accepting(FIRST) == "abcd"
+
+
 def test_clusters_with_one_inventory_directory_share_nothing(site, tmp_path):
     staging = Site(tmp_path / "staging")
     staging.variables = site.variables

@@ -145,7 +145,34 @@ def test_prometheus_playbook_makes_the_nodes_accept_its_new_token(hosts: SecureH
     digest = hash_token((hosts.root / "scrape/token").read_text())
     assert [name for name in NODES if digest in hosts.read_access(name)] == list(NODES)
     assert hosts.list_reloaded() == list(NODES)
+    assert "Changed on a, b, c:\n  - Update the secrets" in output
     assert (hosts.root / "scrape/authority.crt").read_text() == (hosts.root / "ca/authority.crt").read_text()
+
+
+def test_node_whose_secrets_cannot_be_read_stops_the_run(hosts: SecureHosts) -> None:
+    hosts.secure()
+    hosts.add_prometheus()
+    (hosts.root / "c/etc/secret").mkdir()
+    status, output = hosts.run_playbook("playbooks/prometheus.yml")
+    assert status == 2
+    assert "Cannot read the secrets of c: " in output
+    assert "Is a directory" in output
+    assert hosts.list_reloaded() == []
+
+
+def test_rotation_after_an_interrupted_one_revokes_the_tokens_of_both(hosts: SecureHosts) -> None:
+    """The processes of the nodes stay open, so the playbook fails at its last check."""
+    hosts.secure()
+    hosts.groups = {}
+    hosts.systemctl("start", *NODES)
+    hosts.inject_fault("try-reload-or-restart rocinante@b")
+    variables = {"rocinante_tls": "both", "rotate_is_unsecured": False}
+    assert "Cannot update the secrets of b" in hosts.run_playbook("playbooks/rotate_secrets.yml", **variables)[1]
+    earlier = (hosts.root / "a/etc/tokens").read_text().split()
+    assert len(earlier) == 2
+    assert "did not reject a request" in hosts.run_playbook("playbooks/rotate_secrets.yml", **variables)[1]
+    (token,) = {token for name in NODES for token in (hosts.root / name / "etc/tokens").read_text().split()}
+    assert token not in earlier
 
 
 def test_dry_run_of_securing_an_open_cluster_succeeds_and_changes_nothing(hosts: SecureHosts) -> None:
