@@ -409,8 +409,8 @@ def test_check_finds_a_caddy_site_that_ignores_the_chosen_backend(lab, capsys, f
 @each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
 def test_check_finds_a_caddy_site_that_chooses_no_backend(lab, capsys, form):
     assert check_caddy(lab, form, lambda text: text.replace("import rocinante_web:choose", "")) == 2
-    (problem,) = capsys.readouterr().err.splitlines()
-    assert "add `import rocinante_web:choose`" in problem
+    for problem in capsys.readouterr().err.splitlines():  # one for each site
+        assert "add `import rocinante_web:choose`" in problem
 
 
 @each_form(Mode.FALLBACK, where=lambda form: form.proxy == "caddy")
