@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -85,12 +85,13 @@ def listen_unix(path: Path, option: str = "--control") -> socket.socket:
     return sock
 
 
-def require_socket_directory(path: Path) -> None:
-    """Raises `AgentError` if the directory of a proxy's socket is missing. Its permissions control access, so the agent
-    does not create it."""
-    if not path.parent.is_dir():
-        advice = "create it, with access for the proxy's group only, or pass --listen with another path or IP:PORT"
-        raise AgentError(f"--listen {path}: the directory does not exist; {advice}")
+def require_socket_directories(addresses: Iterable[str]) -> None:
+    """Raises `AgentError` if the directory of a Unix socket among `addresses` is missing. Its permissions control
+    access, so the agent does not create it."""
+    for path in (Path(text.removeprefix("unix:")) for text in addresses if "/" in text):
+        if not path.parent.is_dir():
+            advice = "create it, with access for the proxy's group only, or pass --listen with another path or IP:PORT"
+            raise AgentError(f"--listen {path}: the directory does not exist; {advice}")
 
 
 def listen_for_proxy(path: Path) -> socket.socket:

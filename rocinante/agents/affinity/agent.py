@@ -31,7 +31,6 @@ from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.service_connections import ServiceConnections
 from rocinante.agents.affinity.stale_files import ProxyFiles
 from rocinante.agents.config_watcher import ConfigWatcher
-from rocinante.agents.control_server import require_socket_directory
 from rocinante.agents.runner import Agent
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.config import load_services
@@ -73,8 +72,7 @@ class AffinityAgent(Agent[Client]):
         watcher: ConfigWatcher | None = None,
     ) -> None:
         for address in options.listen:
-            if isinstance(path := parse_local_address(address), Path):
-                require_socket_directory(path)
+            parse_local_address(address)
         self._options = options
         self._report = report
         self._file = ServiceFile(

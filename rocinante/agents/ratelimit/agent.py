@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rocinante.agents.config_watcher import ConfigWatcher
-from rocinante.agents.control_server import listen_for_proxy, parse_address_option, require_socket_directory
+from rocinante.agents.control_server import listen_for_proxy, parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.last_valid import LastValidFiles
 from rocinante.agents.ratelimit import constants
@@ -74,8 +74,6 @@ class RatelimitAgent(Agent[Client]):
         self._report = report
         self._addresses = [parse_address_option(text, "--listen") for text in options.listen if "/" not in text]
         self._paths = {Path(text) for text in options.listen if "/" in text}
-        for path in self._paths:
-            require_socket_directory(path)
         self._counters = RatelimitCounters()
         self._watcher = ConfigWatcher(lambda: list_limit_files(options.limits), WriteMonitor())
         self._copy = LastValidFiles(options.copy_directory, lambda: list_limit_files(options.limits))

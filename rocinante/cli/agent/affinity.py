@@ -131,6 +131,7 @@ def _run_agent(
     ctx: typer.Context, options: AffinityAgentOptions, control: Path | None, metrics: str, *, quiet: bool
 ) -> None:
     from rocinante.agents.affinity.agent import AffinityAgent
+    from rocinante.agents.control_server import require_socket_directories
     from rocinante.cli.agent.run import AgentRunner
 
     settings = get_settings(ctx)
@@ -139,6 +140,7 @@ def _run_agent(
         settings, lambda client, _: client, "affinity", report_interval_s=constants.REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
         agent = AffinityAgent(runner.open_cluster_connection(), options, runner.report.print_line)
+        require_socket_directories(options.listen)
         runner.reload_files = agent.request_reload
         title = (
             f"serving the sessions of {', '.join(agent.configs)} on {', '.join(options.listen)} with cluster "

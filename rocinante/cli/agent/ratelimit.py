@@ -127,6 +127,7 @@ def ratelimit(
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
+    from rocinante.agents.control_server import require_socket_directories
     from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
     from rocinante.agents.ratelimit.metrics import format_limit_count
     from rocinante.cli.agent.run import AgentRunner
@@ -155,6 +156,7 @@ def ratelimit(
         cli_settings, lambda client, _: client, "ratelimit", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
     ) as runner:
         agent = RatelimitAgent(runner.open_cluster_connection(), options, runner.report.print_line)
+        require_socket_directories(addresses)
         runner.reload_files = agent.request_reload
         title = (
             f"enforcing {format_limit_count(agent.collect_metrics().limits)} on {', '.join(addresses)} with cluster "
