@@ -342,6 +342,8 @@ class _Fleet:
             text += f"; {self._describe_verification(verification)}"
         if delay_ms := max((item.sync_delay_ms for item in members), default=0):
             text += f"; it does not share those younger than {delay_ms / 1000:g} s"
+        if doomed is None and not self._is_planned:
+            return f"{text}; those of its own backends would end with them"
         if not doomed:
             return text
         number = f"{doomed:,} {noun}{'s' * (doomed > 1)}"

@@ -374,3 +374,17 @@ def test_polling_callers_share_a_result_but_see_only_their_services(sites):
     assert directory.get_recent_failover({"web"}).outcome is UNSAFE
     hidden = directory.get_recent_failover({"api"})
     assert (hidden.outcome, hidden.services, "web" in hidden.summary) == (SAFE, (), False)
+
+
+def test_uncounted_sessions_of_lost_backends_are_named():
+    node = Fleet()
+    node.link_views = [LINK]
+    node.report(1, {A: UP}, readiness=describe_proxy())
+    node.report(2, {B: UP}, "dc2", readiness=describe_proxy())
+    node.directory.refresh()
+    node.add_session("ann")
+    for counts_sessions, count, text in (False, None, "those of its own backends would"), (True, 1, "1 session would"):
+        scenarios = node.directory.check_failover(None, counts_sessions=counts_sessions).services[0].scenarios
+        (scenario,) = (item for item in scenarios if item.place == "dc1")
+        assert (scenario.outcome, scenario.lost_with_backends) == (SAFE, count)
+        assert text in scenario.result
