@@ -234,8 +234,8 @@ def _describe_drain(item: Observation) -> Obstacle:
         verb = "was disabled at its deadline," if backend.has_passed_deadline else "its deadline is"
         causes.append(f"{verb} {format_time(backend.deadline_ms)}")
     if backend.earliest_end_ms:
-        condition = "except by its deadline" if backend.deadline_ms else "and active users extend that; see --deadline"
-        causes.append(f"cannot end before {format_time(backend.earliest_end_ms)}, {condition}")
+        condition = "unless it is used or released before" + ("" if backend.deadline_ms else "; see --deadline")
+        causes.append(f"its last session expires at {format_time(backend.earliest_end_ms)}, {condition}")
     return Obstacle(f"{item}: {', '.join(totals) or 'it may still have users'}", causes)
 
 

@@ -186,6 +186,6 @@ def _describe_drain(item: Observation) -> str:
         verb = "was disabled at its deadline," if item.has_passed_deadline else "its deadline is"
         causes.append(f"{verb} {format_time(backend['deadline_ms'])}")
     if backend.get("earliest_end_ms"):
-        condition = "except by its deadline" if backend.get("deadline_ms") else "and active users extend that"
-        causes.append(f"it cannot end before {format_time(backend['earliest_end_ms'])}, {condition}")
+        expiry = format_time(backend["earliest_end_ms"])
+        causes.append(f"its last session expires at {expiry}, unless it is used or released before")
     return f"{item}: {'; '.join(causes) or 'its balancers have not confirmed the drain'}"

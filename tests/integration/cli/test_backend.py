@@ -163,7 +163,7 @@ def test_wait_shows_what_remains_and_warns_once(service):
     assert result.err.count("- 2 connections: affinity agent on lb1 in dc1, pid 7\n") == 1
     assert max(map(len, result.err.splitlines())) <= 120
     assert "its deadline is 2" in result.err
-    assert "cannot end before 2" in result.err
+    assert "its last session expires at 2" in result.err
     assert "except by its deadline" in result.err
     assert result.err.count("warning") == result.err.count("does not count open connections") == 1
 
