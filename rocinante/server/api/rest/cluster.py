@@ -21,7 +21,7 @@ from rocinante.formats.agents import agent_to_json, latest_agent_reports
 from rocinante.formats.balancers import LISTED_BALANCERS_MAX, group_balancers, select_balancers
 from rocinante.formats.datacenter_links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, event_to_json
+from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, TrafficSummary, event_to_json
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
 from rocinante.identity import format_id, parse_id
 from rocinante.server.api.handlers import agent_reports, cluster
@@ -449,10 +449,8 @@ def history(ctx: RestContext) -> JsonObject:
 )
 def backends(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each backend."""
-    ctx.principal.check_zone(None)
-    monitor = ctx.node.monitor
-    view = monitor.top_talkers("backend")
-    since_ms = monitor.busiest_backend_since(view.carriers[0].name) if view.carriers else 0
+    view = _read_top_talkers(ctx, "backend")
+    since_ms = ctx.node.monitor.busiest_backend_since(view.carriers[0].name) if view.carriers else 0
     return dataclass_to_dict(view) | {"first_since_ms": since_ms, "now_ms": ctx.node.now_ms()}
 
 
@@ -461,8 +459,14 @@ def backends(ctx: RestContext) -> JsonObject:
 )
 def services(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each service (the address and port that clients connect to)."""
+    return dataclass_to_dict(_read_top_talkers(ctx, "service")) | {"now_ms": ctx.node.now_ms()}
+
+
+def _read_top_talkers(ctx: RestContext, by: str) -> TrafficSummary:
+    """Raises Unavailable on a node that has left the cluster, where the flows expire for lack of updates."""
     ctx.principal.check_zone(None)
-    return dataclass_to_dict(ctx.node.monitor.top_talkers("service")) | {"now_ms": ctx.node.now_ms()}
+    ctx.run_synchronously(ctx.read(linearizable=False))
+    return ctx.node.monitor.top_talkers(by)
 
 
 @traffic_routes("GET /v1/history/changes", READ_FLOWS, responses=response_spec("The changes, largest first", "Changes"))

@@ -49,8 +49,13 @@ routes = RouteGroup("kv")
 REVISION_MAX: Final = 2**63 - 1
 
 
+_KEY_IN_QUERY: Final = text_param(
+    "literal", "The key, if the path is only `/v1/kv/`. HTTP clients remove the keys `.` and `..` from a path"
+)
+
+
 def _key_from_path(ctx: RestContext) -> bytes:
-    key = ctx.raw_path.removeprefix(b"/v1/kv/")
+    key = ctx.raw_path.removeprefix(b"/v1/kv/") or _KEY_IN_QUERY.read(ctx).encode()
     if not key:
         raise InvalidArgument("key", "is missing from the path")
     return key
@@ -91,6 +96,7 @@ def _parse_cached_etags(ctx: RestContext) -> frozenset[str]:
 KEY: Final = RouteParameter(
     _key_from_path,
     *path_param("key", "The percent-encoded key; can contain slashes and arbitrary bytes").specs,
+    *_KEY_IN_QUERY.specs,
     pattern=ANY_PATH_PATTERN,
 )
 RAW: Final = flag_param("raw", "Return the raw value instead of JSON")
