@@ -211,6 +211,10 @@ class ServiceIndex:
         return self._aging.next_due_ms
 
     @property
+    def has_active_balancer(self) -> bool:
+        return len(self.inactive) < len(self.balancers)
+
+    @property
     def name(self) -> str:
         """The full name, if a record has it."""
         if "~" not in self.stored_name:

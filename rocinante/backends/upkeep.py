@@ -35,6 +35,9 @@ def plan_datacenter_records(service: ServiceIndex, datacenter: str, now_ms: int)
 class ObsoleteReportFinder:
     """Finds this datacenter's silent and stopped reports that have a successor, or whose `forgetAfter` has passed.
 
+    While a service has no active balancer, its silent reports are not forgotten, because nothing else shows that it
+    has died.
+
     A report can stay silent for a week, so it is examined again only if it or the processes of its host have changed.
     An index supports one finder at a time."""
 
@@ -44,6 +47,8 @@ class ObsoleteReportFinder:
         self._candidates: set[tuple[str, int]] = set()
         """An obsolete report stays until it is gone, because its deletion may fail."""
         self._forgetting: DueQueue[tuple[str, int]] = DueQueue()
+        self._retained: dict[str, set[int]] = {}
+        """The overdue reports of the services without an active balancer."""
 
     @property
     def forget_due_ms(self) -> float:
@@ -60,6 +65,9 @@ class ObsoleteReportFinder:
                 self._candidates.update(ReportId(name, instance) for instance in service.inactive)
         if trusts_silence:
             self._candidates.update(self._forgetting.take_due(now_ms))
+            for name in list(self._retained):
+                if name not in index.services or index.services[name].has_active_balancer:
+                    self._candidates.update(ReportId(name, instance) for instance in self._retained.pop(name))
         keys: list[bytes] = []
         obsolete: list[tuple[str, int]] = []
         while self._candidates and len(obsolete) < constants.DELETED_REPORTS_MAX:
@@ -79,9 +87,12 @@ class ObsoleteReportFinder:
             return False
         if old.report.forget_after_ms:
             forget_ms = old.updated_ms + old.report.forget_after_ms
-            if trusts_silence and now_ms >= forget_ms:
+            if not trusts_silence or now_ms < forget_ms:
+                self._forgetting.schedule((name, instance), forget_ms)
+            elif old.report.stopped_ms or service.has_active_balancer:
                 return True
-            self._forgetting.schedule((name, instance), forget_ms)
+            else:
+                self._retained.setdefault(name, set()).add(instance)
         return _is_replaced(index.hosts, name, old)
 
 

@@ -182,5 +182,5 @@ BACKEND_STATUS_PAUSE_FACTOR: Final = 4
 BACKEND_REPORT_PAUSE_S: Final = 0.05
 """Minimum time between two reports, so that the results of one round of checks share a write."""
 BACKEND_RETRY_S: Final = 0.5
-BACKEND_REPORT_S: Final = 60.0
-"""Lifetime of a report that no later process replaces."""
+BACKEND_FORGET_AFTER_S: Final = 60.0
+"""Silence after which the leader forgets a Python balancer, whose report no later process replaces."""

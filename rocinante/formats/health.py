@@ -180,9 +180,12 @@ DRAINS_BLOCKED: Final = "drains-blocked"
 LAST_BACKEND_DEADLINE: Final = "last-backend-deadline"
 SERVICE_ALERT_KINDS: Final = frozenset({BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE})
 """Alerts about the application, which do not affect the health of the cluster."""
+SERVICE_SILENT: Final = "service-silent"
 BACKEND_STATE: Final = "backend-state"
 """The kind of event that is recorded when an operator drains, disables or enables a backend."""
-FLOW_DATA_KINDS: Final = frozenset({BUSIEST_BACKEND, BACKEND_GROWN, BACKEND_STATE, *SERVICE_ALERT_KINDS})
+FLOW_DATA_KINDS: Final = frozenset(
+    {BUSIEST_BACKEND, BACKEND_GROWN, BACKEND_STATE, SERVICE_SILENT, *SERVICE_ALERT_KINDS}
+)
 """Kinds of events and alerts that are visible only to callers with permission to read all flows."""
 AGENT_KINDS: Final = frozenset(
     {f"agent-{problem}" for problem in ("silent", "not-ready", "behind", "coverage")}

@@ -165,10 +165,9 @@ class StatusPublisher:
                     yield from self._withdraw(self._report)
             self._finished.set()
             return
-        lifetime_s = ABSENCE_MS_MAX / 1000 if self._is_persistent else constants.BACKEND_REPORT_S
         is_repetition = time.monotonic() >= self._repeat_s
         try:
-            yield from self._write(report, lifetime_s, is_repetition=is_repetition)
+            yield from self._write(report, ABSENCE_MS_MAX / 1000, is_repetition=is_repetition)
         except RocinanteError as error:
             self._record_failure(error)
         else:

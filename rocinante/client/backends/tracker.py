@@ -90,6 +90,7 @@ class BackendTracker(ClosingContext):
                     view.intents_digest,
                     disruptions=view.disruptions,
                     counts_connections=self._counts_connections,
+                    forget_after_s=constants.BACKEND_FORGET_AFTER_S,
                     readiness=describe_proxy()._replace(sessions=self._sessions),
                 )
                 if not self._loaded.done():

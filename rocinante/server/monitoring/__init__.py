@@ -17,6 +17,7 @@ backend_status   derives a backend's state and health, and who has not confirmed
 backend_verdicts decides which verdicts the leader writes
 backend_events   turns the changes of the backends' states into events
 backend_deadlines decides which drains the leader turns into `disabled`
+silent_services  finds the services whose balancers have all fallen silent
 failover_cache   shares one failover check among the callers that poll
 constants        the limits and intervals of this package
 """

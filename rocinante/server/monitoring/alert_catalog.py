@@ -18,6 +18,7 @@ from rocinante.formats.health import (
     BACKEND_GROWN,
     DRAINS_BLOCKED,
     LAST_BACKEND_DEADLINE,
+    SERVICE_SILENT,
     Alert,
     HealthLevel,
 )
@@ -52,6 +53,7 @@ class AlertDefinition(NamedTuple):
 
 _IMPACT_CLIENTS_FAIL_OVER: Final = "Clients of {subject} use the other nodes."
 _IMPACT_REQUESTS_FAIL: Final = "Requests to {subject} fail; its clients must use other nodes."
+_IMPACT_ONLY_NODE: Final = "Requests fail, because {subject} is the only node."
 _IMPACT_INBOUND_LAG: Final = "If {subject} fails now, its newest connections will be dropped."
 _IMPACT_OUTBOUND_LAG: Final = "If {own} fails now, its newest connections will be dropped."
 _IMPACT_AGENT_LAG: Final = "If that host fails now, its newest connections will be dropped."
@@ -114,6 +116,11 @@ ALERT_DEFINITIONS: Final = {
         "rocinantedrainsblocked",
         "No backend of {subject} becomes safe to stop.", "{cluster} backend list",
         resolved_text="drains of {subject} no longer wait for an absent balancer"),
+    SERVICE_SILENT: AlertDefinition(
+        WARN, "start its balancers; if the service is retired, run `rocinante backend forget HOST` for each host",
+        "a-service-without-balancers",
+        "The clients of {subject} may not be served.", "{cluster} failover status",
+        resolved_text="the balancers of {subject} are no longer listed as silent"),
     LAST_BACKEND_DEADLINE: AlertDefinition(
         WARN, "enable this backend, or repair another one", "rocinantelastbackenddeadline",
         "All requests will fail after the deadline.", "{cluster} backend list",
@@ -237,7 +244,7 @@ ALERT_DEFINITIONS: Final = {
         Alarm.STICKS_NEARLY_FULL),
     "connections-full": AlertDefinition(
         WARN, "raise the node's open file limit, or find the client that is opening too many connections",
-        "rocinantefewfiledescriptors", "New clients of {subject} must use the other nodes.",
+        "rocinantefewfiledescriptors", "{subject} refuses new clients.",
         "ss -tn state established", Alarm.CONNECTIONS_FULL),
     "clock-off": AlertDefinition(
         WARN, "fix NTP on that host (chronyc tracking)", "rocinanteclockoff",
@@ -365,6 +372,8 @@ def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str, admission
         )
     if alert.kind == MEMBER_SILENT and PeerRejection.from_message(alert.text):
         definition = definition._replace(command=_LOG_COMMAND)
+    if not status.peers and definition.effect in (_IMPACT_CLIENTS_FAIL_OVER, _IMPACT_REQUESTS_FAIL):
+        definition = definition._replace(effect=_IMPACT_ONLY_NODE)
     effect = definition.effect.format(subject=alert.subject, own=status.datacenter)
     command = definition.command.format(subject=shlex.quote(alert.subject), cluster=cli_prefix)
     return replace(alert, effect=f"{admission} {alert.effect or effect}", command=alert.command or command)

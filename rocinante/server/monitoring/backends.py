@@ -37,6 +37,7 @@ from rocinante.server.monitoring.backend_flow_counts import BackendFlowCounter
 from rocinante.server.monitoring.backend_sessions import ExpiryTracker, SessionCounter, SessionSources
 from rocinante.server.monitoring.failover_cache import FailoverCache
 from rocinante.server.monitoring.session_count_cache import SessionCountCache
+from rocinante.server.monitoring.silent_services import SilentServiceDetector
 from rocinante.server.monitoring.stick_sessions import collect_server_names
 from rocinante.state.flow_preconditions import INCLUDE_EXPIRED
 from rocinante.tables.backend_flows import FlowRole
@@ -88,6 +89,7 @@ class BackendDirectory:
         self.evacuated_hosts: Collection[tuple[str, str]] = ()
         """Each with its datacenter, as of the last periodic check."""
         self.alerts: list[Alert] = []
+        self.silent_services = SilentServiceDetector()
         node.state.on_flow_changes = self._note_changes
         node.state.on_time_correction = self.feed.note_time_correction
         self._load_states()
@@ -124,8 +126,14 @@ class BackendDirectory:
     # --- periodic checks
 
     def refresh(self) -> None:
-        """Updates `latest`, `failovers_at_risk` and `alerts`, and once a minute the history of the sessions."""
+        """Updates `latest`, `failovers_at_risk` and the alerts, and once a minute the history of the sessions."""
+        if not (has_leader := self._node.status().leader):
+            self.silent_services.note_outage()
         if (now_s := self._monotonic()) >= self._refresh_due_s:
+            if has_leader:
+                node = self._gather_knowledge()
+                with self.feed.open_index() as index:
+                    self.silent_services.update(index.services.values(), node, now_s)
             self._refresh(now_s)
             pause_s = (self._monotonic() - now_s) / constants.BACKEND_REFRESH_TIME_SHARE
             self._refresh_due_s = now_s + min(pause_s, constants.BACKEND_REFRESH_PAUSE_S_MAX)
@@ -221,7 +229,12 @@ class BackendDirectory:
             return facts
         if counts_sessions and (found := self._describe_services(_Query(facts.name, counts_sessions=True))):
             return facts._replace(backends=found[0].backends)
-        return facts._replace(backends=[self._with_last_count(facts.name, item) for item in facts.backends])
+        recent = [self._with_last_count(facts.name, item) for item in facts.backends]
+        # The counts can be a minute old, so zero does not show that a datacenter would lose no session.
+        used = {item.datacenters for item in recent if item.sessions}
+        return facts._replace(
+            backends=[item if item.datacenters in used else replace(item, sessions=None) for item in recent]
+        )
 
     def _list_other_ports(self, service: str, address: str) -> list[str]:
         with self.feed.open_index() as index:

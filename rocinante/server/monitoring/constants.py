@@ -29,9 +29,11 @@ working node always differ."""
 
 # --- alert thresholds
 STARTUP_GRACE_MS: Final = 5_000
-"""For this long after startup, a node raises no alert for peers that it has never heard from."""
+"""For this long after startup or a pause, a node raises no alert for peers that it has not heard from since."""
 CONNECT_GRACE_MS: Final = 30_000
 """For this long after startup, a node records no event for peers that it has never heard from."""
+PAUSE_S_MIN: Final = 2.0
+"""A longer gap between two polls of the monitor means that the node was not running."""
 ELECTION_GRACE_MS: Final = 3_000
 """A node reports a missing leader to its peers only after this long, which is more than an election takes."""
 PARTITION_CONFIRM_MS: Final = 8_000
@@ -74,6 +76,8 @@ BALANCER_RELAY_BYTES_MAX: Final = 256 * KIB
 BACKEND_REFRESH_TIME_SHARE: Final = 0.005
 """Fraction of its time that a node spends on the metrics and alerts of backends, which grows with their number."""
 BACKEND_REFRESH_PAUSE_S_MAX: Final = 10.0
+SILENT_SERVICES_LISTED_MAX: Final = 5
+"""Number of silent services that get an alert of their own. The others share one."""
 FAILOVER_REUSE_S_PER_REPORT: Final = 0.005
 """Time for which a failover check is reused. It is about 50 times what the check takes."""
 DRAIN_SCAN_TIME_SHARE: Final = 0.05

@@ -9,6 +9,7 @@ produces events when it starts and when it is resolved."""
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -57,6 +58,11 @@ _REJECTION_REMEDIES: Final = {
     },
     PeerRejection.OTHER: {"advice": "correct the reported cause; the nodes then reconnect by themselves"},
 }
+_RECENTLY_CLEARED: Final[Mapping[str, Any]] = {
+    "level": HealthLevel.WARN,
+    "advice": "wait; the alert ends if the problem does not recur",
+    "effect": "The problem has cleared, but may recur.",
+}
 
 
 class SustainedLoad(NamedTuple):
@@ -101,18 +107,47 @@ class LoadWindow:
             )
 
 
+class PauseDetector:
+    """Notices that this node was not running, for example because its virtual machine was suspended. Its peers then
+    appear silent, although the silence was its own. Any thread may call it."""
+
+    def __init__(self) -> None:
+        self._polled_s = math.inf
+        self._pause_s = -math.inf, -math.inf
+        """The start and the end of the last pause."""
+
+    def poll(self, now_s: float) -> None:
+        """Records that the node is running. Must be called about once a second."""
+        if now_s - self._polled_s > constants.PAUSE_S_MIN:
+            self._pause_s = self._polled_s, now_s
+        self._polled_s = now_s
+
+    def is_recent(self, now_s: float) -> bool:
+        return 1000 * (now_s - self._pause_s[1]) < constants.STARTUP_GRACE_MS
+
+    def list_unheard_peers(self, status: NodeStatus, now_s: float) -> list[ObservedPeerStatus]:
+        """Returns the peers that were heard shortly before a recent pause, but not since."""
+        if now_s - self._polled_s > constants.PAUSE_S_MIN:  # the polling thread may not be the first to wake up
+            self.poll(now_s)
+        if not self.is_recent(now_s):
+            return []
+        silence_ms_max = 1000 * (now_s - self._pause_s[0]) + constants.STARTUP_GRACE_MS
+        return [peer for peer in status.peers if not peer.connected and 0 <= peer.heard_ms <= silence_ms_max]
+
+
 def check_node(
     status: NodeStatus,
     load: SustainedLoad,
     now_ms: int,
     failure_messages: Mapping[int, str] = MappingProxyType({}),
     directory: str = "",
+    unheard_peers: Sequence[ObservedPeerStatus] = (),
 ) -> list[Alert]:
     """Returns the alerts that a node raises about itself and about the peers that it cannot reach. The node reports all
     of them to its peers.
 
     `failure_messages` holds the final message of each peer that exited because its disk failed. `directory` is a path
-    on this node's data disk."""
+    on this node's data disk. `unheard_peers` have had no time to respond since this node was paused."""
     name = status.name
     alerts = [alert_from_alarm(name, alarm, directory) for alarm in status.alarms]
     if status.not_ready_reason in status.alarms:
@@ -130,7 +165,9 @@ def check_node(
         alerts.append(_starting_alert(name))
     alerts += _check_node_load(name, load)
     unreachable_peers = [
-        peer for peer in status.peers if not (peer.connected or _is_awaiting_first_contact(status, peer))
+        peer
+        for peer in status.peers
+        if not (peer.connected or peer in unheard_peers or _is_awaiting_first_contact(status, peer))
     ]
     return alerts + [
         _unresponsive_peer_alert(status, peer, now_ms, failure_messages.get(peer.member.id, ""))
@@ -360,6 +397,7 @@ def merge_alerts(
     external_alerts: Iterable[Alert],
     peer_reports: Mapping[int, HealthReport | None],
     now_ms: int,
+    unheard_peers: Iterable[ObservedPeerStatus] = (),
 ) -> tuple[Alert, ...]:
     """Merges the alerts of all nodes into one list without duplicates, most severe first.
 
@@ -375,6 +413,7 @@ def merge_alerts(
             alerts += [alert for alert in report.alerts if alert.kind not in (MEMBER_SILENT, NO_LEADER)]
     alerts += [_missing_report_alert(peer) for node_id, peer in peers.items() if peer_reports.get(node_id) is None]
     alerts += [_missing_report_alert(peer) for peer in status.peers if _is_awaiting_first_contact(status, peer)]
+    alerts += map(_missing_report_alert, unheard_peers)
     alerts += external_alerts
     unique_alerts: dict[tuple[str, str, str], Alert] = {}
     for alert in alerts:
@@ -546,7 +585,10 @@ class AlertTracker:
         held_alerts = [
             alert for key, alert in self._active.items() if key not in current_keys and key[0] in RESOLVE_DELAY_MS
         ]
-        return [replace(alert, text=f"{alert.text} (cleared a moment ago)") for alert in held_alerts]
+        return [
+            replace(alert, text=f"{format_resolved_text(alert)} (a moment ago)", **_RECENTLY_CLEARED)
+            for alert in held_alerts
+        ]
 
     def shift_timestamps(self, by_ms: int) -> None:
         """Shifts all stored timestamps after the clock was stepped by `by_ms`, so that alert durations are

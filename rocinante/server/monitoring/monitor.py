@@ -47,6 +47,7 @@ from rocinante.server.monitoring.health_checks import (
     DISK_FAILED,
     AlertTracker,
     LoadWindow,
+    PauseDetector,
     build_health_summary,
     check_agents,
     check_backend_surges,
@@ -107,6 +108,7 @@ class ClusterMonitor:
         self._timeline_cache: dict[frozenset[str], tuple[object, Sequence[ClusterEvent], IncidentTimeline]] = {}
         """Cached result of `_get_timeline`, with a key that identifies the events it was built from."""
         self._load_window = LoadWindow()
+        self._pauses = PauseDetector()
         self._metrics: tuple[float, ...] = ()
         self._report_cache: dict[int, tuple[bytes, HealthReport | None, float]] = {}
         """The last report of each peer, encoded and decoded, and the time at which it arrived."""
@@ -188,8 +190,12 @@ class ClusterMonitor:
         health query. Otherwise they run only occasionally, so that an idle node uses almost no CPU.
 
         `fingerprint` covers the node's role, leader, peers and alarms."""
-        fingerprint = fingerprint, {(alert.kind, alert.subject) for alert in self.backends.alerts}
+        service_alerts = *self.backends.alerts, *self.backends.silent_services.alerts
+        fingerprint = fingerprint, {(alert.kind, alert.subject) for alert in service_alerts}
         now_s = self._env.monotonic()
+        self._pauses.poll(now_s)
+        if self._pauses.is_recent(now_s):
+            self.backends.silent_services.note_outage()
         is_active = self._was_recently_queried or self._is_peer_watched or self._queued_events or self._early_events
         if (
             self.backends.state_changes.has_pending_changes
@@ -412,7 +418,8 @@ class ClusterMonitor:
         self, status: NodeStatus, now_ms: int, failure_messages: Mapping[int, str] = MappingProxyType({})
     ) -> list[Alert]:
         directory = str(self._directory.parent) if self._directory else ""
-        alerts = check_node(status, self._load_window.current, now_ms, failure_messages, directory)
+        unheard = self._pauses.list_unheard_peers(status, self._env.monotonic())
+        alerts = check_node(status, self._load_window.current, now_ms, failure_messages, directory, unheard)
         return alerts + [
             self._external_tracker.with_start_time(alert)
             for alert in check_backend_surges(self._get_backend_surges(status))
@@ -430,7 +437,8 @@ class ClusterMonitor:
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)
         balancer_alerts = check_balancers(self._node.balancers.list_problems())
-        return [*link_alerts, *check_agents(agents, reporting_elsewhere, now_ms), *balancer_alerts]
+        agent_alerts = check_agents(agents, reporting_elsewhere, now_ms)
+        return [*link_alerts, *self.backends.silent_services.alerts, *agent_alerts, *balancer_alerts]
 
     def _find_agents_reporting_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
         """Returns the agents that have stopped reporting to this node but still report to another one.
@@ -533,7 +541,8 @@ class ClusterMonitor:
         ]
         cleared_alerts = self._external_tracker.recently_cleared_alerts(external_alerts)
         external_alerts += [alert for alert in cleared_alerts if alert.kind not in SERVICE_ALERT_KINDS]
-        all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
+        unheard = self._pauses.list_unheard_peers(status, self._env.monotonic())
+        all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms, unheard)
         return build_health_summary(status, tuple(alert for alert in all_alerts if alert.kind not in hidden_kinds))
 
     def max_backend_growth(self) -> float:

@@ -80,6 +80,7 @@ def test_silent_host_is_shown_and_then_forgotten_but_not_just_after_an_outage(fl
     fleet.confirm(1, forget_after_ms=60_000)
     assert not list_alerts(fleet)
     fleet.now_s = 59
+    fleet.confirm(2)
     fleet.publish()
     assert fleet.describe().absent == ("affinity agent on lb1 in dc1, pid 1: silent for 59 s",)
     assert list_alerts(fleet) == ["drains-blocked"]

@@ -7,11 +7,17 @@ from collections import Counter
 import pytest
 
 from rocinante.backends import constants, upkeep
-from rocinante.backends.index import Balancer
+from rocinante.backends.index import Balancer, ServiceIndex
 from rocinante.backends.verdict_planner import VerdictPlanner
 from tests.unit.server.monitoring.status_records import START_MS, UP, A, StatusNode
 
 SILENT_S = 40
+
+
+@pytest.fixture
+def with_survivor(monkeypatch):
+    """Stands for another balancer of each service that keeps reporting."""
+    monkeypatch.setattr(ServiceIndex, "has_active_balancer", True)
 
 
 def list_reports(node):
@@ -27,7 +33,7 @@ def start_agent(node, instance, services, origin="dc1", **fields):
 
 @pytest.mark.parametrize("cause", ["forgetAfter", "successor", "dropped service"])
 @pytest.mark.parametrize("origin", ["dc1", "dc2"])
-def test_leader_deletes_only_the_reports_of_its_own_datacenter(origin, cause):
+def test_leader_deletes_only_the_reports_of_its_own_datacenter(with_survivor, origin, cause):
     node = StatusNode()
     start_agent(node, 1, ["web"], origin, host="lb", forget_after_ms=1000 * SILENT_S * (cause == "forgetAfter"))
     node.now_s = SILENT_S
@@ -71,7 +77,7 @@ def test_failed_deletion_is_planned_again(is_new_leader):
     assert list_reports(node) == [("web", 2)]
 
 
-def test_new_leader_waits_before_it_forgets_a_host():
+def test_new_leader_waits_before_it_forgets_a_host(with_survivor):
     node = StatusNode()
     start_agent(node, 1, ["web"], forget_after_ms=1)
     node.now_s = SILENT_S
@@ -81,7 +87,28 @@ def test_new_leader_waits_before_it_forgets_a_host():
     assert node.publish().deletions
 
 
-def test_host_that_returns_is_not_forgotten_at_its_former_time():
+def test_last_balancers_are_forgotten_only_when_another_reports():
+    node = StatusNode()
+    for instance in 1, 2:
+        start_agent(node, instance, ["web"], forget_after_ms=60_000)
+    for node.now_s in 61, 86_400:
+        node.planner = VerdictPlanner("dc1", 0)
+        node.publish()
+        assert list_reports(node) == [("web", 1), ("web", 2)]
+    start_agent(node, 3, ["web"])
+    node.publish()
+    assert list_reports(node) == [("web", 3)]
+
+
+def test_last_balancer_is_forgotten_if_it_was_stopped():
+    node = StatusNode()
+    start_agent(node, 1, ["web"], forget_after_ms=60_000, stopped_ms=START_MS)
+    node.now_s = 61
+    node.publish()
+    assert list_reports(node) == []
+
+
+def test_host_that_returns_is_not_forgotten_at_its_former_time(with_survivor):
     node = StatusNode()
     start_agent(node, 1, ["web"], forget_after_ms=100_000)
     node.now_s = SILENT_S
@@ -92,7 +119,7 @@ def test_host_that_returns_is_not_forgotten_at_its_former_time():
         assert bool(list_reports(node)) == (node.now_s < 140)
 
 
-def test_many_obsolete_reports_are_deleted_in_bounded_steps(monkeypatch):
+def test_many_obsolete_reports_are_deleted_in_bounded_steps(with_survivor, monkeypatch):
     monkeypatch.setattr(constants, "DELETED_REPORTS_MAX", 2)
     node = StatusNode()
     start_agent(node, 1, "abcde", forget_after_ms=1, check_timeout_ms=0)

@@ -295,7 +295,7 @@ def test_lag_alert_persists_until_link_is_stable() -> None:
     for now_ms in range(3_000, 60_000, 3_000):
         assert transition_texts(tracker, LinkState.LIVE, 0, now_ms) == []
         assert [alert.since_ms for alert in tracker.recently_cleared_alerts([])] == [2_000]
-        assert tracker.recently_cleared_alerts([])[0].text.endswith(" (cleared a moment ago)")
+        assert tracker.recently_cleared_alerts([])[0].text == "over: replication to dc2 is lagging (a moment ago)"
         assert transition_texts(tracker, LinkState.SYNCING, 86_000, now_ms + 1_000) == []
     assert transition_texts(tracker, LinkState.LIVE, 0, 67_000) == []
     assert transition_texts(tracker, LinkState.LIVE, 0, 68_000) == ["over: replication to dc2 is lagging"]
@@ -340,3 +340,18 @@ def test_health_is_unknown_while_peer_is_not_yet_connected_at_startup() -> None:
     )
     assert summary.level is HealthLevel.UNKNOWN
     assert "node3" in summary.text
+
+
+def test_cleared_alert_is_no_longer_critical_or_described_as_current() -> None:
+    tracker = AlertTracker()
+    tracker.update(check_datacenter_links([LinkView("dc2", "dc2", LinkState.DOWN, out_state=LinkState.DOWN)], 1), 1)
+    summary = build_health_summary(STATUS, tuple(tracker.recently_cleared_alerts([])))
+    assert summary.text.startswith(
+        "Warning: replication from dc2 has resumed (a moment ago). Writes are accepted. The problem has cleared"
+    )
+
+
+def test_only_node_does_not_refer_its_clients_to_others() -> None:
+    status = replace(STATUS, role="not_ready", not_ready_reason="starting", leader=0, peers=())
+    summary = build_health_summary(status, tuple(check_node(status, SustainedLoad(), NOW_MS)))
+    assert "Requests fail, because node1 is the only node." in summary.text

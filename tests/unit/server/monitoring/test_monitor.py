@@ -327,3 +327,28 @@ def test_viewing_web_ui_raises_peer_check_rate(monkeypatch: pytest.MonkeyPatch) 
                 time.now_s += 1
                 peer_monitor.run_checks_if_due(None)
             assert len(checks) == expected_checks
+
+
+@pytest.mark.parametrize("is_queried_first", [False, True])
+def test_paused_node_waits_for_the_peers_that_were_connected(monkeypatch, is_queried_first: bool) -> None:
+    with LocalNode() as node:
+        clock, status = FakeClock(), replace(node.status(), uptime_ms=HOUR_MS)
+        monitor = ClusterMonitor(node, node.member.id, env=clock.runtime_env())
+        monitor.run_checks_if_due(0)
+        peer = replace(make_peer(None, connected=False), heard_ms=25_500)
+        dead = replace(peer, member=replace(peer.member, id=3, name="node3"), heard_ms=60_000)
+        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(peer, dead)))
+        clock.now_s += 25
+
+        def list_alerts() -> set[tuple[str, str]]:
+            return {(alert.kind, alert.subject) for alert in monitor.health_summary().concerns}
+
+        if not is_queried_first:
+            monitor.run_checks_if_due(1)
+        assert list_alerts() == {("untold", "node2"), ("member-silent", "node3")}
+        monitor.run_checks_if_due(2)
+        assert [event.subject for event in monitor.events(0, 0) if event.kind == "member-silent"] == ["node3"]
+        for _ in range(constants.STARTUP_GRACE_MS // 1000):
+            clock.now_s += 1
+            monitor.run_checks_if_due(2)
+        assert list_alerts() == {("member-silent", "node2"), ("member-silent", "node3")}
