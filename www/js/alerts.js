@@ -8,6 +8,8 @@ import { LEVEL_LABELS } from "./health.js";
 import { KeyedList } from "./keyed-list.js";
 import { openRunbook } from "./runbook.js";
 
+export const describeRemedy = (alert) => (alert?.advice ? `Suggested action: ${alert.advice}.` : "");
+
 export class AlertList {
   constructor(container) {
     this.container = container;
@@ -51,7 +53,7 @@ function createRow() {
     setText(severity, `${LEVEL_LABELS[alert.level] ?? alert.level}: `);
     setText(text, alert.text);
     setText(since, alert.since_ms ? `for ${formatAge(alert.nowMs - alert.since_ms)}` : "");
-    setText(advice, alert.advice ? `Suggested action: ${alert.advice}.` : "");
+    setText(advice, describeRemedy(alert));
     detailsLink.hidden = !alert.details;
     setClass(detailsLink, alert.isMostSevere ? "button primary" : "button");
     setText(detailsLink, alert.details?.text ?? "");

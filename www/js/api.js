@@ -1,9 +1,8 @@
 // Client for this node's public REST API. The web UI uses no other interface.
 export class ApiError extends Error {
-  constructor(status, code, message) {
+  constructor(status, code, message, reason = "") {
     super(message);
-    this.status = status;
-    this.code = code;
+    Object.assign(this, { status, code, reason });
   }
 }
 
@@ -32,7 +31,7 @@ async function send(method, path, { body, headers = {}, timeoutMs = TIMEOUT_MS }
   if (response.ok) return response;
   const payload = await response.json().catch(() => ({}));
   const failure = payload.error ?? { code: "UNKNOWN", message: `HTTP status ${response.status}` };
-  throw new ApiError(response.status, failure.code, failure.message.replace(/`([^`]*)`/g, "“$1”"));
+  throw new ApiError(response.status, failure.code, failure.message.replace(/`([^`]*)`/g, "“$1”"), response.headers.get("Rocinante-Reason"));
 }
 
 /** Sends a request and returns the JSON body of the response. Throws ApiError. */
@@ -74,12 +73,18 @@ export function bytePath(prefix, name) {
   return path;
 }
 
-export const keyPath = (key) => bytePath("/v1/kv/", toBytes(key.key, key.key_encoding));
+/** Returns the URL of a key, with an optional flag. Browsers remove the keys "." and ".." from a path, even if encoded. */
+export function keyPath(key, flag = "") {
+  const path = bytePath("/v1/kv/", toBytes(key.key, key.key_encoding));
+  const dots = /^\/v1\/kv\/((?:%2E){1,2})$/.exec(path)?.[1];
+  const query = [dots && `literal=${dots}`, flag].filter(Boolean).join("&");
+  return `${dots ? "/v1/kv/" : path}${query && `?${query}`}`;
+}
 
 /** Returns the revision of the key's last write according to this node, or 0 if the key does not exist. */
 export async function fetchRevision(key) {
   try {
-    const response = await send("HEAD", `${keyPath(key)}?serializable`);
+    const response = await send("HEAD", keyPath(key, "serializable"));
     return Number.parseInt(response.headers.get("ETag").replaceAll('"', ""), 10);
   } catch (error) {
     if (error.status === 404) return 0;

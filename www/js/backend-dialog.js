@@ -20,6 +20,8 @@ export async function changeState(backend, state) {
   const reason = h("input", { name: "reason", maxlength: 200, autocomplete: "off" });
   const deadline = h("select", { name: "deadline" }, Object.entries(DEADLINES_MIN).map(([text, minutes]) => h("option", { value: minutes }, text)));
   const overridden = h("p", { class: "overridden" });
+  const force = h("input", { type: "checkbox", name: "force" });
+  const forceField = h("label", { class: "check", hidden: true }, force, " Force the change, although no usable backend remains");
   let shown;
   const showCurrent = (current) => {
     shown = current;
@@ -37,7 +39,11 @@ export async function changeState(backend, state) {
       address,
       state,
       reason: reason.value,
+      force: force.checked,
       ...(Number(deadline.value) ? { deadline_after_ms: 60_000 * deadline.value } : {}),
+    }).catch((error) => {
+      if (error.reason === "LAST_USABLE_BACKEND") forceField.hidden = false;
+      throw error;
     });
   };
   showCurrent(backend);
@@ -48,6 +54,7 @@ export async function changeState(backend, state) {
       overridden,
       state !== "enabled" && h("label", { class: "field" }, "Reason (optional)", reason),
       state === "draining" && h("label", { class: "field" }, "Deadline, after which it is disabled and its remaining sessions move", deadline),
+      forceField,
     ],
     confirmLabel: ACTIONS[state],
     danger: state === "disabled",

@@ -38,12 +38,14 @@ export function summarize(services) {
   return `${formatCount(count(backends))} in ${countOf(services.length, "service")}${problems.length ? `: ${problems.join(", ")}` : ""}`;
 }
 
-/** Returns the table's rows: the problems of all services, and then each service's other backends. */
+/** Returns the table's rows: the problems of all services, the backends that are safe to stop, and then each service's other backends. */
 export function arrangeRows(services) {
   const problems = services.flatMap(listBackends).filter(({ problem }) => problem).sort((a, b) => PROBLEMS.indexOf(a.problem) - PROBLEMS.indexOf(b.problem));
   const notes = listNotes(services);
-  const rows = [...problems, ...(notes.length ? [{ kind: "notes", key: "notes", notes }] : [])];
+  const finished = problems.filter((backend) => backend.safe_to_stop);
+  const rows = [...problems.filter((backend) => !backend.safe_to_stop), ...(notes.length ? [{ kind: "notes", key: "notes", notes }] : [])];
   if (rows.length) rows.unshift({ kind: "heading", key: "problems", title: "Needs attention", summary: "" });
+  if (finished.length) rows.push({ kind: "heading", key: "finished", title: "Safe to stop", summary: "" }, ...finished);
   const unconfirmedFirst = [...services].sort((a, b) => !a.unconfirmed.length - !b.unconfirmed.length);
   return rows.concat(unconfirmedFirst.flatMap(listServiceRows));
 }

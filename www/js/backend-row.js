@@ -22,6 +22,7 @@ const describeCount = (count, noun) => (Number.isFinite(count) ? countOf(count, 
 export function createBackendRow({ service, address }, onAction) {
   const [state, health, sessions, connections] = [h("span"), h("span"), h("span"), h("span")];
   const [places, stateNotes, failures] = [h("div"), h("div"), h("div")];
+  const safeToStop = h("span", { class: "role good" }, "safe to stop");
   const chart = createAreaChart();
   const history = h("div", { class: "session-history", role: "img" }, chart.svg);
   let latest;
@@ -29,7 +30,7 @@ export function createBackendRow({ service, address }, onAction) {
     h("button", { type: "button", value: name, "aria-label": `${text} ${address} of ${service}`, onclick: (event) => onAction(event, latest, name) }, text)
   );
   const link = h("a", { class: "endpoint", href: viewUrl("flows", { backend: address }) }, address);
-  const contents = [[link, places], [state, stateNotes], [health, failures], [sessions], [connections], [history]];
+  const contents = [[link, places], [state, " ", safeToStop, stateNotes], [health, failures], [sessions], [connections], [history]];
   const root = h(
     "tr",
     {},
@@ -42,6 +43,7 @@ export function createBackendRow({ service, address }, onAction) {
     showLines(places, [[backend.problem && service, backend.datacenters.join(", ")].filter(Boolean).join(" in ")]);
     setText(state, isInService(backend) || backend.state !== "enabled" ? backend.state : `draining (${backend.drains_itself ? "itself" : "file"})`);
     setClass(state, `verdict ${isInService(backend) ? "" : "warn"}`);
+    safeToStop.hidden = !backend.safe_to_stop;
     showLines(stateNotes, isInService(backend) ? [] : [...describeState(backend, time), ...describeProgress(backend, time)]);
     setText(health, backend.failing ? `${backend.health} (${backend.failing} of ${backend.observers} observers)` : backend.health);
     setClass(health, `verdict ${backend.is_flapping && backend.health === "up" ? "warn" : (HEALTH_LEVELS[backend.health] ?? "")}`);
@@ -82,7 +84,7 @@ function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions
 
 /** Says what remains before the backend can be stopped. */
 function describeProgress(backend, time) {
-  if (backend.safe_to_stop) return ["safe to stop"];
+  if (backend.safe_to_stop) return [];
   const { remaining = [], unconfirmed, earliest_end_ms: end } = backend;
   const usages = remaining.map(({ place, sessions, connections, owners }) =>
     `${place}: ${
@@ -90,7 +92,12 @@ function describeProgress(backend, time) {
     }`
   );
   const cause = unconfirmed.length && `unconfirmed: ${unconfirmed[0]}${unconfirmed.length > 1 ? ", and more" : ""}`;
-  return [cause, ...usages, backend.state !== "disabled" && end && `ends at ${time(end)} at the earliest`, ...backend.waiting_for];
+  return [
+    cause,
+    ...usages,
+    backend.state !== "disabled" && end && `its last session expires at ${time(end)}, unless it is used or released before`,
+    ...backend.waiting_for,
+  ];
 }
 
 /** Shows one small line for each text that is not empty. */

@@ -68,8 +68,12 @@ export class BackendStatusPanel {
     this.pauseNotice.hidden = !isPaused;
     if (isPaused || !this.pendingRows) return;
     const before = this.locateButtons();
+    const focused = this.body.querySelector("button:focus");
+    const preventScroll = !focused?.matches(":focus-visible");
     this.table.hidden = !this.pendingRows.length;
     this.rows.show(this.pendingRows, { isRefresh: true });
+    // The button of the new state is hidden, and would drop the focus.
+    if (focused?.hidden) focused.parentElement.querySelector("button:not([hidden])").focus({ preventScroll });
     this.pendingRows = null;
     this.awaitsOwnChange = false;
     if (!before.size) return;

@@ -54,6 +54,8 @@ export class BackendsView extends PollingView {
       this.show(result);
     } catch (error) {
       if (!this.isOpen || kind !== this.kind) return;
+      byId("backends-table").hidden = byId("backends-traffic").hidden = true;
+      for (const id of ["backends-sub", "backends-summary"]) setText(byId(id), "");
       message.hidden = false;
       setText(message, error.message);
     }

@@ -28,6 +28,11 @@ export class BalancerTables {
     this.showBalancers();
   }
 
+  find(text) {
+    this.search.value = text;
+    this.showBalancers();
+  }
+
   async showBalancers() {
     const text = this.search.value.trim();
     const { balancers = [], matches = 0, error } = text

@@ -1,7 +1,9 @@
 // Time series chart of one metric: a line per node, event annotations, and a cursor that follows the pointer or the
 // arrow keys. A table below the chart lists the same values.
+import { UNSTORED_STEPS } from "./cluster-store.js";
 import { h, setAttribute, setClass, setText, svgElement } from "./dom.js";
 import { formatMinute, formatTime } from "./format.js";
+import { LEVELS, splitEpisodes } from "./incidents.js";
 
 const WIDTH = 600;
 const HEIGHT = 130;
@@ -39,12 +41,13 @@ export function niceCeiling(value, base = 10) {
   return (steps.find((step) => step * unit >= value * 0.999999) ?? base) * unit;
 }
 
-/** Draws incidents as shaded regions and point events as vertical lines. Adjacent lines are merged. */
+/** Draws incidents as shaded regions, the worst on top, and point events as vertical lines. Adjacent lines are merged. */
 function createAnnotations(incidents, startMs, rangeMs) {
   const toX = (ms) => Math.min(WIDTH, Math.max(0, ((ms - startMs) / rangeMs) * WIDTH));
   const usedSlots = new Set();
   const annotations = [];
-  for (const { level, from_ms: from, to_ms: to } of incidents) {
+  const worstFirst = incidents.flatMap(splitEpisodes).sort((a, b) => LEVELS.indexOf(b.level) - LEVELS.indexOf(a.level));
+  for (const { level, from_ms: from, to_ms: to } of worstFirst) {
     const [left, right] = [toX(from || startMs), toX(to || startMs + rangeMs)];
     if (from !== to && level !== "info" && right > 0) {
       annotations.unshift(
@@ -57,6 +60,9 @@ function createAnnotations(incidents, startMs, rangeMs) {
   }
   return annotations;
 }
+
+/** Returns a node's latest value, or null if that no longer describes the present. */
+const findCurrent = ({ isUnreachable }, values) => (isUnreachable ? null : values.slice(-UNSTORED_STEPS - 1).findLast((value) => value !== null) ?? null);
 
 export class Chart {
   /** `format(value)` formats a value. `onMove(index)` is called when the cursor moves, with null when it leaves. */
@@ -153,7 +159,7 @@ export class Chart {
     const { nodes, count, first_ms: startMs, step_ms: step } = this.series;
     const descriptions = nodes.map((node, nodeIndex) => {
       const values = node.figures[this.name];
-      const value = index === null ? (values.findLast((item) => item !== null) ?? null) : values[index];
+      const value = index === null ? findCurrent(node, values) : values[index];
       const [name, valueLabel] = this.legend.children[nodeIndex].querySelectorAll("span, strong");
       setText(name, node.name);
       setText(valueLabel, value === null ? "–" : this.format(value));

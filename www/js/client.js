@@ -1,6 +1,6 @@
 // Client view: the flows, stick table entries and rate limits of one IP address, with the actions on each.
 import { get, post, queryString, requestJson } from "./api.js";
-import { cutResultToast, cutWarning } from "./cut-messages.js";
+import { canBeCut, cutResultToast, cutWarning } from "./cut-messages.js";
 import { confirmDialog } from "./dialog.js";
 import { byId, setText, toast } from "./dom.js";
 import { showFlow } from "./flow-details.js";
@@ -15,6 +15,8 @@ import { createRow as createStickRow, stickKey } from "./stick-row.js";
 import { clearEntry, isUserTable, stickTablePath } from "./sticks.js";
 
 const FLOWS_MAX = 20;
+/** Number of flows that are examined for those that can be cut. Any others are assumed to be open. */
+const EXAMINED_FLOWS_MAX = 500;
 const STICK_ENTRIES_MAX = 50;
 const REFRESH_MS = 2500;
 
@@ -58,7 +60,7 @@ export class ClientView extends PollingView {
     clearTimeout(this.timer);
     const { clientAddress: address } = this;
     const [flows, served, sticks, limits] = await Promise.allSettled([
-      get(`/v1/flows${queryString({ address, limit: FLOWS_MAX, count: true, consistency: "stale" })}`),
+      get(`/v1/flows${queryString({ address, limit: EXAMINED_FLOWS_MAX, count: true, consistency: "stale" })}`),
       get(`/v1/flows${queryString({ backend: address, limit: FLOWS_MAX, count: true, consistency: "stale" })}`),
       get(`${stickTablePath("")}${queryString({ key: address, limit: STICK_ENTRIES_MAX, consistency: "stale" })}`),
       get("/v1/limits?consistency=stale"),
@@ -68,7 +70,12 @@ export class ClientView extends PollingView {
     const backendFlowCount = address ? (served.value?.matching ?? served.value?.flows.length ?? 0) : 0;
     this.show("served", served, (result) => result.flows, "");
     byId("client-backend").hidden = !backendFlowCount && !(served.reason && flows.value);
-    this.show("flows", flows, (result) => result.flows, backendFlowCount || served.reason ? "No flows from or to this address." : "No flows.");
+    this.show(
+      "flows",
+      flows,
+      (result) => result.flows.slice(0, FLOWS_MAX),
+      backendFlowCount || served.reason ? "No flows from or to this address." : "No flows.",
+    );
     this.show("sticks", sticks, (result) => result.entries.filter(isUserTable), "No stick table entries.");
     this.show("limits", limits, (result) => result.limited.filter((limit) => matchesLimitKey(limit, address)), "Not currently rate limited.");
     setText(
@@ -76,8 +83,9 @@ export class ClientView extends PollingView {
       [backendFlowCount && `${flowCount(backendFlowCount)} as a backend`, (this.matchCount || !backendFlowCount) && flowCount(this.matchCount)].filter(Boolean)
         .join(", "),
     );
-    setText(byId("client-cut"), this.matchCount === 1 ? "Cut flow…" : `Cut all ${formatCount(this.matchCount)} flows…`);
-    byId("client-cut").hidden = !this.matchCount;
+    const openCount = this.matchCount - (flows.value?.flows.filter((flow) => !canBeCut(flow)).length ?? 0);
+    setText(byId("client-cut"), openCount === 1 ? "Cut flow…" : `Cut all ${formatCount(openCount)} flows…`);
+    byId("client-cut").hidden = !openCount;
     setEnabled(byId("client-cut"), true, "write_flows");
     byId("client-more").hidden = this.matchCount <= FLOWS_MAX;
     this.scheduleRefresh(REFRESH_MS);

@@ -16,24 +16,25 @@ function escapeCell(value) {
 
 /**
  * Creates a button that downloads `<name>.csv`. `fetchPage(cursor)` returns {items, cursor}. `columns` maps each column
- * name to a function that extracts its value from an item.
+ * name to a function that extracts its value from an item. `sort(items)` returns the items in the order of the file.
  */
-export function csvButton(name, columns, fetchPage) {
+export function csvButton(name, columns, fetchPage, sort = (items) => items) {
   const download = async () => {
     button.disabled = true;
-    const rows = [Object.keys(columns)];
+    const items = [];
     let cursor = "";
     try {
       do {
         const page = await fetchPage(cursor);
         ({ cursor } = page);
-        for (const item of page.items) rows.push(Object.values(columns).map((getValue) => getValue(item)));
-      } while (cursor && rows.length <= ROWS_MAX);
+        items.push(...page.items);
+      } while (cursor && items.length < ROWS_MAX);
+      const rows = [Object.keys(columns), ...sort(items).map((item) => Object.values(columns).map((getValue) => getValue(item)))];
       const url = URL.createObjectURL(new Blob([rows.map((row) => `${row.map(escapeCell).join(",")}\r\n`).join("")], { type: "text/csv" }));
       h("a", { href: url, download: `${name}.csv` }).click();
       setTimeout(() => URL.revokeObjectURL(url), 60_000); // the download may still be in progress
-      const rowCount = formatCount(rows.length - 1);
-      toast(cursor ? `Exported the first ${rowCount} rows. Narrow the filter to export the rest.` : `Rows exported: ${rowCount}.`);
+      const rowCount = formatCount(items.length);
+      toast(cursor ? `Exported only ${rowCount} rows. Narrow the filter to export the rest.` : `Rows exported: ${rowCount}.`);
     } catch (error) {
       toast(error.message, "bad");
     } finally {

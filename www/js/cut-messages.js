@@ -1,6 +1,23 @@
-// Messages for cutting connections. Only gateways close connections; without one, the records are only marked.
+// The state of cut connections, and the messages for cutting them. Only gateways close connections; without one, the records are only marked.
 import { get } from "./api.js";
 import { formatCount } from "./format.js";
+
+/** TCP states of closed connections, which cannot be cut. */
+const CLOSED_STATES = ["TIME_WAIT", "CLOSE"];
+const EXTENSIONS_PREFIX = "RFX1";
+const CUT_EXTENSION = 2;
+
+/** Returns whether an operator has cut a flow. The format is defined in rocinante/flows/extensions.py. */
+export function isCut(flow) {
+  const data = atob(flow.application_data ?? "");
+  if (!data.startsWith(EXTENSIONS_PREFIX)) return false;
+  for (let offset = EXTENSIONS_PREFIX.length; offset < data.length; offset += 2 + data.charCodeAt(offset + 1)) {
+    if (data.charCodeAt(offset) === CUT_EXTENSION) return true;
+  }
+  return false;
+}
+
+export const canBeCut = (flow) => !CLOSED_STATES.includes(flow.tcp_state) && !isCut(flow);
 
 const describeGateways = (gateways) => (gateways === 1 ? "1 gateway is connected" : `${formatCount(gateways)} gateways are connected`);
 
@@ -16,11 +33,12 @@ export async function cutWarning(store) {
 
 /** Returns the toast() arguments after `count` records were marked. */
 export function cutResultToast(count, gateways, successMessage) {
-  if (count && gateways === 0) {
+  if (!count) return ["Nothing was cut: the connections have already ended, or belong to another datacenter.", "bad"];
+  if (gateways === 0) {
     return [
       `${formatCount(count)} ${count === 1 ? "record" : "records"} marked. No gateway is connected to this cluster, so no connection was closed here.`,
       "bad",
     ];
   }
-  return [count && gateways ? `${successMessage} ${describeGateways(gateways)}.` : successMessage];
+  return [gateways ? `${successMessage} ${describeGateways(gateways)}.` : successMessage];
 }

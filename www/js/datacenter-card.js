@@ -20,7 +20,7 @@ function formatLoad({ connections, sessions, isPartial }) {
   return counts.length ? `${isPartial ? "at least " : ""}${counts.join(", ")}` : "traffic unknown";
 }
 
-/** Returns {root, update(datacenter)} for an item of `arrangeDatacenters` that also has `local` and `loadMax`. */
+/** Returns {root, update(datacenter)} for an item of `arrangeDatacenters` that also has `local`, `loadMax` and `foundHost`. */
 export function createDatacenterCard({ name, isLocal }) {
   const [tag, traffic, hostCount, hostList] = [h("span", { class: "tag" }), h("span", { class: "datacenter-load" }), h("h4"), h("ul", { class: "hosts" })];
   const hosts = new ShortList(hostList, { key: ({ host }) => host, create: createHostRow, limit: HOSTS_MAX, getCategory: ({ state }) => state });
@@ -37,7 +37,8 @@ export function createDatacenterCard({ name, isLocal }) {
       datacenter.hosts.length ? `${formatLoad(datacenter.load)}${datacenter.share === null ? "" : ` (${formatPercent(datacenter.share)})`}` : "",
     );
     setText(hostCount, datacenter.hosts.length ? countOf(datacenter.hosts.length, "balancer") : "No balancers");
-    hosts.show(datacenter.hosts.map((host) => ({ ...host, loadMax: datacenter.loadMax })));
+    const rows = datacenter.hosts.map((host) => ({ ...host, loadMax: datacenter.loadMax, isFound: host.host === datacenter.foundHost }));
+    hosts.show(rows.sort((a, b) => b.isFound - a.isFound));
     link.update(datacenter);
     backends.update(datacenter.backends);
     loss.update(datacenter.scenarios);
@@ -61,6 +62,7 @@ function createHostRow({ host }) {
   const update = (balancer) => {
     const level = BALANCER_LEVELS[balancer.state] ?? "unknown";
     setClass(mark, `mark ${level}${balancer.state === "standby" ? " hollow" : ""}`);
+    root.classList.toggle("found", balancer.isFound);
     setText(kind, balancer.kinds.join(", "));
     setText(state, balancer.state);
     setClass(state, `host-state ${level}`);
@@ -118,19 +120,30 @@ function createBackendMark() {
   return { root, update };
 }
 
-/** Creates the line that shows what the loss of the datacenter would mean. The table has the causes of a risk. */
+/**
+ * Creates the lines that show what the loss of the datacenter would mean. The table has the causes of a risk. The node
+ * calls a failover safe even if users are lost with the datacenter's own backends, so that result is shown in full.
+ */
 function createLoss(name) {
-  const [text, outcome] = [h("span"), h("span")];
-  const root = h("p", { class: "node-foot" }, h("span", {}, h("strong", {}, `If ${name} fails`), text), outcome);
+  const [text, outcome, losses] = [h("span"), h("span"), h("span", { class: "backend-losses" })];
+  const root = h("p", { class: "node-foot" }, h("span", {}, h("strong", {}, `If ${name} fails`), text, losses), outcome);
   const update = (scenarios) => {
     root.hidden = !scenarios.length;
     if (!scenarios.length) return;
     const [worst] = scenarios;
     const services = scenarios.filter((scenario) => scenario.outcome === worst.outcome).map(({ service }) => service);
-    const result = worst.outcome === "safe" ? `: ${worst.result}` : "";
-    setText(text, scenarios.length > 1 ? ` (${services.length === scenarios.length ? "all services" : formatNames(services)})` : result);
-    setText(outcome, worst.outcome);
-    setClass(outcome, `role ${OUTCOME_LEVELS[worst.outcome]}`);
+    const lossy = scenarios.filter((scenario) => scenario.outcome === "safe" && scenario.lost_with_backends !== 0);
+    const isGreen = worst.outcome === "safe" && !lossy.length;
+    const scope = ` (${services.length === scenarios.length ? "all services" : formatNames(services)})`;
+    setText(text, scenarios.length > 1 && (isGreen || worst.outcome !== "safe") ? scope : isGreen ? `: ${worst.result}` : "");
+    const omitted = lossy.length - REASONS_MAX;
+    showLines(losses, [
+      ...lossy.slice(0, REASONS_MAX).map(({ service, result }) => `${service}: ${result}`),
+      omitted > 0 && `and ${countOf(omitted, "other service")}`,
+    ]);
+    const isLossy = worst.outcome === "safe" && !isGreen;
+    setText(outcome, isLossy ? "loses backends" : worst.outcome);
+    setClass(outcome, `role ${isLossy ? "warn" : OUTCOME_LEVELS[worst.outcome]}`);
   };
   return { root, update };
 }

@@ -99,16 +99,28 @@ export function arrangeDatacenters(services, backendServices, local, links) {
   });
 }
 
-/** Returns the scenarios that are not safe, the worst first. Places and services with the same result share one. */
+/**
+ * Returns the scenarios that are not safe, the worst first. Places and services with the same result share one, in which
+ * `lost` and `ending` are the sums of the services, for the place with the most.
+ */
 export function listRisks(services) {
   const risks = listOf(services, "scenarios").filter(({ outcome }) => outcome !== "safe");
   risks.sort((a, b) => compareOutcomes(a.outcome, b.outcome) || b.is_datacenter - a.is_datacenter || compareNames(a.place, b.place));
   const getResult = (risk) => [risk.outcome, risk.result, risk.is_datacenter, risk.taken_over_by, risk.successors];
+  const sum = (group, field) => group.reduce((total, risk) => total + (risk[field] ?? 0), 0);
+  const max = (group, field) => Math.max(...group.map((risk) => risk[field]));
   const byPlace = groupBy(risks, (risk) => [risk.place, getResult(risk)]).map((group) => ({
     ...group[0],
     services: unique(group.map(({ service }) => service)),
+    lost: sum(group, "lost"),
+    ending: sum(group, "lost_with_backends"),
   }));
-  return groupBy(byPlace, (risk) => [risk.services, getResult(risk)]).map((group) => ({ ...group[0], places: group.map(({ place }) => place) }));
+  return groupBy(byPlace, (risk) => [risk.services, getResult(risk)]).map((group) => ({
+    ...group[0],
+    places: group.map(({ place }) => place),
+    lost: max(group, "lost"),
+    ending: max(group, "ending"),
+  }));
 }
 
 export const listLinkProblems = (services) => unique(services.flatMap((service) => service.link_problems));

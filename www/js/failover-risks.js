@@ -39,7 +39,8 @@ function createRow() {
     );
     setText(outcome, risk.outcome);
     setClass(outcome, `role ${OUTCOME_LEVELS[risk.outcome]}`);
-    setText(result, risk.result);
+    const counts = [risk.lost && `${formatCount(risk.lost)} at risk`, risk.ending && `${formatCount(risk.ending)} would end with its backends`].filter(Boolean);
+    setText(result, counts.length ? `${risk.result} (${counts.join(", ")})` : risk.result);
   };
   return { root, update };
 }

@@ -10,6 +10,7 @@ import { RiskTable } from "./failover-risks.js";
 import { formatEventTime } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { PollingView } from "./polling-view.js";
+import { viewUrl } from "./router.js";
 
 const QUERY = "?skip_sessions=true&consistency=stale";
 const REFRESH_MS = 4000;
@@ -17,10 +18,10 @@ const REFRESH_MS = 4000;
 const AGE_MAX_MS = 20_000;
 
 export class FailoverPanel extends PollingView {
-  constructor(store) {
+  constructor(store, router) {
     super();
     this.store = store;
-    /** The last responses as {failover, backendServices, at}, or null. */
+    /** The last responses as {failover, service, selected, backendServices, at}, or null. */
     this.data = null;
     /** The error of the last request, or null. */
     this.error = null;
@@ -30,10 +31,13 @@ export class FailoverPanel extends PollingView {
     this.risks = new RiskTable();
     this.select = byId("failover-service");
     this.options = new KeyedList(this.select, { key: ({ name }) => name, create: createOption });
-    this.select.addEventListener("change", () => this.update(store));
+    this.select.addEventListener("change", () => router.go(viewUrl("overview", { service: this.select.value })));
   }
 
-  open() {
+  /** The URL selects a `service`, and marks a `host`. */
+  open(parameters) {
+    this.service = parameters.get("service") ?? "";
+    this.foundHost = parameters.get("host");
     this.isOpen = true;
     this.load();
   }
@@ -41,7 +45,7 @@ export class FailoverPanel extends PollingView {
   async load() {
     clearTimeout(this.timer);
     const loadCount = ++this.loadCount;
-    const result = await fetchData().then((data) => ({ data, error: null }), (error) => (isUnavailable(error) ? { data: null, error } : { error }));
+    const result = await fetchData(this.service).then((data) => ({ data, error: null }), (error) => (isUnavailable(error) ? { data: null, error } : { error }));
     if (!this.isOpen || loadCount !== this.loadCount) return;
     Object.assign(this, result);
     if (!isUnavailable(this.error)) this.scheduleRefresh(REFRESH_MS);
@@ -74,27 +78,29 @@ export class FailoverPanel extends PollingView {
   update({ status, links }) {
     byId("failover").hidden = !this.isShown;
     if (!this.isShown) return;
-    const { data, outcome, outdatedReason } = this;
+    const { data, outdatedReason } = this;
+    const outcome = outdatedReason ? "unknown" : data.selected.outcome;
     const lastUpdate = data ? `The picture shows the state at ${formatEventTime(data.failover.now_ms, status.now_ms)}.` : "";
     setText(byId("failover-outcome"), outdatedReason ? "outdated" : outcome);
     setClass(byId("failover-outcome"), `role ${OUTCOME_LEVELS[outcome]}`);
-    setText(byId("failover-summary"), outdatedReason ? `${outdatedReason.replace(/\.$/, "")}. ${lastUpdate}` : data.failover.summary);
+    setText(byId("failover-summary"), outdatedReason ? `${outdatedReason.replace(/\.$/, "")}. ${lastUpdate}` : data.selected.summary);
     byId("failover-picture").hidden = !data;
     byId("failover-picture").classList.toggle("outdated", Boolean(outdatedReason));
-    const inputs = [data, links, status.datacenter, this.select.value];
+    const inputs = [data, links, status.datacenter];
     if (data && inputs.some((input, index) => input !== this.drawnInputs?.[index])) this.draw(data, status.datacenter, links);
     this.drawnInputs = inputs;
   }
 
-  draw({ failover, backendServices }, local, links) {
+  draw({ failover, service, backendServices }, local, links) {
     this.select.parentElement.hidden = failover.services.length < 2;
     this.options.show([{ name: "" }, ...failover.services]);
-    const services = failover.services.filter(({ name }) => [name, ""].includes(this.select.value));
+    this.select.value = service;
+    const services = failover.services.filter(({ name }) => [name, ""].includes(service));
     const datacenters = arrangeDatacenters(services, backendServices, local, links);
     const loadMax = Math.max(1, ...datacenters.flatMap(({ hosts }) => hosts.map(({ load }) => load.total)));
     setClass(byId("datacenters"), `datacenters${datacenters.length > 1 ? " linked" : ""}`);
     byId("datacenters").style.setProperty("--remotes", datacenters.length - 1);
-    this.cards.show(datacenters.map((datacenter) => ({ ...datacenter, local, loadMax })), { isRefresh: true });
+    this.cards.show(datacenters.map((datacenter) => ({ ...datacenter, local, loadMax, foundHost: this.foundHost })), { isRefresh: true });
     showLines(byId("failover-links"), listLinkProblems(services));
     this.risks.show(listRisks(services));
   }
@@ -103,10 +109,13 @@ export class FailoverPanel extends PollingView {
 /** Whether the user may not read the backends. */
 const isUnavailable = (error) => error?.status === 403;
 
-async function fetchData() {
+/** `selected` is the status of the requested service, or that of all if it has no balancer. */
+async function fetchData(requested) {
   const failover = await get(`/v1/failover/status${QUERY}`);
   const backendServices = failover.services.length ? (await get(STATUS_PATH + QUERY)).services : [];
-  return { failover, backendServices, at: performance.now() };
+  const service = failover.services.some(({ name }) => name === requested) ? requested : "";
+  const selected = service ? await get(`/v1/failover/status${QUERY}&service=${encodeURIComponent(service)}`) : failover;
+  return { failover, service, selected, backendServices, at: performance.now() };
 }
 
 function createOption({ name }) {

@@ -1,6 +1,6 @@
 // Dialog with the details of one flow and buttons to delete or cut it. It refreshes while it is open.
 import { get, post, queryString, requestJson } from "./api.js";
-import { cutResultToast, cutWarning } from "./cut-messages.js";
+import { canBeCut, cutResultToast, cutWarning, isCut } from "./cut-messages.js";
 import { closeDialogs, confirmDialog, showDialog } from "./dialog.js";
 import { h, setText, toast } from "./dom.js";
 import { formatBytes, formatCount, formatDateTime, formatEndpoint, formatExpiry, isNever } from "./format.js";
@@ -9,8 +9,6 @@ import { setEnabled } from "./permissions.js";
 import { describeFlow, sessionLabels } from "./session-flow.js";
 
 const REFRESH_MS = 2500;
-/** TCP states of closed connections, which cannot be cut. */
-const CLOSED_STATES = ["TIME_WAIT", "CLOSE"];
 
 function formatDeadline(ms) {
   if (!ms) return "none";
@@ -34,7 +32,7 @@ function connectionProperties(flow) {
     Source: formatEndpoint(flow.source),
     Destination: formatEndpoint(flow.destination),
     Reply: flow.reply ? `${formatEndpoint(flow.reply.source)} to ${formatEndpoint(flow.reply.destination)}` : "reverse of the original (no NAT)",
-    State: `${flow.tcp_state}${flow.flags.length ? ` (${flow.flags.join(", ")})` : ""}`,
+    State: `${isCut(flow) ? "cut off" : flow.tcp_state}${flow.flags.length ? ` (${flow.flags.join(", ")})` : ""}`,
     Backend: [flow.backend_name, flow.backend && formatEndpoint(flow.backend)].filter(Boolean).join(" at ") || "–",
     "Original traffic": `${formatBytes(flow.bytes_original)} in ${formatCount(flow.packets_original)} packets`,
     "Reply traffic": `${formatBytes(flow.bytes_reply)} in ${formatCount(flow.packets_reply)} packets`,
@@ -76,7 +74,7 @@ export async function showFlow(id, origin, store) {
       const isLocal = flow.origin === store.status?.datacenter;
       const isLinked = store.links.some((link) => link.datacenter === flow.origin);
       setEnabled(deleteButton, isLocal || isLinked, isLocal && sessionLabels(flow) ? "write_sessions" : "write_flows");
-      setEnabled(cutButton, isLocal && !CLOSED_STATES.includes(flow.tcp_state), "write_flows");
+      setEnabled(cutButton, isLocal && canBeCut(flow), "write_flows");
       cutButton.hidden = Boolean(sessionLabels(flow));
       if (!isLocal && !remoteNote.querySelector("a")) remoteNote.replaceChildren(...remoteFlowNote(flow.origin, store)); // the links may load later
       remoteNote.hidden = isLocal || cutButton.hidden;
@@ -110,7 +108,7 @@ async function cutFlow(flow, store) {
     },
   });
   if (!confirmed) return;
-  toast(...cutResultToast(result.cut, result.gateways, result.cut ? "Connection cut." : "The connection was already closed."));
+  toast(...cutResultToast(result.cut, result.gateways, "Connection cut."));
   closeDialogs();
 }
 

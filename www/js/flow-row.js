@@ -1,4 +1,5 @@
 // Table row for one flow.
+import { isCut } from "./cut-messages.js";
 import { h, setClass, setText } from "./dom.js";
 import { formatBytes, formatCompact, formatEndpoint, formatExpiry, stateName } from "./format.js";
 import { flowLabels } from "./session-flow.js";
@@ -6,6 +7,7 @@ import { flowLabels } from "./session-flow.js";
 const LONG_TEXT_LENGTH = 24;
 
 export const flowKey = (flow) => `${flow.id} ${flow.origin}`;
+export const flowState = (flow) => (isCut(flow) ? "CUT_OFF" : flow.tcp_state);
 export const backendName = (flow) => flow.backend_name || (flow.backend ? formatEndpoint(flow.backend) : "–");
 
 /** Returns {root, update} for a flow. `showDetails(flow)` is called when the user clicks Details. */
@@ -34,9 +36,9 @@ export function createRow(initial, showDetails) {
   );
   const update = (latest) => {
     flow = latest;
-    const isStateless = flow.tcp_state === "NONE";
-    setText(state, isStateless ? "–" : stateName(flow.tcp_state));
-    setClass(state, isStateless ? "muted" : `state state-${flow.tcp_state.toLowerCase()}`);
+    const stateText = flowState(flow);
+    setText(state, stateText === "NONE" ? "–" : stateName(stateText));
+    setClass(state, stateText === "NONE" ? "muted" : `state state-${stateText.toLowerCase()}`);
     const target = backendName(flow);
     setText(backend, target);
     setClass(backend, flow.backend_name ? "clip" : target.length > LONG_TEXT_LENGTH ? "mono long" : "mono");

@@ -1,6 +1,6 @@
 // Sorting of the flow table. The node sorts all matching flows by traffic or expiry. Other columns are sorted in the
 // browser, within the current page only.
-import { backendName } from "./flow-row.js";
+import { backendName, flowState } from "./flow-row.js";
 
 const collator = new Intl.Collator("en", { numeric: true, sensitivity: "base" });
 
@@ -16,9 +16,15 @@ const CLIENT_SORT_KEYS = {
   protocol: (flow) => String(flow.protocol),
   source: (flow) => endpointSortKey(flow.source),
   destination: (flow) => endpointSortKey(flow.destination),
-  state: (flow) => flow.tcp_state,
+  state: flowState,
   backend: backendName,
   origin: (flow) => flow.origin,
+};
+
+/** The node's orders, for an export, which can have more rows than the node sorts. */
+const SERVER_SORT_KEYS = {
+  "-traffic": (flow) => -(flow.bytes_original + flow.bytes_reply),
+  expires: (flow) => Number(flow.deadline_ms) || Number.MAX_VALUE,
 };
 
 /** Maps the sorts that the node supports to its `order` parameter: highest traffic first, earliest expiry first. */
@@ -46,3 +52,9 @@ export function sortFlows(flows, sort) {
     .sort(([a], [b]) => direction * collator.compare(a, b))
     .map(([, flow]) => flow);
 }
+
+/** Returns flows that arrived in no order, sorted by any valid sort. */
+export const sortExport = (
+  flows,
+  sort,
+) => (serverOrder(sort) ? flows.sort((a, b) => SERVER_SORT_KEYS[sort](a) - SERVER_SORT_KEYS[sort](b)) : sortFlows(flows, sort));

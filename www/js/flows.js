@@ -6,7 +6,7 @@ import { confirmDialog } from "./dialog.js";
 import { byId, h, setAttribute, setText } from "./dom.js";
 import { showFlow } from "./flow-details.js";
 import { createRow, flowKey } from "./flow-row.js";
-import { isValidSort, nextSort, serverOrder, sortFlows } from "./flow-sort.js";
+import { isValidSort, nextSort, serverOrder, sortExport, sortFlows } from "./flow-sort.js";
 import { formatCount, formatEndpoint, stateName } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { PagedTable } from "./paged-table.js";
@@ -58,7 +58,10 @@ export class FlowsView extends PagedTable {
     byId("flows-states").append(...this.chips);
     const findButton = h("button", { type: "button", id: "flows-find-session", onclick: () => this.findSession() }, "Find session…");
     byId("flows-clear").after(findButton);
-    byId("flows-copy").append(copyButton("Copy as command", () => this.cliCommand()), csvButton("flows", COLUMNS, (cursor) => this.fetchExportPage(cursor)));
+    byId("flows-copy").append(
+      copyButton("Copy as command", () => this.cliCommand()),
+      csvButton("flows", COLUMNS, (cursor) => this.fetchExportPage(cursor), (flows) => sortExport(flows, this.params.sort)),
+    );
     this.headers = [...byId("flows-table").querySelectorAll("[data-sort]")];
     for (const header of this.headers) header.firstElementChild.addEventListener("click", () => this.sort(header.dataset.sort));
   }

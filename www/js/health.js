@@ -12,7 +12,7 @@ const FAILOVER_HEADLINES = {
 
 /**
  * Returns {level: good|unknown|warn|bad|idle, text, alerts, suggestPeers}. `suggestPeers` is set if the web UI of
- * another node would be more useful. With alerts, `oneLine` is the text for views that do not list them.
+ * another node would be more useful.
  */
 export function healthSummary(store, failoverOutcome) {
   const { status, connection } = store;
@@ -28,10 +28,7 @@ export function healthSummary(store, failoverOutcome) {
   }
   const suggestPeers = !status.ready || !status.leader;
   const { concerns: alerts, ...headline } = status.headline;
-  const [mostSevere] = alerts;
-  if (!mostSevere) return { ...headline, ...FAILOVER_HEADLINES[failoverOutcome]?.(headline), alerts, suggestPeers };
-  const label = LEVEL_LABELS[headline.level] ?? headline.level;
-  return { ...headline, alerts, oneLine: headline.text, text: [`${label}.`, mostSevere.effect, headline.state].filter(Boolean).join(" "), suggestPeers };
+  return { ...headline, ...(alerts.length ? {} : FAILOVER_HEADLINES[failoverOutcome]?.(headline)), alerts, suggestPeers };
 }
 
 /** Returns the title of the browser tab. The most severe alert comes first, because a tab shows only a few words. */

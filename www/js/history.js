@@ -36,8 +36,9 @@ const METRICS = [
 ];
 
 export class HistoryView extends PollingView {
-  constructor(router) {
+  constructor(router, store) {
     super();
+    this.store = store;
     this.seconds = DEFAULT_RANGE_S;
     this.buttons = RANGES.map(([seconds, text]) => h("button", { type: "button", onclick: () => router.go(this.url(seconds)) }, text));
     byId("history-ranges").append(...this.buttons);
@@ -71,6 +72,7 @@ export class HistoryView extends PollingView {
         get(`/v1/history/events${queryString({ seconds })}`),
       ]);
       if (!this.isOpen || seconds !== this.seconds) return;
+      for (const node of series.nodes) node.isUnreachable = this.store.status?.peers.some(({ id, connected }) => id === node.id && !connected);
       this.series = series;
       const incidents = parseIncidents(eventLog);
       for (const chart of this.charts) chart.draw(series, incidents);

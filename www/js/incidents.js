@@ -10,6 +10,11 @@ import { viewUrl } from "./router.js";
  */
 export const parseIncidents = ({ incidents }) => incidents.reverse();
 
+/** Number of an incident's latest occurrences whose times are listed. */
+const EPISODES_MAX = 3;
+/** The severities, the worst last. */
+export const LEVELS = ["info", "good", "unknown", "warn", "bad"];
+
 /** Time within which the nodes of a new cluster normally start and elect their first leader. */
 const BOOTSTRAP_MS = 60_000;
 
@@ -33,13 +38,24 @@ export function omitClusterStart(incidents) {
   return startMs ? [...incidents].reverse().filter((incident) => !isRoutine(incident)).reverse() : incidents;
 }
 
-/** Formats the time range of an incident, such as "12:42:10 – 13:01:16, 19 min, occurred 69 times". */
-export function formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs) {
+/** Returns one incident for each period in which it was active, oldest first. */
+export const splitEpisodes = (
+  incident,
+) => (incident.episodes?.length ? incident.episodes.map((episode) => ({ ...incident, ...episode, episodes: [] })) : [incident]);
+
+/** Formats the periods of an incident, such as "2 times: 12:42:10 – 12:42:40, 30 s; 12:44:10 – now, 5 s". */
+export function formatTimeRange(incident, nowMs) {
+  const episodes = splitEpisodes(incident);
+  const periods = episodes.slice(-EPISODES_MAX).map((episode) => formatPeriod(episode, nowMs)).join("; ");
+  if (episodes.length === 1) return periods;
+  return `${episodes.length} times${episodes.length > EPISODES_MAX ? ` since ${formatEventTime(incident.from_ms, nowMs)}, most recently` : ""}: ${periods}`;
+}
+
+function formatPeriod({ from_ms: from, to_ms: to }, nowMs) {
   const start = from && formatEventTime(from, nowMs);
-  const recurrence = times > 1 ? `, occurred ${times} times` : "";
-  if (!to) return !from ? "now" : `${start} – now, ${formatAge(nowMs - from)}${recurrence}`;
+  if (!to) return !from ? "now" : `${start} – now, ${formatAge(nowMs - from)}`;
   if (!from) return formatEventTime(to, nowMs);
-  return from === to ? `${start}${recurrence}` : `${start} – ${formatEventTime(to, nowMs)}, ${formatAge(to - from)}${recurrence}`;
+  return from === to ? start : `${start} – ${formatEventTime(to, nowMs)}, ${formatAge(to - from)}`;
 }
 
 /** Returns the URL of the History view with the cursor at a timestamp. */

@@ -79,7 +79,7 @@ export class KeyEditor {
       return { entry: await get(keyPath(key)), isStale: false };
     } catch (error) {
       if (error.status !== 503) throw error;
-      return { entry: await get(`${keyPath(key)}?serializable`), isStale: true };
+      return { entry: await get(keyPath(key, "serializable")), isStale: true };
     }
   }
 
@@ -97,7 +97,6 @@ export class KeyEditor {
     this.saveButton = h("button", { type: "submit", class: "primary", id: "key-save", title: "Ctrl+S" }, "Save");
     this.deleteButton = h("button", { type: "button", class: "danger-quiet", id: "key-delete", onclick: () => this.remove() }, "Delete…");
     this.revertButton = h("button", { type: "button", id: "key-revert", onclick: () => this.revert() }, "Revert changes");
-    const path = keyPath(entry);
     this.show(
       h("h2", { class: "key-title mono" }, keyName(entry)),
       this.properties,
@@ -107,7 +106,7 @@ export class KeyEditor {
         "div",
         { class: "buttons" },
         this.deleteButton,
-        h("a", { class: "button", href: `${path}?raw`, download: keyName(entry).split("/").filter(Boolean).at(-1) ?? "value" }, "Download"),
+        h("a", { class: "button", href: keyPath(entry, "raw"), download: keyName(entry).split("/").filter(Boolean).at(-1) ?? "value" }, "Download"),
         this.fileButton(),
         this.revertButton,
         this.saveButton,

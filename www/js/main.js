@@ -1,5 +1,5 @@
 // Entry point: creates the cluster store, the views, and the router that selects the view for the URL.
-import { AlertList } from "./alerts.js";
+import { AlertList, describeRemedy } from "./alerts.js";
 import { BackendsView } from "./backends.js";
 import { ClientView } from "./client.js";
 import { clusterNow } from "./clock.js";
@@ -31,7 +31,7 @@ const router = new Router(show);
 const keys = new KeysView(router);
 const views = {
   overview: new Overview(store, router),
-  history: new HistoryView(router),
+  history: new HistoryView(router, store),
   backends: new BackendsView(router),
   flows: new FlowsView(router, store),
   sticks: new StickTablesView(router),
@@ -83,13 +83,15 @@ function createLink() {
 }
 
 function update() {
-  const isOverview = current === "overview"; // other views show only the most severe alert, with a link to the overview
+  const isOverview = current === "overview"; // other views show only the most severe alert and its remedy
   const health = healthSummary(store, isOverview ? views.overview.failover.outcome : "");
   const { level, text, suggestPeers } = health;
   const { status } = store;
   alertList.show(isOverview ? health.alerts : [], clusterNow(), store);
   byId("health-more").hidden = isOverview || !health.alerts.length;
-  setText(byId("health-text"), isOverview ? text : health.oneLine ?? text);
+  byId("health-toggle").hidden = !isOverview || !health.alerts.length;
+  setText(byId("health-text"), text);
+  setText(byId("health-remedy"), describeRemedy(health.alerts[0]));
   setClass(byId("health"), `health ${level}`);
   setText(byId("connection"), CONNECTION_LABELS[store.connection]);
   setClass(byId("connection"), `pill ${store.connection}`);
@@ -115,6 +117,12 @@ function update() {
   views[current]?.update?.(store);
 }
 
+// The router would take the link's fragment for a view.
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  byId("main").focus();
+});
+byId("health-toggle").addEventListener("click", ({ target }) => setAttribute(target, "aria-expanded", String(target.ariaExpanded !== "true")));
 initTheme(byId("theme"));
 for (const element of document.querySelectorAll(".time-zone")) setText(element, `Times in ${timeZoneName()}`);
 store.onChange(update);

@@ -32,7 +32,7 @@ export class Overview {
     this.cards = new Map();
     this.tiles = TILES.map((tile) => this.createTile(tile));
     this.createActions();
-    this.failover = new FailoverPanel(store);
+    this.failover = new FailoverPanel(store, router);
     this.links = new LinkPanel(store);
     this.agents = new AgentTable();
     this.balancers = new BalancerTables();
@@ -61,8 +61,11 @@ export class Overview {
     return "#/";
   }
 
-  open() {
-    this.failover.open();
+  /** Search results link to a `balancer` or to the `agents`. */
+  open(parameters) {
+    this.failover.open(parameters);
+    if (parameters.has("balancer")) this.balancers.find(parameters.get("balancer"));
+    this.requestedSection = parameters.has("balancer") ? "balancers" : parameters.has("agents") ? "agents" : "";
   }
 
   close() {
@@ -92,6 +95,10 @@ export class Overview {
     byId("no-incidents").hidden = incidents.length > 0 || !store.incidents.length;
     this.gettingStarted.update(store);
     this.anomalies.update(store);
+    if (this.requestedSection && this.failover.outcome !== "loading" && !byId(this.requestedSection).hidden) {
+      byId(this.requestedSection).scrollIntoView({ block: "center" });
+      this.requestedSection = "";
+    }
   }
 
   updateNodes(status, isDisconnected) {

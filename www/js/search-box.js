@@ -1,7 +1,6 @@
 // Search box in the header. "/" focuses it. Enter opens the match if there is exactly one, and the result list
 // otherwise.
 import { byId, h, setText } from "./dom.js";
-import { isAddress } from "./format.js";
 import { viewUrl } from "./router.js";
 import { search } from "./search.js";
 
@@ -35,7 +34,6 @@ export class SearchBox {
 }
 
 async function resolveSearchUrl(text, store) {
-  if (isAddress(text)) return viewUrl("client", { address: text });
   const { matches } = await search(text, store);
   return matches.length === 1 && !matches[0].isPartial ? matches[0].url : viewUrl("search", { text });
 }

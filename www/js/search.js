@@ -1,13 +1,16 @@
-// Global search across nodes, datacenters, flows, backends, stick tables, rate limits and keys.
+// Global search across nodes, datacenters, services, balancers, sessions, flows, backends, stick tables, rate limits and keys.
 import { get, queryString } from "./api.js";
 import { flowsUrl } from "./backends.js";
 import { formatCount, isAddress } from "./format.js";
 import { matchesLimitKey } from "./limits.js";
 import { nodeUrl } from "./node-urls.js";
 import { viewUrl } from "./router.js";
+import { loadServices, searchBalancers, searchServices, searchSessions } from "./search-services.js";
 import { isUserTable, stickTablePath } from "./sticks.js";
 
 const PARTIAL_MATCHES_MAX = 10;
+/** A session key of this length may be a credential, so it is not sent in other queries once its session is found. */
+const SECRET_LENGTH_MIN = 16;
 const ENDPOINT = /^\[?([\da-f.:]+?)\]?:(\d+)$/i;
 const FLOW = /^(?:(tcp|udp|sctp)\s+)?(\S+)\s*(?:-?>|→|\s)\s*(\S+)$/i;
 const NETWORK = /^([\da-f.:]+)\/\d+$/i;
@@ -18,7 +21,13 @@ const flowCount = (count) => `${formatCount(count)} ${count === 1 ? "flow" : "fl
  * searched, so that a missing permission does not look like an empty result.
  */
 export async function search(text, store) {
-  const results = await Promise.allSettled(text ? SOURCES.flatMap((source) => source(text, store)) : []);
+  if (!text) return { matches: [], errors: [] };
+  const services = loadServices();
+  const results = await Promise.allSettled([searchSessions(text, services)]);
+  if (isAddress(text)) results.push({ value: [{ label: `Client or backend ${text}`, detail: "", url: viewUrl("client", { address: text }) }] });
+  else if (!results[0].value?.length || text.length < SECRET_LENGTH_MIN) {
+    results.push(...await Promise.allSettled(SOURCES.flatMap((source) => source(text, store, services))));
+  }
   // 400: the text is not a valid value of that filter.
   const failures = results.filter(({ reason }) => reason && reason.status !== 400);
   const matches = results.flatMap(({ value }) => value ?? []);
@@ -27,7 +36,7 @@ export async function search(text, store) {
 }
 
 /** Each source returns an array of promises, each of which resolves to an array of matches. */
-const SOURCES = [searchNodes, searchFlows, searchBackendNames, searchStickTables, searchLimits, searchKeys];
+const SOURCES = [searchNodes, searchServices, searchBalancers, searchFlows, searchBackendNames, searchStickTables, searchLimits, searchKeys];
 
 function searchNodes(text, { status, links }) {
   if (!status) return [];

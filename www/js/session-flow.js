@@ -11,7 +11,19 @@ const FILTER_PREFIX = "sessions of ";
 
 const abbreviate = (service) => (service.length > 16 ? `${service.slice(0, 8)}~${sha256Hex(new TextEncoder().encode(service)).slice(0, 7)}` : service);
 const packService = (service) => [...abbreviate(service)].map((letter) => letter.charCodeAt(0).toString(16)).join("").padEnd(32, "0");
-const serviceAddress = (service) => packService(service).match(/.{4}/g).join(":");
+const formatIpv6 = (digits) => digits.padEnd(32, "0").match(/.{4}/g).join(":");
+const hashKey = (service, key) => sha256Hex(new TextEncoder().encode(`${service}\0${key}`)).slice(0, 30);
+
+export const isServiceName = (name) => SERVICE.test(name);
+export const serviceAddress = (service) => formatIpv6(packService(service));
+/** Returns the source address of a session. */
+export const sessionAddress = (service, key) => formatIpv6(`ff${hashKey(service, key)}`);
+
+/** Returns the network of the sessions whose hash is displayed as `text`, or null if that is no hash. */
+export function parseSessionHash(text) {
+  const digits = /^#?([\da-f]{12})$/i.exec(text)?.[1];
+  return digits ? `${formatIpv6(`ff${digits}`)}/56` : null;
+}
 
 /** Returns the service that 32 hex digits stand for, or "". */
 function unpackService(digits) {
@@ -37,8 +49,7 @@ export function describeFlow(flow) {
 /** Returns the URL of a session, or without a key that of all sessions of the service. Throws for an invalid name. */
 export function sessionUrl(service, key) {
   if (!SERVICE.test(service)) throw new Error("A service name has at most 63 letters, digits, “.”, “_” and “-”, and starts with a letter.");
-  const hash = sha256Hex(new TextEncoder().encode(`${service}\0${key}`)).slice(0, 30);
-  return viewUrl("flows", { address: serviceAddress(service), flow: key && `fde706fd${packService(service)}ff${hash}00000000` });
+  return viewUrl("flows", { address: serviceAddress(service), flow: key && `fde706fd${packService(service)}ff${hashKey(service, key)}00000000` });
 }
 
 /** Converts "sessions of web" to the address filter of that service. Other text is returned unchanged. */

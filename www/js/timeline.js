@@ -7,7 +7,7 @@ import { timeTicks } from "./chart.js";
 import { UNSTORED_STEPS } from "./cluster-store.js";
 import { byId, h, setClass, setText } from "./dom.js";
 import { formatDuration, formatLag, formatMinute, formatPercent } from "./format.js";
-import { findClusterStart, formatTimeRange, historyUrl } from "./incidents.js";
+import { findClusterStart, formatTimeRange, historyUrl, LEVELS, splitEpisodes } from "./incidents.js";
 import { KeyedList } from "./keyed-list.js";
 
 export const HOUR_MS = 3_600_000;
@@ -16,7 +16,6 @@ const SPAN_MIN_MS = 10_000;
 /** The shortest time range that the history API accepts. */
 const HISTORY_MIN_S = 60;
 const REFRESH_MIN_MS = 2000;
-const LEVELS = ["info", "good", "unknown", "warn", "bad"];
 const maxLevel = (a, b) => (LEVELS.indexOf(a) > LEVELS.indexOf(b) ? a : b);
 
 export class Timeline {
@@ -109,7 +108,7 @@ export class Timeline {
       setText(note, band.note ?? "");
       setText(value, band.value);
       setText(description, band.incidents.map((incident) => `${incident.text}, ${formatTimeRange(incident, band.nowMs)}`).join("; "));
-      const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "no data", from_ms: from, to_ms: to, times: 1 }));
+      const unknown = band.gaps.map(([from, to]) => ({ level: "unknown", text: "no data", from_ms: from, to_ms: to }));
       const spans = [...unknown, ...band.incidents.flatMap((incident) => visibleEpisodes(incident, band.nowMs))].map((incident) => layoutSpan(incident, band))
         .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
       const serialized = JSON.stringify(spans);
@@ -191,23 +190,22 @@ function findGaps({ nodes, count, first_ms: startMs, step_ms: step }) {
  * detected.
  */
 function visibleEpisodes(incident, nowMs) {
-  const episodes = incident.episodes?.length ? incident.episodes : [incident];
-  const visible = episodes.filter(({ to_ms: to }) => !to || nowMs - to < HOUR_MS);
-  return visible.map(({ from_ms: from, to_ms: to }) => ({ ...incident, from_ms: from || to || nowMs, to_ms: to, times: 1 }));
+  const visible = splitEpisodes(incident).filter(({ to_ms: to }) => !to || nowMs - to < HOUR_MS);
+  return visible.map(({ from_ms: from, to_ms: to }) => ({ ...incident, episodes: [], from_ms: from || to || nowMs, to_ms: to }));
 }
 
 /**
  * Returns the position of an incident on its band, in thousandths. Its end, and the start of a short incident, may be
  * drawn too wide.
  */
-function layoutSpan({ level, text, from_ms: from, to_ms: to, times }, { nowMs, spanMs }) {
+function layoutSpan({ level, text, from_ms: from, to_ms: to }, { nowMs, spanMs }) {
   const toPosition = (ms) => Math.min(1000, Math.max(0, Math.round(1000 * (1 - (nowMs - ms) / spanMs))));
   const left = toPosition(from || nowMs - spanMs);
   return {
     level,
     left,
     width: toPosition(to || nowMs) - left,
-    title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to, times }, nowMs).replace(/, \d.*/, "")}`,
+    title: `${text}\n${formatTimeRange({ from_ms: from, to_ms: to }, nowMs).replace(/, \d.*/, "")}`,
   };
 }
 

@@ -21,6 +21,7 @@ from rocinante.server.monitoring.health_reports import HealthReport, encode_repo
 from rocinante.state.command import CommandKind
 from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, Value, encode_data, table_bytes
 from rocinante.stick_tables.batch import StickEntry, encode_entries
+from rocinante.tables.flow_commands import encode_put
 from rocinante.version import __version__
 from tests.support.local_node import LocalNode
 
@@ -135,8 +136,10 @@ class DemoNode(LocalNode):
         keys = b"".join(bytes([len(record.key)]) + record.key for record in records)
         self.propose(CommandKind.FLOW_DELETE, b"\x03dc1" + len(records).to_bytes(4, "big") + keys).result(30)
 
-    def put_flows(self, records: list[FlowRecord]) -> None:
-        for future in [self.propose(CommandKind.FLOW_PUT, b"\x03dc1" + batch) for batch in encode_batch(records)]:
+    def put_flows(self, records: list[FlowRecord], origin: str = "dc1") -> None:
+        for future in [
+            self.propose(CommandKind.FLOW_PUT, encode_put(origin, batch)) for batch in encode_batch(records)
+        ]:
             future.result(30)
 
 

@@ -23,10 +23,10 @@ HOUR_MS = 3_600_000
 SERVICES = [f"app{number:02}" for number in range(1, 17)]
 
 
-def put_records(node: DemoNode, records: list[FlowRecord]) -> None:
+def put_records(node: DemoNode, records: list[FlowRecord], origin: str = "dc1") -> None:
     for record in records:
         record.updated_ms = record.deadline_ms = node.now_ms() + HOUR_MS  # the reports stay live
-    node.put_flows(records)
+    node.put_flows(records, origin)
 
 
 def put_service(
@@ -35,6 +35,7 @@ def put_service(
     entries: Mapping[str, BackendEntry],
     intents: Iterable[BackendIntent] = (),
     hosts: Iterable[str] = ("lb1",),
+    origin: str = "dc1",
     **fields: object,
 ) -> None:
     """Stores the states, and for each host a report that confirms them. `fields` replace those of the reports."""
@@ -43,7 +44,7 @@ def put_service(
         report = BalancerReport(instance, 1_000, dict(entries), name, AFFINITY_AGENT, host, 812)
         report = report._replace(**{"intents_digest": digest_intents(intents), "counts_connections": True} | fields)
         records += encode_report(name, StatusKind.REPORT, report, 0)
-    put_records(node, records)
+    put_records(node, records, origin)
 
 
 def put_sessions(node: DemoNode, service: str, address: str, count: int) -> None:

@@ -21,6 +21,9 @@ REPLACE_RESPONSES = """
     const send = fetch;
     window.fetch = async (url, options) => {
         if (!url.startsWith("/v1/failover/status")) return send(url, options);
+        const service = new URL(url, location).searchParams.get("service");
+        const { outcome } = window.failover.services?.find(({ name }) => name === service) ?? {};
+        if (outcome) return Response.json({ outcome, summary: `summary of ${service}` });
         return Response.json(window.failover, { status: window.failover.error?.status ?? 200 });
     };
 """
@@ -52,7 +55,9 @@ def make_service(name: str, balancers: Sequence[BalancerStatus], **risks: tuple[
     places += [(datacenter, datacenter) for datacenter in datacenters if len(datacenters) > 1]
     scenarios = []
     for place, datacenter in places:
-        scenario = FailoverScenario(place, datacenter, place == datacenter, FailoverOutcome.SAFE, "all continue")
+        scenario = FailoverScenario(
+            place, datacenter, place == datacenter, FailoverOutcome.SAFE, "all continue", lost_with_backends=0
+        )
         if place in risks:
             scenario = replace(scenario, outcome=FailoverOutcome(risks[place][0]), result=risks[place][1])
         scenarios.append(scenario)

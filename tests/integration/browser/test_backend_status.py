@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 from rocinante.backends.records import (
     BackendIntent,
     encode_intent,
 )
 from rocinante.backends.votes import BackendEntry, Vote
+from rocinante.errors import Unavailable
 from rocinante.formats.backends import BackendState, BackendStatus
 from tests.integration.browser.demo_node import XSS_PAYLOAD
 from tests.integration.browser.pages import DemoPage
@@ -105,18 +110,22 @@ def test_problems_of_16_services_come_first(page: DemoPage) -> None:
     page.wait_text("backends-sub", "64 in 16 services: 1 down, 3 draining, 2 disabled, 1 service unconfirmed")
     problems = [f"10.8.{number}.4:80" for number in (16, 13, 14, 15, 11, 12)]
     rows = page.run_script(LIST_ROWS)
-    assert rows[:9] == ["Needs attention", *problems, "notes", "app14"]
-    assert len(rows) == 2 + 16 + 64
-    assert page.run_script(GET_CENTER, f"[aria-label='Drain {problems[-1]} of app12']")["y"] < 900
+    assert rows[:9] == ["Needs attention", *problems[:4], "notes", "Safe to stop", *problems[4:]]
+    assert rows[9] == "app14"
+    assert len(rows) == 3 + 16 + 64
+    assert page.run_script(GET_CENTER, f"[aria-label='Drain {problems[4]} of app11']")["y"] < 900
     dead, itself, unconfirmed, draining, cut, disabled = (page.run_script(READ_ROW, name) for name in problems)
     assert dead["Backend"].endswith("app16 in dc1")
     assert [row["Connections"] for row in (itself, unconfirmed, draining, disabled)] == ["1", "unknown", "12", "0"]
     assert "its health endpoint asks for a drain" in itself["State"]
     assert "unconfirmed: affinity agent on lb1" in unconfirmed["State"]
-    for text in ("release 42", "owner ci-7", "(in 59 min)", "dc1: 7 sessions", "812: 12 connections", "the earliest"):
+    for text in ("release 42", "owner ci-7", "(in 59 min)", "dc1: 7 sessions", "812: 12 connections", "or released"):
         assert text in draining["State"]
     assert "cut 3 sessions and an unknown number of connections" in cut["State"]
-    assert f"by ann, owner {XSS_PAYLOAD}\nsafe to stop" in disabled["State"]
+    assert f"by ann, owner {XSS_PAYLOAD}" in disabled["State"]
+    assert [item.text for item in page.driver.find_elements(By.CSS_SELECTOR, ".role.good:not([hidden])")] == [
+        "safe to stop"
+    ] * 2
     assert "app10: warning: " in page.find("#backend-status .notes").text
     for width in (880, 390):
         page.emulate_display(width, "light")
@@ -173,3 +182,41 @@ def test_new_problem_does_not_redirect_a_click(page: DemoPage) -> None:
     assert "paused" not in page.text("backend-status")
     open_dialog(page, "Drain 10.8.1.3:80 of app01")
     page.wait_dialog("Drain 10.8.1.3:80?")
+
+
+def test_keyboard_keeps_its_place_in_the_backends(page: DemoPage) -> None:
+    def press(key: str) -> None:
+        page.driver.switch_to.active_element.send_keys(key)
+
+    def wait_focus(label: str) -> None:
+        page.wait_until(lambda: page.run_script("return document.activeElement.ariaLabel") == label, label)
+
+    put_service(page.node, "shop", {FIRST: UP, SECOND: UP})
+    page.open("backends")
+    page.find(".skip").send_keys(Keys.ENTER)
+    assert page.run_script("return [location.hash, document.activeElement.id]") == ["#/backends", "main"]
+    page.run_script("arguments[0].focus()", page.find(f"[aria-label='Drain {SECOND} of shop']"))
+    for next_action in "Enable", "Drain":
+        press(Keys.ENTER)
+        page.find("dialog [type=submit]").send_keys(Keys.ENTER)
+        wait_focus(f"{next_action} {SECOND} of shop")
+
+
+def test_last_backend_is_drained_only_by_force(page: DemoPage) -> None:
+    put_service(page.node, "shop", {FIRST: UP})
+    page.open("backends")
+    open_dialog(page, f"Drain {FIRST} of shop")
+    assert not page.find("dialog [name=force]").is_displayed()
+    page.click("dialog .primary")
+    page.wait_dialog("or force the change")
+    page.click("dialog [name=force]")
+    confirm(page)
+    assert get_status(page, "shop", FIRST).state is BackendState.DRAINING
+
+
+def test_node_that_is_not_ready_shows_no_traffic(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
+    page.open("backends")
+    page.wait_text("backends-sub", "flows")
+    monkeypatch.setattr(page.node, "read", Mock(side_effect=Unavailable("not ready: gRPC is switched off")))
+    page.wait_text("backends-empty", "not ready")
+    assert "flows" not in page.text("view-backends")

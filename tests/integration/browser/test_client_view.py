@@ -7,10 +7,12 @@ import pytest
 from rocinante.agents.ipvs.record_conversion import entries_to_records
 from rocinante.agents.ipvs.sync_protocol import decode_datagram
 from rocinante.client import AgentView
+from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from rocinante.flows.key import zone_for_group
 from rocinante.flows.value import unpack_record
 from tests.integration.browser.demo_node import make_flows, put_rejections
 from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
+from tests.integration.browser.sample_backends import put_records
 from tests.support.ipvs_kernel import build_datagram, connection, template
 from tests.support.tools import requires
 
@@ -83,3 +85,22 @@ def test_search_finds_backend_network_and_key(page: DemoPage) -> None:
             lambda: str(page.run_script(GET_LOCATION_HASH)),
         )
     assert page.console_errors() == []
+
+
+def test_cut_flows_read_cut_off_and_cannot_be_cut_again(page: DemoPage) -> None:
+    flows = [
+        FlowRecord(FlowTuple.from_text(protocol, "192.0.2.201:5000", "198.51.100.7:443"), tcp_state=state)
+        for protocol, state in (("tcp", TcpState.ESTABLISHED), ("udp", TcpState.NONE))
+    ]
+    put_records(page.node, flows)
+    page.open("client?address=192.0.2.201")
+    page.click("#client-cut")
+    page.wait_dialog("Cut all flows")
+    page.run_script("return import('./js/api.js').then(({ post }) => post('/v1/flows/cut?address=192.0.2.201'))")
+    page.click("dialog [type=submit]")
+    assert "Nothing was cut" in page.find(".toast.bad").get_property("textContent")
+    page.wait_until(lambda: page.text("client-flows").count("cut off") == 2, "both flows to read cut off")
+    page.find("#client-cut[hidden]")
+    page.click("#client-flows tr:last-child button")
+    page.wait_dialog("cut off")
+    page.find("#flow-cut:disabled")

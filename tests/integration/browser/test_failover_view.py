@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -11,13 +12,14 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.support.select import Select
 
+from rocinante.backends.readiness import describe_proxy
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 from rocinante.server.interfaces import LinkState
 from tests.integration.browser.accessibility import FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS
 from tests.integration.browser.demo_node import XSS_PAYLOAD, DemoNode, report_agents
 from tests.integration.browser.pages import DemoPage, serve_page
-from tests.integration.browser.sample_backends import list_healthy, put_service
+from tests.integration.browser.sample_backends import list_healthy, put_service, put_sessions
 from tests.integration.browser.sample_failover import make_error, make_gateway, make_service, make_status, supply_status
 from tests.integration.browser.sample_links import DC2_LINK
 from tests.integration.dev.dev_run import TIMEOUT_S, DevRun
@@ -112,6 +114,30 @@ def test_degraded_deployment_leads_with_its_risks(page: DemoPage) -> None:
         Select(page.find("#failover-service")).select_by_visible_text("web: unprotected")
         wait_texts(page, hosts, "gateway3 gateway active 9 connections if it fails: unprotected")
         wait_texts(page, "#failover-risk-rows tr", unprotected)
+        wait_texts(page, "#failover-outcome, #failover-summary", "unprotected", "summary of web")
+        page.find("#health.warn")
+
+
+def test_sessions_that_end_with_their_backends_are_not_shown_as_safe(page: DemoPage) -> None:
+    page.node.links.link_views = (replace(DC2_LINK, lag_ms=10, out_lag_ms=10),)
+    for origin, instance in ("dc1", 1), ("dc2", 2):
+        report = {"hosts": [f"lb{instance}"], "origin": origin, "instance": instance, "readiness": describe_proxy()}
+        put_service(page.node, "shared", list_healthy(0), **report)
+        put_service(page.node, "split", list_healthy(instance), **report)
+    put_sessions(page.node, "split", "10.8.1.1:80", 10)
+    page.node.monitor.backends._counted_s = -math.inf
+    page.open()
+    page.wait_text("datacenters", "split: its sessions keep their backends; 10 sessions would end with its backends")
+    assert "shared" not in page.find(".local .node-foot").text
+    wait_texts(page, ".site .node-foot .role.warn", "loses backends", "loses backends")
+
+
+def test_risks_count_what_would_be_lost(page: DemoPage) -> None:
+    service = make_service("dns", [*GATEWAYS, make_gateway("gateway3", "dc2", 0)], dc1=("unsafe", "it lags"))
+    scenarios = [replace(item, lost=487, lost_with_backends=9) for item in service.scenarios]
+    with supply_status(page, make_status("unsafe", replace(service, scenarios=tuple(scenarios)))):
+        page.open()
+        page.wait_text("failover-risks", "it lags (487 at risk, 9 would end with its backends)")
 
 
 def test_large_partitioned_deployment_is_compact_and_accessible(page: DemoPage) -> None:
@@ -131,7 +157,7 @@ def test_large_partitioned_deployment_is_compact_and_accessible(page: DemoPage) 
         assert page.count(".hosts li") == 15
         assert page.count("#failover-risk-rows tr") == 1
         assert page.run_script(COUNT_GREEN, ".site:last-child .node *") == 0
-        for width, theme in ((1400, "dark"), (360, "light")):
+        for width, theme in ((1400, "dark"), (320, "light")):
             page.emulate_display(width, theme)
             assert page.run_script("return document.documentElement.scrollWidth <= innerWidth"), width
             for script in (FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS):

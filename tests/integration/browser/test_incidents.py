@@ -11,10 +11,11 @@ import pytest
 
 from rocinante.flows import Backend
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
-from rocinante.formats.health import Alert, HealthLevel
+from rocinante.formats.health import Alert, ClusterEvent, HealthLevel
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import constants, health_checks
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm
+from rocinante.server.monitoring.event_log import EventBatch
 from tests.integration.browser.demo_node import FLOW_COUNT, XSS_PAYLOAD, DemoNode, make_flood, make_flows
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
@@ -177,9 +178,7 @@ def test_peer_alarm_is_shown_with_duration_and_runbook(page: DemoPage) -> None:
     page.wait_text(
         "alerts", "node3: no room for more flows: 100 of 100 records (flows.max); new ones are rejected for 12 min"
     )
-    page.wait_text(
-        "health-text", "Critical. Writes are accepted, except for new flows. New connections will be dropped if"
-    )
+    page.wait_text("health-text", "Writes are accepted, except for new flows. New connections will be dropped if")
     page.wait_until(
         lambda: page.driver.title.startswith("(1) node3: no room for more flows"), "the alarm in the tab title"
     )
@@ -244,3 +243,44 @@ def test_bidi_controls_in_names_are_escaped(page: DemoPage) -> None:
     )
     page.open()
     page.wait_text("alerts", r"good\u202edab <img src=x")
+
+
+def test_every_view_shows_the_cause_and_its_remedy(page: DemoPage) -> None:
+    cut_link(page.node)
+    fill_disk(page.node)
+    page.node.peer_alerts["node3"] = (replace(page.node.peer_alerts["node3"][0], level=HealthLevel.WARN),)
+    for view, width in ("flows", 1400), ("", 1400), ("backends", 390), ("", 390):
+        page.open(view, width=width)
+        page.wait_text("health-text", "Critical: replication from dc2 is down: connection refused")
+        page.wait_text("health", "Suggested action: check whether dc2 is running")
+    assert page.find("#health").rect["height"] < 220
+    page.click("#health-toggle")
+    page.wait_text("health", "the disk is nearly full")
+    page.emulate_display(320, "light")
+    assert page.run_script("return document.documentElement.scrollWidth") <= 320
+
+
+def test_history_separates_outages_and_shows_no_rates_of_a_dead_node(page: DemoPage) -> None:
+    now_ms = page.node.now_ms()
+    for minutes, kind, level in (
+        (9, "member-silent", "bad"),
+        (8, "member-silent", "good"),
+        (6, "member-silent", "bad"),
+        (5, "member-silent", "good"),
+        (4, "disk-slow", "good"),
+        (10, "disk-slow", "warn"),
+    ):
+        event = ClusterEvent(minutes, now_ms - 60_000 * minutes, "node2", kind, HealthLevel(level), "node3", kind)
+        page.node.monitor._events.merge(EventBatch((event,)))
+    page.open("history?seconds=900")
+    page.wait_text("history-events", "2 times: ")
+    assert page.text("history-events").count(", 1 min") == 2
+    regions = page.run_script(
+        "return [...document.querySelector('.annotations').querySelectorAll('rect')]"
+        ".map((rect) => [rect.classList[1], Math.round(rect.getAttribute('width') / 40)])"
+    )
+    assert regions == [["warn", 6], ["bad", 1], ["bad", 1]], "in minutes; the last region is on top"
+    page.wait_text("history-charts", "node3 190 MiB")
+    page.node.unreachable_peers.add("node3")
+    page.wait_until(lambda: "node3 190 MiB" not in page.text("history-charts"), "no current value for node3")
+    assert "node2 190 MiB" in page.text("history-charts")

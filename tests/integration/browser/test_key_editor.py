@@ -231,3 +231,14 @@ def test_url_preserves_prefix_and_key(page: DemoPage) -> None:
     page.wait_until(lambda: page.run_script(GET_VALUE) is not None, "the value")
     page.driver.refresh()
     page.wait_until(lambda: "00 01 02" in (page.run_script(GET_VALUE) or ""), "the binary key restored from the URL")
+
+
+@pytest.mark.parametrize("key", [".", ".."])
+def test_key_of_dots_is_opened_and_saved(page: DemoPage, key: str) -> None:
+    page.node.put(key, b"old")
+    page.open(f"keys?key={key}")
+    page.wait_until(lambda: page.find("#keys-editor textarea").get_property("value") == "old", "the value")
+    page.type("#keys-editor textarea", "new")
+    page.click("#key-save")
+    page.wait_until(lambda: page.node.get(key) == b"new", "the saved value")
+    assert page.run_script("return fetch(document.querySelector('a[download]').href).then((r) => r.text())") == "new"

@@ -52,7 +52,7 @@ def test_flapping_alert_is_one_incident(page: DemoPage) -> None:
             "disk-slow", "over: node1 has a slow disk: a synced write takes 180 ms", HealthLevel.GOOD
         )
     page.open()
-    page.wait_text("recent-incidents-rows", "occurred 4 times")
+    page.wait_text("recent-incidents-rows", "4 times since")
     incidents = page.run_script(GET_INCIDENTS)
     assert sum("has a slow disk" in incident for incident in incidents) == 1
     assert any("node1 became the leader in term 2" in incident for incident in incidents), (

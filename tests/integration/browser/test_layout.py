@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.integration.browser.demo_node import report_agents
 from tests.integration.browser.pages import DemoPage
+from tests.integration.browser.sample_backends import list_healthy, put_service
+from tests.integration.browser.sample_links import DC2_LINK
+from tests.support.balancers import make_report
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -43,3 +47,17 @@ def test_phone_has_search_field_and_wide_charts(page: DemoPage) -> None:
     )
     page.click("#search-box input")
     assert page.run_script(GET_BOUNDING_BOX, "#search-box input")["width"] > 300
+
+
+def test_overview_fits_the_smallest_phone(page: DemoPage) -> None:
+    page.node.links.link_views = (DC2_LINK,)
+    put_service(page.node, "shop", list_healthy(1))
+    put_service(page.node, "blog", list_healthy(2))
+    report_agents(page.node)
+    page.node.balancers.record_report(make_report(1))
+    page.open(width=320)
+    for section in "failover", "links", "agents", "balancers":
+        page.find(f"#{section}:not([hidden])")
+    too_wide = """return [...document.querySelectorAll('main *')].filter((e) => e.getBoundingClientRect().right > 320)
+        .map((e) => e.id || e.className || e.tagName)"""
+    assert page.run_script("return document.documentElement.scrollWidth") <= 320, page.run_script(too_wide)

@@ -83,7 +83,7 @@ def test_faults_are_shown_with_their_impact(page: DemoPage) -> None:
         (
             page.node.be_without_leader,
             "there is no leader in term 2; writes are blocked",
-            "Critical. Writes are rejected",
+            "Writes are rejected",
         ),
     ):
         inject_fault()

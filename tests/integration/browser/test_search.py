@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.browser.demo_node import XSS_PAYLOAD, make_flows, put_rejections
+from rocinante.flows import FlowRecord, session_flow
+from tests.integration.browser.demo_node import XSS_PAYLOAD, make_flows, put_rejections, report_agents
 from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
+from tests.integration.browser.sample_backends import list_healthy, put_records, put_service, put_sessions
 from tests.integration.browser.sample_links import DC2_LINK
+from tests.support.balancers import make_report
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -66,3 +69,50 @@ def test_search_lists_multiple_partial_or_no_matches(page: DemoPage) -> None:
     page.server.stop()
     submit_search(page, "anything")
     page.wait_text("search-errors", "Results may be incomplete")
+
+
+def test_search_finds_a_session_by_its_key_or_hash_without_sending_the_key(page: DemoPage) -> None:
+    service, key = "checkout-frontend", "c2VjcmV0LWNvb2tpZS12YWx1ZQ"
+    put_service(page.node, service, list_healthy(1))
+    flow = session_flow(service, key)
+    put_records(
+        page.node, [FlowRecord(item, backend="10.8.1.2:80") for item in (flow, session_flow(service, "10.0.0.1"))]
+    )
+    short_hash = flow.source[1:7].hex()
+    for text in key, f"#{short_hash}", short_hash:
+        page.open("log")
+        submit_search(page, text)
+        page.wait_dialog(f"#{short_hash}")
+        page.wait_dialog("10.8.1.2:80")
+    assert key not in page.run_script("return performance.getEntries().map(({ name }) => name).join()")
+    page.open("log")
+    submit_search(page, "10.0.0.1")
+    page.wait_text("search-rows", "on 10.8.1.2:80")
+    page.wait_text("search-rows", "Client or backend 10.0.0.1")
+    assert page.console_errors() == []
+
+
+def test_search_finds_services_and_balancers(page: DemoPage) -> None:
+    put_service(page.node, "shop", list_healthy(1), hosts=[f"edge{number}" for number in range(1, 9)])
+    put_service(page.node, "blog", list_healthy(2))
+    put_sessions(page.node, "shop", "10.8.1.1:80", 3)
+    report_agents(page.node)
+    page.node.balancers.record_report(make_report(7, host="python7"))
+    page.open("log")
+    submit_search(page, "shop")
+    page.wait_text("search-rows", "Service shop 8 balancers")
+    page.click_text("#search-rows a", "Sessions of shop")
+    page.wait_text("flows-sub", "3 of")
+    submit_search(page, "sho")
+    page.click_text("#search-rows a", "Service shop")
+    page.wait_until(lambda: page.find("#failover-service").get_property("value") == "shop", "the selected service")
+    submit_search(page, "edge8")
+    assert "edge8" in page.find(".hosts .found").text
+    submit_search(page, "python7")
+    page.wait_text("balancer-rows", "python7")
+    submit_search(page, "gateway2")
+    script = "return document.getElementById('agents').getBoundingClientRect().top"
+    page.wait_until(
+        lambda: "agents" in page.run_script(GET_LOCATION_HASH) and 0 < page.run_script(script) < 900, "agents"
+    )
+    assert page.console_errors() == []

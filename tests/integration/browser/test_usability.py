@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rocinante.flows import TcpState
-from tests.integration.browser.demo_node import FLOW_COUNT
+from tests.integration.browser.demo_node import FLOW_COUNT, make_flows
 from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
@@ -119,3 +119,22 @@ def test_csv_has_no_formula_with_any_separator(page: DemoPage, tmp_path: Path) -
     saved = [row["value"] for row in csv.DictReader(lines)]
     assert [value.replace("'", "") for value in saved] == values
     assert saved[-1] == values[-1]
+
+
+@pytest.mark.parametrize(
+    ("sort", "get_key"),
+    [
+        ("-traffic", lambda row: -int(row["bytes_original"]) - int(row["bytes_reply"])),
+        ("expires", lambda row: int(row["deadline_ms"])),
+        ("protocol", lambda row: row["protocol"]),
+    ],
+)
+def test_csv_of_flows_has_the_chosen_order(page: DemoPage, tmp_path, sort, get_key) -> None:
+    page.run_cdp_command("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.node.put_flows(make_flows(1_200))
+    page.open(f"flows?sort={sort}")
+    page.click_text("#flows-copy button", "Export CSV")
+    page.wait_until((tmp_path / "flows.csv").exists, "the download")
+    keys = [get_key(row) for row in csv.DictReader((tmp_path / "flows.csv").read_text().splitlines())]
+    assert len(keys) >= 1_200
+    assert keys == sorted(keys)
