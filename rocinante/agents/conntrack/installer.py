@@ -321,7 +321,12 @@ class FlowInstaller:
                 if not self._is_forwarding(local_flow) or times_ms(value)[1] > since_ms:
                     to_replace.append(change)
         if to_update:
-            rejected = self._ctnetlink.change([entry for _, _, entry in to_update])
+            rejected = {
+                index: error
+                for index, error in self._ctnetlink.change([entry for _, _, entry in to_update]).items()
+                # A flow whose entry is gone must still follow its close, or the audit would store it as open again.
+                if error != errno.ENOENT or to_update[index][1][STATE_OFFSET] not in CLOSED_STATES
+            }
             self._record_install_results(to_update, rejected, created=False)
             if expired := [to_update[index][0] for index, error in rejected.items() if error == errno.ENOENT]:
                 self._removals.missed_updates.update(expired)
