@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from typing import Final, NamedTuple
 
+from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.gateway.entry_filter import make_filter
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
@@ -79,6 +80,8 @@ class NftablesTrafficMeter:
             )
             responses, delivered = (self._read_set(nftables, _RESPONSES, name) for name in ("seen", "advanced"))
             routed = sum(len(nftables.list_elements(TABLE_NAME, f"routed_{header}")) for header in _HEADERS.values())
+            if not nftables.has_table(TABLE_NAME):  # its sets would read as empty
+                raise DataPlaneError(f"the table {TABLE_NAME} has been deleted, as by a reload of the firewall")
         current, result = {}, {}
         for name in set(self._services.values()):
             answered = {key for key in responses[name] if _get_protocol(key) == socket.IPPROTO_UDP}
