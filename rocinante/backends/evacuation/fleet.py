@@ -87,6 +87,8 @@ class Fleet:
         return [pair for pair in self.reporting if (pair[1].readiness.move_id, pair[1].readiness.move_phase) == current]
 
     def describe_empty(self) -> str:
+        if not self.inside:
+            return f"{self.place} has no gateway or director"
         status = self.inside[0].status
         subject = f"{status.host} carries" if status.host == self.place else f"{self.place}'s {status.kind}s carry"
         return f"{subject} nothing, and can be stopped"
@@ -94,6 +96,8 @@ class Fleet:
     def explain_risk(self, action: MoveAction) -> str:
         """Returns why the reports forbid the move, or "". An earlier failure does not: only a move refutes it."""
         if action is not MoveAction.RETURN:
+            if not self.inside:  # they have been forgotten
+                return self.describe_empty()
             status = check_failover([item._replace(move_records=()) for item in self._all], [self._place], self._now_ms)
             return "" if status.outcome is FailoverOutcome.SAFE else status.summary
         unready = (item for item in self.inside if not item.own_state[0].is_ready)
