@@ -12,8 +12,9 @@ Each address family, which is identified by its IP version, has its own state.
 | TESTING_RETURN_PATH | no | announced | withdrawn |
 | LAST_RESORT, STANDBY, PREFERRED | no | announced | announced |
 
-An evacuated host keeps its state. It announces its routes as a last resort, and fails `/ready`, which lowers its VRRP
-priority. The traffic therefore returns to it if all others die, without a decision that would need the cluster.
+An evacuated host keeps its state. Its routes lose against those of every gateway in service that has the flows, and it
+fails `/ready`, which lowers its VRRP priority. The traffic therefore returns to it if all others die, without a
+decision that would need the cluster.
 
 A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves."""
 
@@ -84,9 +85,10 @@ class RouteMetric(IntEnum):
     """It is another gateway's return address."""
     LAST_RESORT = 4
     OUTDATED_MASTER = 5
-    """It ranks between the previous two (agents/gateway/announcements.py)."""
+    """It ranks between the previous two (agents/gateway/announcements.py). An evacuated gateway has it too."""
     DROPPING = 6
-    """The gateway drops its clients' packets, so any other is better. If there is none, it keeps what still works."""
+    """The gateway drops its clients' packets, so any other is better. If there is none, it keeps what still works.
+    An evacuated standby has it too."""
 
 
 Routes = Mapping[bytes, RouteMetric]
@@ -261,7 +263,13 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
         routes |= dict.fromkeys(facts.listen_addresses, service)
         if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
             routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
-    if facts.is_vrrp_member and (facts.copies is FlowCopies.OUTDATED or facts.is_evacuated):
+    if facts.is_evacuated and facts.copies is FlowCopies.RECEIVED:
+        # It must not tie with a gateway that lacks flows, with its master, or for another evacuated one's address.
+        if facts.is_standby:
+            return dict.fromkeys(routes, RouteMetric.DROPPING)
+        others = facts.other_return_addresses
+        return {item: RouteMetric.LAST_RESORT if item in others else RouteMetric.OUTDATED_MASTER for item in routes}
+    if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
         # Any gateway with current copies is better. Without one, the pair must not tie, because it cannot share flows.
         return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.OUTDATED_MASTER)
     # With outdated copies, a gateway still has the entries for its own return address, and only it has the newest.

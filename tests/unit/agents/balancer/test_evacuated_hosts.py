@@ -26,7 +26,7 @@ def test_routed_gateway_is_the_last_resort_without_its_responses(tmp_path):
     host.run()
     host.is_evacuated, host.gets_responses = True, False
     host.run()
-    assert host.metrics == [4, 4, 4]
+    assert host.metrics == [5, 5, 4]
     assert host.fault is None
     assert host.replication.is_withdrawn
     assert host.host.collect_takeover_facts().path_problem == ""
@@ -39,7 +39,7 @@ def test_evacuated_pair_does_not_tie(tmp_path):
     assert host.metrics[0] == 5
     host.replication.is_standby = True
     host.run()
-    assert host.metrics[0] == 4
+    assert host.metrics[0] == 6
 
 
 def test_gateway_shares_its_delayed_flows(tmp_path):
