@@ -142,6 +142,7 @@ distclean: clean ## Run `make clean` and remove the Python environment
 simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.conntrack --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.conntrack.routed --seeds $(SEEDS)
+	nice $(PY) -m tests.sim.conntrack.routed.evacuation --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.haproxy --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.failover --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.affinity --seeds $(SEEDS)

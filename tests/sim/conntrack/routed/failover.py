@@ -60,9 +60,11 @@ class FailoverOracle:
         for place, gateways in self._list_places().items():
             polls = [self._poll(datacenter, place) for datacenter in world.datacenters]
             # No command can know of a fault that begins while it runs.
-            if any(poll.is_confirmed and world.changed_at <= poll.safe_since for poll in polls):
+            if not world.has_filter and any(
+                item.is_confirmed and world.changed_at <= item.safe_since for item in polls
+            ):
                 world.scheduler.count("stops checked")
-                if problem := self._find_harm(gateways):
+                if problem := self.find_harm(gateways, self.list_working()) or self._find_outage(gateways):
                     raise SimulationFailure(f"failover: {place} can be stopped, but then {problem}")
 
     def _poll(self, datacenter: Datacenter, place: str) -> _Poll:
@@ -89,36 +91,50 @@ class FailoverOracle:
         world = self._world
         for gateway in world.gateways if world.plan.agent_options.sync_delay_s else ():
             gateway.agent.suspend_sync_delay()
-        names = {gateway.name for gateway in world.gateways}
         deadline = world.changed_at + STOPPABLE_S
-        retired = {host for item in world.datacenters for host in item.status.list_hosts() - names}
-        if retired or world.plan.agent_options.sync_delay_s:
+        records = [item for facts in world.datacenters[0].status.read_facts() for item in facts.move_records]
+        interrupted = {item.name for item in records if item.move.has_interrupted and not item.is_progress}
+        if records or self._list_retired() or world.plan.agent_options.sync_delay_s:
             deadline = world.scheduler.now + STOPPABLE_S
         while waiting := [
             f"{datacenter} does not allow the stop of {place}: {poll.summary}"
             for datacenter in world.datacenters
             for place in self._list_places()
-            if not (poll := self._polls[datacenter, place]).is_confirmed
+            if not (poll := self._polls[datacenter, place]).is_confirmed and place not in interrupted
         ]:
             if world.scheduler.now > deadline:
                 raise SimulationFailure(f"failover: all faults have ended, but {waiting[0]}")
-            for host in sorted(retired):
-                world.datacenters[0].status.forget(host)
+            self.forget_retired()
             world.run_for(2.0)
 
-    def _find_harm(self, stopped: Sequence[RoutedGateway]) -> str:
+    def _list_retired(self) -> set[str]:
+        names = {gateway.name for gateway in self._world.gateways}
+        return {host for item in self._world.datacenters for host in item.status.list_hosts() - names}
+
+    def forget_retired(self) -> None:
+        for host in sorted(self._list_retired()):
+            self._world.datacenters[0].status.forget(host)
+
+    def list_working(self) -> list[Flow]:
+        """Returns the flows that work now, apart from the newest."""
         world, now = self._world, self._world.scheduler.now
-        flows = [
+        return [
             flow
             for flow in world.traffic.list_open()
-            if max(self._began[flow][1], flow.ended_at) <= now - COPY_S and not self._trace(flow)
+            if flow in self._began
+            and max(self._began[flow][1], flow.ended_at) <= now - COPY_S
+            and not self._trace(flow)
             if flow.protocol == TCP or flow.answered_at >= now - UDP_COPY_S
             if not world.invariants.is_cut(flow)
         ]
+
+    def find_harm(self, stopped: Sequence[RoutedGateway], flows: Sequence[Flow]) -> str:
         with self._without(stopped):
-            problems = [problem for flow in flows if (problem := self._trace(flow))]
-            problems += [self._trace_new_flow(client, number) for number, client in enumerate(CLIENTS[:4])]
-        return next(filter(None, problems), "")
+            return next(filter(None, map(self._trace, flows)), "")
+
+    def _find_outage(self, stopped: Sequence[RoutedGateway]) -> str:
+        with self._without(stopped):
+            return next(filter(None, map(self._trace_new_flow, CLIENTS[:4], range(4))), "")
 
     @contextmanager
     def _without(self, stopped: Sequence[RoutedGateway]) -> Iterator[None]:
@@ -148,6 +164,9 @@ class FailoverOracle:
             if found is None or found[0].reply != (flow.protocol, server.address, address, server.backend.port, port):
                 return f"the {packets} of {flow} go to {gateway}, which lacks it"
         assert request is not None
+        assert response is not None
+        if request.loses_requests or response.loses_responses:
+            return f"a filter drops the packets of {flow}"
         return "" if self._world.network.can_reach(request, server) else f"{request} cannot reach the backend of {flow}"
 
     def _trace_new_flow(self, client: bytes, flow_hash: int) -> str:

@@ -11,7 +11,7 @@ from rocinante.formats.backends import BackendState
 
 from .host import RoutedGateway
 from .network import Datacenter, Server
-from .world import Fault, World
+from .world import FILTERS, Fault, World
 
 DURATIONS_S: Final = (1.0, 3.0, 8.0, 15.0, 25.0, 40.0, 40.0, 70.0, 70.0, 200.0)
 _RETIREMENT_S: Final = 2.0
@@ -21,7 +21,7 @@ _RETIREMENT_S: Final = 2.0
 class FaultInjector:
     """Each run has only some kinds of action, so that those few meet often."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, has_filters: bool = False) -> None:
         self._world = world
         self._random = random = world.scheduler.random
         self.is_active = True
@@ -52,6 +52,8 @@ class FaultInjector:
             self._take_backend_out,
         ]
         self._actions = random.sample(actions, random.choice((3, 5, 8, len(actions))))
+        if has_filters:
+            self._actions += [self._filter_packets] * random.choice((0, 1, len(self._actions) // 2))
 
     def inject(self) -> None:
         action = self._random.choice(self._actions)
@@ -104,6 +106,11 @@ class FaultInjector:
         gateway, duration_s = self._pick_gateway(), self._random.choice(DURATIONS_S)
         for fault in self._random.sample((Fault.SENDING, Fault.RECEIVING), self._random.choice((1, 2))):
             self._hold(fault, gateway, duration_s=duration_s)
+
+    def _filter_packets(self) -> None:
+        fault = self._random.choice(FILTERS)
+        target = self._pick_gateway() if fault is Fault.FORWARDING_FILTER else self._pick_datacenter()
+        self._hold(fault, target, duration_s=self._random.choice(DURATIONS_S[4:]))
 
     def _stop_agent(self) -> None:
         self._hold(self._random.choice((Fault.AGENT_STOPPED, Fault.AGENT_KILLED)), self._pick_gateway())

@@ -20,10 +20,13 @@ from rocinante.agents.gateway.constants import RETURN_PORTS, STALL_SAMPLE_S
 from rocinante.agents.gateway.entry_filter import EntryFilter
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.tcp_reset import REPEATED_PROBE_ACKS
+from rocinante.agents.gateway.traffic_meter import TABLE_NAME as METER_TABLE_NAME
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend
 from tests.sim.conntrack.kernel.packet import ACK, FIN, RST, SYN, TCP, UDP, ConntrackTuple, Packet
 from tests.sim.conntrack.kernel.table import KernelEntry, KernelModel
+
+from .meter import MeterTable
 
 if TYPE_CHECKING:
     from .host import RoutedGateway
@@ -68,6 +71,9 @@ class BalancingKernel(KernelModel):
     """The last sample of each connection, with its time."""
     is_attended: Callable[[], bool]
     """Whether an agent's process exists, which owns the second table."""
+    meter: MeterTable | None = None
+    packet_at = busy_since = -inf
+    """The time of the last packet that a meter would count, and since when no window has been without one."""
 
     def replace_table(self, rules: Rules | None) -> None:
         self.rules = rules
@@ -80,6 +86,17 @@ class BalancingKernel(KernelModel):
 
     def receive(self, packet: Packet) -> Packet | None:
         """Returns the translated packet, or a reset for its sender, or None."""
+        result = self._apply_rules(packet)
+        for direction, item in ("requests", packet), ("responses", result):
+            if item and (item.destination if item is packet else item.source) == SERVICE_ADDRESS:
+                if not item.flags & RST:
+                    self.busy_since = self.busy_since if self.now() < self.packet_at + 0.9 else self.now()
+                    self.packet_at = self.now()
+                if self.meter:
+                    self.meter.record(direction, item)
+        return result
+
+    def _apply_rules(self, packet: Packet) -> Packet | None:
         forwarded, connection = self.forward(packet), packet.ct_tuple
         if packet.protocol != TCP or self.rules is None:
             return forwarded
@@ -139,13 +156,19 @@ class FakeNftables:
         self._host.on_new_rules()
         return is_replaced
 
-    def has_table(self, _name: str) -> bool:
-        return self.exists()
+    def run_script(self, script: str) -> None:
+        """Creates or deletes the meter's table."""
+        self._kernel.meter = MeterTable(self._kernel.now) if "chain" in script else None
+
+    def has_table(self, name: str) -> bool:
+        return self._kernel.meter is not None if name == METER_TABLE_NAME else self.exists()
 
     def read_generation(self) -> int:
         return 0
 
-    def list_elements(self, _table: str, name: str) -> dict[bytes, float]:
+    def list_elements(self, table: str, name: str) -> dict[bytes, float]:
+        if table == METER_TABLE_NAME:
+            return self._kernel.meter.list_elements(name) if self._kernel.meter else {}
         return {
             _SEGMENT_KEY.pack(*packet.ct_tuple[1:], packet.sequence, packet.acknowledged): left_s
             for seen_at, packet in (self._kernel.segments.values() if name == "segments4" else ())

@@ -105,8 +105,15 @@ class BalancingProcess(AgentProcess):
 
     @property
     def is_ready(self) -> bool:
-        """Whether `/ready` succeeds."""
-        return self.is_running and self._scheduler.call_on_host(self, self._combined.collect_metrics).health().ready
+        """Whether `/ready` succeeds, or fails only because the host is evacuated."""
+        if not self.is_running:
+            return False
+        metrics = self._scheduler.call_on_host(self, self._combined.collect_metrics)
+        return replace(metrics, balancer=replace(metrics.balancer, evacuated=False)).health().ready
+
+    @property
+    def is_evacuated(self) -> bool:
+        return self.is_running and self._agent.balancer.metrics.evacuated
 
     @property
     def is_replicated(self) -> bool:
@@ -192,6 +199,8 @@ class RoutedGateway(GatewayHost):
         """The content of the routing table from which BIRD announces."""
         self.networks: list[tuple[IPv4Network, int]] = []
         self.can_send = self.can_receive = self.is_connected = False
+        self.loses_requests = self.loses_responses = False
+        """Whether a filter elsewhere drops those that it has forwarded. The agent's own packets pass."""
         self.has_session = False
         """Whether the router has a BGP session with this host."""
         self.bgp_state = BgpState.CONNECTING

@@ -348,7 +348,7 @@ class Invariants:
         able = [
             gateway
             for gateway in world.gateways
-            if gateway.has_session and self._gateways[gateway].ready.since <= now - SERVICE_S
+            if _attracts_clients(gateway) and self._gateways[gateway].ready.since <= now - SERVICE_S
             if self.owes(gateway, flow) and world.network.has_round_trip(gateway, mapping.server)
         ]
         if not able:
@@ -391,7 +391,7 @@ class Invariants:
         able = [
             gateway
             for gateway in world.gateways
-            if gateway.has_session and self._gateways[gateway].running.since < inf and self._list_usable(gateway)
+            if _attracts_clients(gateway) and self._gateways[gateway].running.since < inf and self._list_usable(gateway)
         ]
         for number, client in enumerate(CLIENTS[:4] if able else ()):
             for protocol in world.plan.protocols:
@@ -531,6 +531,10 @@ class Invariants:
                 if value and _is_open(value) and read_deadline_ms(value) > datacenter.flows.now_ms() + 1000 * STALE_S:
                     return f"{flow} has ended, but {datacenter} keeps its record for days"
         return ""
+
+
+def _attracts_clients(gateway: RoutedGateway) -> bool:
+    return gateway.has_session and gateway.datacenter not in gateway.world.network.ignored
 
 
 def _is_standby(gateway: RoutedGateway) -> bool:

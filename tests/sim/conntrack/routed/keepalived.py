@@ -22,7 +22,8 @@ class VrrpPair:
         """Updates the priorities. Call it once a second."""
         for host, priority in zip(self.hosts, _BASE_PRIORITIES, strict=True):
             must_keep = bool(host.virtual_addresses) and not host.agent.is_replicated
-            priority += 100 * self._run_script(host, "has_the_flows", passes=host.agent.is_ready)
+            is_ready = host.agent.is_ready and not host.agent.is_evacuated
+            priority += 100 * self._run_script(host, "has_the_flows", passes=is_ready)
             priority += 154 * self._run_script(host, "must_keep_address", passes=must_keep)
             priority -= 253 * (not self._run_script(host, "can_serve", passes=host.can_serve))
             self._priorities[host] = min(max(priority, 1), _PRIORITY_MAX)

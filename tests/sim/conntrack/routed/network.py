@@ -21,7 +21,7 @@ from .status import StatusCluster
 if TYPE_CHECKING:
     from .host import RoutedGateway
 
-_PATH_LENGTHS: Final = {1: 0, 2: 3, 3: 6, RouteMetric.OUTDATED_MASTER: 8, 4: 9}
+_PATH_LENGTHS: Final = {1: 0, 2: 3, 3: 6, RouteMetric.OUTDATED_MASTER: 8, 4: 9, RouteMetric.DROPPING: 11}
 """What the manual's bird.conf prepends for each metric."""
 
 
@@ -70,6 +70,8 @@ class Network:
         """The directions in which the WAN drops packets."""
         self.peerings: set[tuple[Datacenter, Datacenter]] = set()
         """The routers that exchange routes."""
+        self.ignored: set[Datacenter] = set()
+        """Those whose routes the clients' provider does not accept."""
         self.preference: list[Datacenter] = []
         self.is_anycast = False
         """Whether each client has its own order of preference."""
@@ -111,6 +113,7 @@ class Network:
                 for gateway in self._gateways
                 if gateway.has_session
                 if router in (None, gateway.datacenter) or (router, gateway.datacenter) in self.peerings
+                if router or gateway.datacenter not in self.ignored
                 for network, metric in gateway.networks
                 if IPv4Address(address) in network
             ]

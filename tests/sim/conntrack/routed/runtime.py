@@ -188,7 +188,6 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "build_ruleset": Rules,
         "NftablesTable": on_host(FakeNftables),
         "NftablesSocket": on_host(FakeNftables),
-        "NftablesTrafficMeter": lambda *_: None,
         "FilteredTable": on_host(FakeFilteredTable),
         "CtnetlinkClient": on_host(lambda host: CtnetlinkClient(host.netlink.open)),
         "find_transit_interfaces": lambda _addresses: frozenset(),
@@ -206,6 +205,13 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "_read_routes": on_host(lambda host, _table: set(host.routes)),
         "_change_routes": on_host(lambda host, _table, _installed, desired: host.set_routes(desired)),
     }
+
+
+def set_move_polling(polling_s: float) -> None:
+    """Changes the two intervals on which the timing of a move depends. The end of the run restores them."""
+    for name in "agents.services.constants.TICK_S", "agents.gateway.constants.ANNOUNCE_INTERVAL_S":
+        module, _, attribute = name.rpartition(".")
+        setattr(sys.modules[f"rocinante.{module}"], attribute, _POLLING_FACTORS[name] * polling_s)
 
 
 @contextmanager

@@ -13,8 +13,6 @@ from .plan import draw_plan
 from .world import World, open_world
 
 WARMUP_S: Final = 8.0
-FAULT_PHASES_S: Final = (10.0, 25.0, 25.0, 45.0, 45.0, 45.0, 60.0, 60.0, 80.0, 160.0)
-ACTION_INTERVALS_S: Final = (0.1, 0.1, 1.0, 1.0, 3.0, 3.0, 8.0, 8.0, 25.0, 45.0)
 DRAIN_PROBABILITY: Final = 0.1
 """Fraction of runs that end with a drain, which can take minutes."""
 FIRST_FLOWS: Final = 5
@@ -28,26 +26,34 @@ UDP_INTERVALS_S: Final = (2.0, 5.0, 8.0)
 
 class RoutedSimulation(runner.Simulation):
     subject_pattern = re.compile(r"\b(?:tcp|udp) flow \d+")
+    fault_phases_s: tuple[float, ...] = (10.0, 25.0, 25.0, 45.0, 45.0, 45.0, 60.0, 60.0, 80.0, 160.0)
+    action_intervals_s: tuple[float, ...] = (0.1, 0.1, 1.0, 1.0, 3.0, 3.0, 8.0, 8.0, 25.0, 45.0)
 
     def simulate(self) -> None:
         scheduler, choice = self.scheduler, self.scheduler.random.choice
         with open_world(scheduler, draw_plan(scheduler.random, SYNC_DELAYS_S[self.seed % len(SYNC_DELAYS_S)])) as world:
-            injector = FaultInjector(world)
+            injector = self._create_injector(world)
             world.run_for(WARMUP_S)
             for _ in range(FIRST_FLOWS):
                 self._open_flow(world)
             self._vary_traffic(world, injector)
             world.run_for(choice((0.1, 3.0, 7.0)))
-            faults_end_at = scheduler.now + choice(FAULT_PHASES_S)
+            faults_end_at = scheduler.now + choice(self.fault_phases_s)
             while scheduler.now < faults_end_at:
                 injector.inject()
-                world.run_for(min(choice(ACTION_INTERVALS_S), faults_end_at + 0.1 - scheduler.now))
+                world.run_for(min(choice(self.action_intervals_s), faults_end_at + 0.1 - scheduler.now))
             injector.is_active = False
             world.heal()
-            world.invariants.check_recovery()
+            self._check_recovery(world)
             world.failover.check_liveness()
             if scheduler.random_float() < DRAIN_PROBABILITY:
                 world.invariants.check_drain()
+
+    def _create_injector(self, world: World) -> FaultInjector:
+        return FaultInjector(world)
+
+    def _check_recovery(self, world: World) -> None:
+        world.invariants.check_recovery()
 
     def _open_flow(self, world: World) -> None:
         random = self.scheduler.random

@@ -6,9 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from rocinante.backends.evacuation.records import MoveRecord, decode_move_record
 from rocinante.backends.evidence import NodeKnowledge
 from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_status import check_failover, read_service_facts
@@ -38,6 +40,11 @@ if TYPE_CHECKING:
 
 _PLAN_DELAY_S: Final = 0.2
 _MIRRORED_KINDS: Final = (StatusKind.INTENT, StatusKind.VERDICT)
+
+
+@lru_cache(256)
+def _decode_move(value: bytes) -> MoveRecord | None:
+    return decode_move_record(unpack_variable_fields(value)[1])
 
 
 class StatusCluster(LinkedCluster):
@@ -92,12 +99,20 @@ class StatusCluster(LinkedCluster):
             for name, link in self.incoming.items()
         ]
 
-    def check_failover(self, without: Sequence[str]) -> FailoverStatus:
+    def read_facts(self) -> list[ServiceFacts]:
         if self._facts[0] != self.scheduler.now:
             node = NodeKnowledge(self.name, self.now_ms(), self.list_links(), self.incoming, has_all_agents=True)
             facts = [read_service_facts(service, (), node) for service in self._index.services.values()]
             self._facts = self.scheduler.now, facts
-        return check_failover(self._facts[1], without, self.now_ms())
+        return self._facts[1]
+
+    def check_failover(self, without: Sequence[str]) -> FailoverStatus:
+        return check_failover(self.read_facts(), without, self.now_ms())
+
+    def list_move_records(self) -> list[MoveRecord]:
+        """Returns those that a mirror gets now. The index follows later."""
+        keys = {key for table in self.tables.values() for key in table if int.from_bytes(key[-2:]) == StatusKind.INTENT}
+        return [record for key in sorted(keys) if (value := self.get(key)) and (record := _decode_move(value))]
 
     def list_hosts(self) -> set[str]:
         return {item.report.host for service in self._index.services.values() for item in service.balancers.values()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.conntrack.routed import evacuation
 from tests.sim.conntrack.routed.scenario import run
 from tests.sim.runner import run_seeds
 
@@ -17,12 +18,20 @@ REGRESSION_SEEDS = (
     *(21581, 30118, 40431, 40547, 40897, 72680),
 )
 """Seeds that have detected a bug."""
+EVACUATION_SEEDS = range(1, 13)
 
 
 def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1])
     assert not total.failures, "\n\n".join(total.failures.values())
     assert total.seeds == len(SEEDS)
+
+
+def test_evacuations_keep_invariants_and_have_every_outcome() -> None:
+    total = run_seeds(evacuation.run, EVACUATION_SEEDS, repeat_seeds=EVACUATION_SEEDS[:1])
+    assert not total.failures, "\n\n".join(total.failures.values())
+    for outcome in "evacuate: moved", "evacuate: undone", "evacuate: refused", "drill: moved", "moves that died":
+        assert total.counts[outcome], outcome
 
 
 @pytest.mark.extended

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from .world import World
 
 CLIENTS: Final = tuple(bytes((203, 0, 113, number)) for number in range(100, 108))
+STEADY_S: Final = 0.3
+"""The interval of a flow that makes progress in every window of a meter."""
 CONNECT_TIMEOUT_S: Final = 10.0
 RETRANSMIT_S_MAX: Final = 12.0
 """Real clients wait up to 120 s. It matters that a pause outlasts an entry in the CLOSE state."""
@@ -75,6 +77,7 @@ class Flow:
         self.key = get_flow_key(pair)
         self.state = FlowState.CONNECTING if protocol == TCP else FlowState.OPEN
         self.answered_at = self.ended_at = -1.0
+        self.is_closed_by_client = False
         self._hash = scheduler.random.getrandbits(16)
 
     def __repr__(self) -> str:
@@ -108,6 +111,7 @@ class Flow:
     def close(self, *, resets: bool = False) -> None:
         if self.state is not FlowState.OPEN:
             return
+        self.is_closed_by_client = True
         if self.protocol != TCP:
             self._set_state(FlowState.CLOSED)
         elif resets or self.client.unacked:
@@ -167,9 +171,9 @@ class Flow:
         if result is None:
             return
         if (server := network.servers.get(result.destination)) is None:
-            if gateway.can_send:
+            if gateway.can_send and not gateway.loses_responses:
                 self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_client(result))
-        elif network.can_reach(gateway, server):
+        elif network.can_reach(gateway, server) and not gateway.loses_requests:
             self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_backend(server, result))
 
     def _receive_at_client(self, packet: Packet) -> None:

@@ -28,6 +28,7 @@ from .host import RoutedGateway
 from .invariants import Invariants
 from .keepalived import VrrpPair
 from .links import Link, LinkedCluster
+from .moves import Moves
 from .network import Datacenter, Network, Server
 from .plan import Layout, Plan
 from .runtime import simulated_gateways
@@ -61,6 +62,13 @@ class Fault(Enum):
     BIRD_STOPPED = "BIRD is stopped on {}"
     NOT_LISTENING = "the backends on {} refuse new flows"
     FULL = "the backends on {} are at their connection limit"
+    ROUTE_FILTER = "the provider ignores the routes of {}"
+    RESPONSE_FILTER = "a filter drops the responses from {} to the clients"
+    FORWARDING_FILTER = "a filter drops the clients' packets from {} to the backends"
+
+
+FILTERS: Final = Fault.ROUTE_FILTER, Fault.RESPONSE_FILTER, Fault.FORWARDING_FILTER
+"""The faults that no report shows."""
 
 
 class World:
@@ -74,6 +82,7 @@ class World:
         self.traffic = Traffic(self)
         self.invariants = Invariants(self)
         self.failover = FailoverOracle(self)
+        self.moves = Moves(self)
         self.faults = Counter[tuple[Fault, object]]()
         self.changed_at = 0.0
         """The last time at which a fault began or ended, or an operator acted."""
@@ -129,6 +138,7 @@ class World:
     def _tick(self) -> None:
         for pair in self.pairs:
             pair.run_scripts()
+        self.moves.check_periodically()
         if int(self.scheduler.now) % _CHECK_INTERVAL_TICKS == 0:
             self.invariants.check_periodically()
             self.failover.check_periodically()
@@ -157,11 +167,16 @@ class World:
     def has(self, fault: Fault, target: object) -> bool:
         return (fault, target) in self.faults
 
+    @property
+    def has_filter(self) -> bool:
+        return any(fault in FILTERS for fault, _ in self.faults)
+
     def _record_change(self, text: str) -> None:
         self.changed_at = self.scheduler.now
         self.scheduler.record_trace(text)
 
     def apply_faults(self) -> None:
+        self.moves.note_states()
         pairs = list(permutations(self.datacenters, 2))
         self.network.blocked = {
             pair for pair in pairs if self.has(Fault.WAN, pair) or any(self.has(Fault.SITE, end) for end in pair)
@@ -181,10 +196,14 @@ class World:
             self._apply_host_faults(gateway)
             self._apply_agent_faults(gateway)
         self.invariants.note_faults()
+        self.moves.note_states()
         self.scheduler.schedule(DETECTION_S, None, "detect", self._detect_paths)
 
     def _has_wan(self, first: Datacenter, second: Datacenter) -> bool:
         return self.network.blocked.isdisjoint({(first, second), (second, first)})
+
+    def has_power(self, datacenter: Datacenter) -> bool:
+        return not self.has(Fault.SITE, datacenter)
 
     def _has_power(self, host: Server | RoutedGateway) -> bool:
         return not (self.has(Fault.POWER, host) or self.has(Fault.SITE, host.datacenter))
@@ -207,6 +226,8 @@ class World:
         gateway.can_send = gateway.up and not self.has(Fault.SENDING, gateway)
         gateway.can_receive = gateway.up and not self.has(Fault.RECEIVING, gateway)
         gateway.is_connected = gateway.can_send and gateway.can_receive
+        gateway.loses_requests = self.has(Fault.FORWARDING_FILTER, gateway)
+        gateway.loses_responses = self.has(Fault.RESPONSE_FILTER, gateway.datacenter)
 
     def _apply_agent_faults(self, gateway: RoutedGateway) -> None:
         agent = gateway.agent
@@ -235,6 +256,7 @@ class World:
             without_session = BgpState.STOPPED if self.has(Fault.BIRD_STOPPED, gateway) else BgpState.CONNECTING
             gateway.bgp_state = BgpState.ESTABLISHED if gateway.has_session else without_session
         self.network.peerings = {pair for pair in permutations(self.datacenters, 2) if self._has_wan(*pair)}
+        self.network.ignored = {item for item in self.datacenters if self.has(Fault.ROUTE_FILTER, item)}
         self.network.invalidate_routes()
         for pair in self.pairs:
             pair.elect()
@@ -248,6 +270,7 @@ class World:
     def reload_firewall(self, gateway: RoutedGateway) -> None:
         self._record_change(f"nft flush ruleset on {gateway}")
         gateway.kernel.replace_table(None)
+        gateway.kernel.meter = None
         if not gateway.agent.exists:
             self.invariants.note_lost_closes(gateway)
 
