@@ -8,7 +8,7 @@ firewalls. They record each direction of a connection in these sets, whose eleme
 | seen | with any packet but a reset |
 | marked, first | whose first TCP segment of the window has been noted, and the acknowledgment number of that segment |
 | advanced | with a later segment that has another acknowledgment number |
-| opened | whose client has sent a SYN |
+| opened | with a SYN |
 | routed | of other gateways, whose responses this host forwards unchanged |
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import socket
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
@@ -50,6 +50,14 @@ _REQUESTS: Final = _Direction("requests", "s", "d", "prerouting priority raw - 2
 _RESPONSES: Final = _Direction("responses", "d", "s", "postrouting priority srcnat + 2")
 
 
+class _Window(NamedTuple):
+    """The keys of a service's connections, in the order of the counts in `Traffic`."""
+
+    sets: Sequence[set[bytes]]
+    lasting: Sequence[set[bytes]]
+    new: set[bytes]
+
+
 class NftablesTrafficMeter:
     """Implements `TrafficMeter`."""
 
@@ -58,7 +66,7 @@ class NftablesTrafficMeter:
         self._get_return_paths = get_return_paths
         self._services: Mapping[tuple[object, ...], str] = {}
         """By the protocol, address and port of each frontend."""
-        self._previous: Mapping[str, tuple[set[bytes], ...]] = {}
+        self._previous: Mapping[str, _Window] = {}
 
     def start(self, plan: Plan, samplings: Mapping[str, int]) -> None:
         plan = {name: service for name, service in plan.items() if name in samplings}
@@ -78,18 +86,24 @@ class NftablesTrafficMeter:
             requests, received, opened = (
                 self._read_set(nftables, _REQUESTS, name) for name in ("seen", "advanced", "opened")
             )
-            responses, delivered = (self._read_set(nftables, _RESPONSES, name) for name in ("seen", "advanced"))
+            responses, delivered, accepted = (
+                self._read_set(nftables, _RESPONSES, name) for name in ("seen", "advanced", "opened")
+            )
             routed = sum(len(nftables.list_elements(TABLE_NAME, f"routed_{header}")) for header in _HEADERS.values())
             if not nftables.has_table(TABLE_NAME):  # its sets would read as empty
                 raise DataPlaneError(f"the table {TABLE_NAME} has been deleted, as by a reload of the firewall")
         current, result = {}, {}
         for name in set(self._services.values()):
             answered = {key for key in responses[name] if _get_protocol(key) == socket.IPPROTO_UDP}
-            current[name] = sets = requests[name], responses[name], received[name] | answered, delivered[name]
-            # A connection that is active with the probability p differs between two windows with 2p(1-p).
-            changes = (len(new ^ old) for new, old in zip(sets, self._previous.get(name, sets), strict=True))
+            sets = requests[name], responses[name], received[name] | answered, delivered[name]
+            new = opened[name] | accepted[name]
+            previous = self._previous.get(name) or _Window(sets, sets, set())
+            lasting = tuple(keys - new - previous.new for keys in sets)
+            current[name] = _Window(sets, lasting, new)
             new_counts = len(opened[name]), len(opened[name] & received[name])
-            result[name] = Traffic._make((*map(len, sets), *new_counts, routed, max(changes) / 2))
+            *counts, variance = _count_keys(sets, previous.sets)
+            lasting_counts = _count_keys(lasting, previous.lasting)
+            result[name] = Traffic._make((*counts, *new_counts, routed, variance, *lasting_counts))
         self._previous = current
         return result
 
@@ -102,6 +116,12 @@ class NftablesTrafficMeter:
                 address, port = key[address_at : address_at + size], int.from_bytes(key[port_at : port_at + 2])
                 found[self._services.get((_get_protocol(key), address, port), "")].add(key)
         return found
+
+
+def _count_keys(sets: Sequence[set[bytes]], previous: Sequence[set[bytes]]) -> tuple[float, ...]:
+    """Returns the sizes, and then their variance. A connection that is active with the probability p differs between
+    two windows with 2p(1-p)."""
+    return *map(len, sets), max(len(new ^ old) for new, old in zip(sets, previous, strict=True)) / 2
 
 
 def _get_protocol(key: bytes) -> int:
@@ -124,7 +144,7 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
                 f"record_{suffix}",
                 "tcp flags & rst != 0 return",
                 f"update @seen_{suffix} {{ {connection} }}",
-                f"tcp flags & (syn | ack) == syn update @opened_{suffix} {{ {connection} }}",
+                f"tcp flags & syn != 0 update @opened_{suffix} {{ {connection} }}",
                 f"{connection} @marked_{suffix} {segment} != @first_{suffix} "
                 f"update @advanced_{suffix} {{ {connection} }}",
                 f"{connection} != @marked_{suffix} update @first_{suffix} {{ {segment} }} "

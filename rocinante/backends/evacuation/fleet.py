@@ -110,6 +110,13 @@ class Fleet:
         return next(iter(problems), "")
 
     @property
+    def successor_fault(self) -> str:
+        """Why a balancer outside the place may not attract its traffic, or ""."""
+        faults = BalancerState.DEGRADED, BalancerState.WITHDRAWN, BalancerState.FAILED
+        others = (item for _, item in self.reporting if not self.contains(item))
+        return next((item.describe_state() for item in others if item.status.state in faults), "")
+
+    @property
     def is_standby(self) -> bool:
         """Whether no balancer of the place attracts traffic."""
         idle = (BalancerState.STANDBY, BalancerState.WITHDRAWN, BalancerState.FAILED, BalancerState.EVACUATED)

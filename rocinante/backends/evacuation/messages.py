@@ -39,8 +39,10 @@ def explain_obstacle(obstacle: Obstacle, hosts: str) -> str:
     return _OBSTACLES[obstacle].format(hosts=hosts)
 
 
-def explain_remainder(hosts: str, traffic: Traffic) -> str:
+def explain_remainder(hosts: str, traffic: Traffic, successor_fault: str) -> str:
     """Explains why these withdrawn hosts still have traffic."""
+    if traffic.requests and successor_fault:
+        return f"the clients' packets still reach {hosts}, and {successor_fault}"
     if traffic.requests:
         return (
             f"the clients' packets still reach {hosts}. Likely causes: the other balancers' route is filtered (also "

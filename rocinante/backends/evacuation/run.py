@@ -14,6 +14,7 @@ from rocinante.backends.evacuation.fleet import Fleet
 from rocinante.backends.evacuation.measurements import ROUNDS, Measurements, sum_place
 from rocinante.backends.evacuation.messages import explain_obstacle, explain_remainder, join_names
 from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRole, encode_move_record
+from rocinante.backends.evacuation.traffic import Obstacle
 from rocinante.backends.failover import ServiceFacts
 from rocinante.errors import FailedPrecondition, NotFound, Reason
 from rocinante.flows import FlowRecord
@@ -179,10 +180,17 @@ class MoveRun:
             if is_over and sum_place(rounds).is_quiet:
                 return _report_unverified("the connections were too rarely active", has_succeeded=self._may_force)
             if is_over and not remainder.is_quiet:
-                cause = explain_remainder(measured.name_remaining(), remainder)
+                cause = self._explain_remainder()
                 if self._may_force:
                     return _report_unverified(cause, has_succeeded=True)
                 return _Result(MoveOutcome.UNDONE, f"undone after {self._elapsed_s:.0f} s: {cause}", services=moving)
+
+    def _explain_remainder(self) -> str:
+        """A successor may have found its own fault by now, and have given the traffic back."""
+        measured = self._measured
+        return explain_remainder(
+            measured.name_remaining(), sum_place(measured.rounds[-1:]), self._fleet.successor_fault
+        )
 
     def _move_back(self) -> _Steps[_Result]:
         place = self.move.place
@@ -219,10 +227,17 @@ class MoveRun:
         failures = {name: item for name, item in latest.items() if all(name in others for others in earlier)}
         if self._elapsed_s >= _MOVE_S:
             failures = measured.find_failures(measured.rounds) | latest
+        # The pause between TCP's retransmissions soon exceeds one window, which would hide how far they get.
+        recent = measured.find_failures(measured.rounds[1:])
+        failures = {name: recent.get(name, item) for name, item in failures.items()}
         if not (obstacle := next((item.obstacle for item in failures.values()), None)):
             return None
         counts = f"{measured.format_counts(failures)} of {join_names(failures)} got a response"
         message = f"{undone}: {counts}. {explain_obstacle(obstacle, measured.name_carriers())}"
+        if obstacle is Obstacle.NEW_CONNECTIONS and self.move.phase is MovePhase.WITHDRAWING:
+            # If only the responses have moved, the first one of a new connection can arrive before its entry.
+            is_half_moved = sum_place(measured.rounds[-1:]).requests
+            message = f"{undone}: {self._explain_remainder()}" if is_half_moved else message
         return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures))
 
     def _report_success(self, beginning: str, verified: Sequence[str]) -> _Result:

@@ -5,7 +5,10 @@ connections whose TCP acknowledgment number has advanced: that end has received 
 
 Each direction of a connection passes one balancer, so the balancers' counts can be added. The sums vary, because not
 every connection is active in every second. Each balancer reports that variance, and only a shortfall that it cannot
-explain is a fault. With 500 steadily active connections, 16 that stop are a fault."""
+explain is a fault. With 500 steadily active connections, 16 that stop are a fault.
+
+Short connections vary the most, and many faults spare them, because they do not move. The *lasting* ones, which are all
+but the TCP connections of the last two windows, are therefore also compared on their own."""
 
 from __future__ import annotations
 
@@ -37,6 +40,16 @@ class Traffic(NamedTuple):
     routed: float = 0
     """Other gateways' connections that pass this one as a router."""
     variance: float = 0
+    lasting_requests: float = 0
+    lasting_responses: float = 0
+    lasting_received: float = 0
+    lasting_delivered: float = 0
+    lasting_variance: float = 0
+
+    @property
+    def lasting(self) -> Traffic:
+        counts = self.lasting_requests, self.lasting_responses, self.lasting_received, self.lasting_delivered
+        return Traffic(*counts, variance=self.lasting_variance)
 
     @property
     def active(self) -> float:
@@ -66,7 +79,9 @@ def add_traffic(parts: Iterable[Traffic]) -> Traffic:
 def average_traffic(windows: Sequence[Traffic]) -> Traffic:
     """The variance of the result is that of the average."""
     average = Traffic(*(total / len(windows) for total in add_traffic(windows)))
-    return average._replace(variance=average.variance / len(windows))
+    return average._replace(
+        variance=average.variance / len(windows), lasting_variance=average.lasting_variance / len(windows)
+    )
 
 
 class Obstacle(Enum):
@@ -88,15 +103,11 @@ class Comparison(NamedTuple):
 
 def compare_traffic(before: Traffic, after: Traffic, moved: float, windows: int) -> Comparison:
     """`moved` of the active connections have changed their balancer. `after` is the average of `windows`."""
-    noise = _DEVIATIONS * math.sqrt(before.variance + min(after.variance, _DEVIATIONS * before.variance))
-    tolerance = noise + _ENDING_SHARE * moved
-    lost = {
-        name: min(1.0, shortfall / min(moved, getattr(before, name)))
-        for name in ("requests", "responses", "received", "delivered")
-        if moved and (shortfall := getattr(before, name) - getattr(after, name)) > tolerance
-    }
-    if lost:
-        return Comparison(_locate_obstacle(lost, after), moved * (1 - max(lost.values())), False)
+    moved_lasting = min(moved, before.lasting.active)
+    lost_lasting, lost = _find_losses(before.lasting, after.lasting, moved_lasting), _find_losses(before, after, moved)
+    if lost_lasting or lost:
+        stopped = max(moved_lasting * max(lost_lasting.values(), default=0), moved * max(lost.values(), default=0))
+        return Comparison(_locate_obstacle(lost_lasting or lost), moved - stopped if after.progress else 0, False)
     usual_share = before.established / before.opened if before.opened else 1.0
     if after.opened * windows >= _NEW_CONNECTIONS_MIN and after.established < after.opened * usual_share / 2:
         return Comparison(Obstacle.NEW_CONNECTIONS, moved, False)
@@ -104,9 +115,19 @@ def compare_traffic(before: Traffic, after: Traffic, moved: float, windows: int)
     return Comparison(None, moved - shortfall, shortfall < min(moved, before.progress) / 2)
 
 
-def _locate_obstacle(lost: dict[str, float], after: Traffic) -> Obstacle:
+def _find_losses(before: Traffic, after: Traffic, moved: float) -> dict[str, float]:
+    """Returns the share of the moved connections that each count lacks, if chance cannot explain it."""
+    noise = _DEVIATIONS * math.sqrt(before.variance + min(after.variance, _DEVIATIONS * before.variance))
+    return {
+        name: min(1.0, shortfall / min(moved, getattr(before, name)))
+        for name in ("requests", "responses", "received", "delivered")
+        if moved and (shortfall := getattr(before, name) - getattr(after, name)) > noise + _ENDING_SHARE * moved
+    }
+
+
+def _locate_obstacle(lost: dict[str, float]) -> Obstacle:
     """An end that gets nothing soon falls silent too, so this looks for the first step at which the loss is worst."""
     worst = max(lost.values())
-    if not after.active or min(lost.get("requests", 0), lost.get("responses", 0)) == worst < 1:
+    if lost.get("requests") == worst:
         return Obstacle.BEFORE_BALANCER
     return Obstacle.BEHIND_BALANCER if lost.get("responses") == worst else Obstacle.TOWARD_CLIENTS

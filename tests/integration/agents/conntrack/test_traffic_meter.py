@@ -23,6 +23,7 @@ PLAN = {
     "dns": plan_service("udp", ["127.0.0.2:80"], {"10.0.0.1:80": 1}),
 }
 RETURN_ADDRESS = "127.0.0.9"
+ONE_LASTING = Traffic(1, 1, 1, 1, lasting_requests=1, lasting_responses=1, lasting_received=1, lasting_delivered=1)
 
 
 @pytest.fixture
@@ -58,8 +59,8 @@ def test_retransmissions_are_no_progress(stack, host, family):
             sender.send(b".")
             receiver.recv(1)
 
-    wait_for(stack, "db", connect, lambda traffic: traffic.established)
-    wait_for(stack, "db", exchange, lambda traffic: traffic == Traffic(1, 1, 1, 1))
+    wait_for(stack, "db", connect, lambda traffic: traffic.established and traffic.lasting == Traffic())
+    wait_for(stack, "db", exchange, lambda traffic: traffic == ONE_LASTING)
     stack.host.run("nft", "table inet fault { chain a { type filter hook input priority 0; tcp sport 80 drop; }; }")
     wait_for(stack, "db", lambda: pairs[0][0].sendall(b"."), lambda traffic: traffic[:3] == (1, 1, 0))
     stack.meter.stop()

@@ -115,6 +115,31 @@ def test_remaining_traffic_undoes_an_evacuation_unless_it_is_forced(sites, remai
     assert sites.evacuated == [1, 2]
 
 
+def test_failed_new_connections_are_blamed_on_requests_that_have_not_moved(sites):
+    sites.stuck = {1, 2}
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.carriers[1] = lambda count: make_working(count)._replace(opened=5)
+    assert "the clients' packets still reach lb1" in sites.finish(run).message
+
+
+def test_remaining_traffic_is_explained_by_the_fault_that_a_successor_has_found(sites):
+    sites.stuck = {1, 2}
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.readiness[3] = FAILED
+    assert "lb3 in dc2 cannot serve: forwarding is disabled" in sites.finish(run).message
+
+
+def test_obstacle_is_located_although_the_last_window_has_no_retransmission(sites):
+    sites.carriers[3] = Traffic
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance(2)
+    sites.carriers[3] = drop_all
+    assert "reached lb3 in dc2, but no response came back" in sites.finish(run).message
+
+
 @pytest.mark.parametrize("carry", [drop_all, lambda count: Traffic(requests=count, opened=count)])
 def test_evacuation_without_working_connections_is_not_verified(sites, carry):
     sites.carriers = dict.fromkeys(sites.carriers, carry)

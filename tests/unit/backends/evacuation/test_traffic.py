@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from rocinante.backends.evacuation.traffic import Traffic, average_traffic, compare_traffic
+from rocinante.backends.evacuation.traffic import Obstacle, Traffic, average_traffic, compare_traffic
 
 
 def measure(random, connections, activity, windows):
@@ -39,6 +39,23 @@ def test_loss_within_the_noise_is_not_conclusive():
     before = Traffic(*[1000] * 4, variance=400)
     comparison = compare_traffic(before, Traffic(*[980] * 4, variance=400), 20, 3)
     assert (comparison.obstacle, comparison.is_conclusive) == (None, False)
+
+
+def test_short_connections_do_not_hide_the_loss_of_lasting_ones():
+    short = Traffic(*[100] * 4, opened=100, established=100, variance=100)
+    before = average_traffic([Traffic(*[110] * 4, 100, 100, 0, 100, *[10] * 4)] * 2)
+    comparison = compare_traffic(before, short._replace(requests=105, lasting_requests=5), 110, 1)
+    assert (comparison.obstacle, comparison.continuing) == (Obstacle.BEHIND_BALANCER, 100)
+
+
+def test_retransmissions_of_backends_do_not_show_that_requests_arrive():
+    comparison = compare_traffic(Traffic(*[100] * 4), Traffic(responses=20), 100, 1)
+    assert comparison.obstacle is Obstacle.BEFORE_BALANCER
+
+
+def test_average_has_a_smaller_variance():
+    average = average_traffic([Traffic(variance=8, lasting_variance=4)] * 2)
+    assert (average.variance, average.lasting.variance) == (4, 2)
 
 
 def test_scanners_are_no_failed_connections():
