@@ -1,4 +1,4 @@
-"""`make demo`: runs two load balancer scenarios and, as root, five gateway scenarios. Exits with 0 if all end as
+"""`make demo`: runs two load balancer scenarios and, as root, seven gateway scenarios. Exits with 0 if all end as
 expected."""
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from rocinante.tools.netns.network import NetnsError
 from rocinante.tools.netns.topology import GatewayLab
 from tests.e2e.demo import balancers
 from tests.e2e.demo.drain import DrainScene
-from tests.e2e.demo.routed import run_route_move
+from tests.e2e.demo.routed import open_evacuation_lab, run_evacuation, run_route_move
 from tests.e2e.demo.scenes import (
     FailoverResult,
     Transfer,
@@ -69,9 +69,10 @@ def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
         scenarios = (run_without_agents, run_with_agents, run_drain)
         outcomes = [scenario(lab, screen) for scenario in scenarios]
     outcomes += [run_routed(directory, screen, has_agents=has_agents) for has_agents in (False, True)]
+    outcomes.append(run_evacuations(directory, screen))
     screen.print_line(
-        "How to set this up: docs/conntrack.md and docs/tcp-udp.md. The demo's namespaces and processes have been "
-        "removed."
+        "How to set this up: docs/conntrack.md, docs/tcp-udp.md and docs/failover.md. The demo's namespaces and "
+        "processes have been removed."
     )
     return all(outcomes)
 
@@ -120,8 +121,24 @@ def run_routed(directory: Path, screen: DemoScreen, *, has_agents: bool) -> bool
     return has_survived == has_agents
 
 
+def run_evacuations(directory: Path, screen: DemoScreen) -> bool:
+    """Returns whether the first evacuation was undone, the second one verified, and both downloads survived."""
+    scenarios = {
+        "undone": "8  `failover evacuate dc1`, with a hidden filter in dc2 (0.4 s per character)",
+        "moved": "9  The same command, after the filter is removed (0.4 s per character)",
+    }
+    outcomes = []
+    with open_evacuation_lab(directory / "evacuation") as lab:
+        for expected, title in scenarios.items():
+            screen.start_scenario(title, char_s=0.4)
+            result, move = run_evacuation(lab, has_filter=expected == "undone", on_progress=screen.print_progress)
+            outcomes.append(move["outcome"] == expected and result.transfers[0].is_complete)
+            screen.end(result, move["message"], is_success=outcomes[-1])
+    return all(outcomes)
+
+
 def run_drain(lab: GatewayLab, screen: DemoScreen) -> bool:
-    screen.start_scenario("5  A gateway balances, and a backend is drained (0.2 s per character)")
+    screen.start_scenario("5  A gateway balances, and a backend is drained (0.2 s per character)", char_s=0.2)
     lab.remove_gateways()
     result = DrainScene(lab, "dc1", screen.print_progress).run(_DOWNLOAD_MB)
     complete = sum(transfer.is_complete for _, transfer in result.transfers)

@@ -19,10 +19,6 @@ from tests.e2e.demo.transfer import TICK_S
 _WIDTH: Final = 80
 _TITLE_WIDTH: Final = 21
 _TIMELINE_WIDTH: Final = _WIDTH - _TITLE_WIDTH - 2
-_TICKS_PER_CHAR: Final = 2
-"""Number of transfer ticks per character (0.1 s)."""
-_DRAIN_TICKS_PER_CHAR: Final = 4
-"""The drain scenario takes longer, and has 0.2 s per character."""
 _DATA_MARK, _IDLE_MARK, _BROKEN_MARK = "█", "·", "✗"
 
 
@@ -32,13 +28,15 @@ class DemoScreen:
         self.console.width = min(self.console.width, _WIDTH) if self.console.is_terminal else _WIDTH
         self._live: Live | None = None
         self._title = ""
+        self._ticks_per_char = 1
 
     def print_line(self, text: str, style: str = "") -> None:
         self.console.print(Padding(Text(text, style), (0, 1)))
 
-    def start_scenario(self, title: str) -> None:
+    def start_scenario(self, title: str, char_s: float = 0.1) -> None:
         """Announces a scenario before its hosts are created."""
         self._title = title
+        self._ticks_per_char = round(char_s / TICK_S)
         if self.console.is_terminal:
             self._live = Live(
                 self._render_frame(Text("setting up hosts …", "dim")), console=self.console, auto_refresh=False
@@ -47,11 +45,13 @@ class DemoScreen:
 
     def print_progress(self, result: FailoverResult | DrainResult) -> None:
         if self._live is not None:
-            self._live.update(self._render_frame(_render_timeline(result)), refresh=True)
+            self._live.update(self._render_frame(_render_timeline(result, self._ticks_per_char)), refresh=True)
 
     def end(self, result: FailoverResult | DrainResult, summary: str, *, is_success: bool) -> None:
         frame = self._render_frame(
-            _render_timeline(result), Text(summary, "bold green" if is_success else "bold red"), Text()
+            _render_timeline(result, self._ticks_per_char),
+            Text(summary, "bold green" if is_success else "bold red"),
+            Text(),
         )
         if self._live is None:
             self.console.print(frame)
@@ -70,12 +70,12 @@ class DemoScreen:
         )
 
 
-def _render_timeline(result: FailoverResult | DrainResult) -> Text:
+def _render_timeline(result: FailoverResult | DrainResult, ticks_per_char: int) -> Text:
     if isinstance(result, DrainResult):
-        ticks_per_char, transfers = _DRAIN_TICKS_PER_CHAR, result.transfers
+        transfers = result.transfers
         title, labels = f"backend {result.backend}", result.states
     else:
-        ticks_per_char, transfers = _TICKS_PER_CHAR, [(0.0, transfer) for transfer in result.transfers]
+        transfers = [(0.0, transfer) for transfer in result.transfers]
         title, labels = "active gateway", result.address_owners
     lines = [
         Text.assemble(f"{transfer.spec.title:<{_TITLE_WIDTH}}", _render_transfer(transfer, start_s, ticks_per_char))
