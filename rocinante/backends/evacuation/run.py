@@ -165,6 +165,7 @@ class MoveRun:
         measured = self._measured
         self._begin(MovePhase.WITHDRAWING, f"moving the traffic away from {self.move.place}")
         moving, moved_s = measured.list_moving(), math.inf
+        unverified = set(moving)
         while True:
             yield
             if failure := self._find_failure():
@@ -174,11 +175,12 @@ class MoveRun:
             remainder, is_over = sum_place(rounds[-1:]), self._elapsed_s >= _MOVE_S
             moved_s = min(moved_s, self._elapsed_s) if remainder.is_quiet else math.inf
             if len(rounds) == ROUNDS and sum_place(rounds).is_quiet and not measured.find_failures(rounds):
-                verified = [name for name, item in measured.compare(rounds).items() if item.is_conclusive]
-                if verified and (verified == moving or is_over):
-                    return self._report_success(f"moved to {measured.name_carriers()} after {moved_s:.1f} s", verified)
+                unverified -= {name for name, item in measured.compare(rounds).items() if item.is_conclusive}
+                if not unverified:
+                    return self._report_success(f"moved to {measured.name_carriers()} after {moved_s:.1f} s", moving)
             if is_over and sum_place(rounds).is_quiet:
-                return _report_unverified("the connections were too rarely active", has_succeeded=self._may_force)
+                cause = f"the connections of {join_names(sorted(unverified or moving))} were too rarely active"
+                return _report_unverified(cause, has_succeeded=self._may_force)
             if is_over and not remainder.is_quiet:
                 cause = self._explain_remainder()
                 if self._may_force:

@@ -87,7 +87,10 @@ def _start_servers(lab: RoutedLab) -> None:
 
 
 def _find_site(lab: RoutedLab) -> str:
-    return "".join(f"in dc{hop.split('.')[1]}" for hop in lab.list_next_hops(lab.internet, SERVICE))
+    """dc1's router can pass the clients' packets on over the WAN."""
+    hops = lab.list_next_hops(lab.internet, SERVICE)
+    is_passed_on = hops and "10.9.9.2" in lab.list_next_hops(lab.routers[1], SERVICE)
+    return "in dc2" if is_passed_on else "".join(f"in dc{hop.split('.')[1]}" for hop in hops)
 
 
 def _describe_services(site: int) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import pytest
 from rocinante.agents.control_client import send_control_request
 from rocinante.tools.netns.topology import GatewayLab
 from tests.e2e.demo.drain import DrainScene
-from tests.e2e.demo.routed import run_route_move
+from tests.e2e.demo.routed import open_evacuation_lab, run_evacuation, run_route_move
 from tests.e2e.demo.scenes import TRANSFER_SPECS, run_failover, start_download_server
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
@@ -60,3 +60,13 @@ def test_download_survives_a_move_to_another_datacenter_only_with_agent(
     )
     assert result.address_owners[-1][1] == "in dc2"
     assert all(transfer.is_complete == has_agents for transfer in result.transfers)
+
+
+@requires("bird")
+def test_download_survives_an_undone_and_a_verified_evacuation(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with open_evacuation_lab(tmp_path_factory.mktemp("lab")) as lab:
+        for has_filter, outcome, site in (True, "undone", "in dc1"), (False, "moved", "in dc2"):
+            result, move = run_evacuation(lab, has_filter=has_filter)
+            assert move["outcome"] == outcome, move
+            assert result.address_owners[-1][1] == site
+            assert result.transfers[0].is_complete

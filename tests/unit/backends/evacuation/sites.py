@@ -36,9 +36,8 @@ class Sites(StatusNode):
         self.carriers = dict.fromkeys(DATACENTERS, make_working)
         """Returns what a gateway measures for a number of connections."""
         self.connections = 100
-        self.idle_connections = 0
-        self.stuck = set()
-        """The gateways whose traffic does not move."""
+        self.services = {"web": self.carriers}
+        self.fixed_samplings = {}
         self.cut_off = set()
         self.runs = []
         self._ids = count()
@@ -79,28 +78,34 @@ class Sites(StatusNode):
                 self._run_agent(number, shares.get(number, 0))
 
     def _route(self):
-        attracting = [number for number in DATACENTERS if number in self.stuck or number not in self.evacuated]
+        attracting = [number for number in DATACENTERS if number not in self.evacuated]
         chosen = [number for number in attracting if number < 3] or attracting or [1, 2]
         return dict.fromkeys(chosen, 1 / len(chosen))
 
     def _run_agent(self, number, share):
         follower = self.followers[number]
         if number not in self.cut_off:
-            records = [item for facts in self.directory.read_movable_services() for item in facts.move_records]
-            self._views[number] = ServiceView(True, move_records=tuple(records), datacenter=DATACENTERS[number])
-        follower.update({"web": self._views[number]}, self.now_s)
+            self._views[number] = {
+                facts.name: ServiceView(True, move_records=tuple(facts.move_records), datacenter=DATACENTERS[number])
+                for facts in self.directory.read_movable_services()
+            }
+        follower.update(self._views[number], self.now_s)
         if number in self.cut_off:
             return
+        for service, carriers in self.services.items():
+            self._report(number, service, share, carriers[number])
+
+    def _report(self, number, service, share, carry):
+        follower = self.followers[number]
         readiness = self.readiness[number]._replace(is_evacuated=follower.is_evacuated)
-        if move := follower.move:
-            sampling = follower.samplings["web"]
-            traffic = self.carriers[number](share * self.connections / sampling)
-            window = TrafficWindow(int(self.now_s), sampling, traffic)
+        if (move := follower.move) and (sampling := follower.samplings.get(service)):
+            sampling = self.fixed_samplings.get(number, sampling)
+            window = TrafficWindow(int(self.now_s), sampling, carry(share * self.connections / sampling))
             readiness = readiness._replace(move_id=move.id, move_phase=move.phase, window=window, sync_delay_ms=0)
-        flows = self.connections + self.idle_connections
+        flows = self.connections
         entry = BackendEntry(Vote.UP, is_guest=number == 3, flows=flows, carried_flows=round(share * flows))
         entries = {A: entry} | ({B: BackendEntry(Vote.UP)} if number == 3 else {})
-        self.report(number, entries, DATACENTERS[number], kind=CONNTRACK_AGENT, readiness=readiness)
+        self.report(number, entries, DATACENTERS[number], service=service, kind=CONNTRACK_AGENT, readiness=readiness)
 
     def check(self):
         return self.directory.check_failover(None)

@@ -7,6 +7,7 @@ import pytest
 from rocinante.backends.evacuation.records import LEASE_S
 from rocinante.backends.evacuation.traffic import Traffic
 from rocinante.errors import FailedPrecondition, NotFound, Reason
+from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.evacuation import MoveOutcome, MovePhase
 from rocinante.formats.failover import BalancerState, FailoverOutcome
 from tests.unit.backends.evacuation.sites import READY, Sites, make_working
@@ -56,6 +57,7 @@ def test_verified_evacuation_is_stored_and_shown(sites):
         (drop_all, "0 of 100 active connections of web got a response. The clients' packets did not reach lb3"),
         (lambda count: Traffic(count), "reached lb3 in dc2, but no response came back"),
         (lambda count: Traffic(count, count), "Packets passed lb3 in dc2, but one end did not receive them"),
+        (lambda count: Traffic(count, count, count), "Packets passed lb3 in dc2, but one end did not receive them"),
         (lambda count: make_working(0.9 * count), "90 of 100 active connections"),
         (lambda count: make_working(count)._replace(opened=count / 10), "New connections through lb3 in dc2 failed"),
     ],
@@ -142,7 +144,7 @@ def test_obstacle_is_located_although_the_last_window_has_no_retransmission(site
 
 @pytest.mark.parametrize("carry", [drop_all, lambda count: Traffic(requests=count, opened=count)])
 def test_evacuation_without_working_connections_is_not_verified(sites, carry):
-    sites.carriers = dict.fromkeys(sites.carriers, carry)
+    sites.carriers |= dict.fromkeys(sites.carriers, carry)
     move = sites.move("evacuate", "dc1")
     assert (move.outcome, move.has_succeeded, sites.evacuated) == (MoveOutcome.NOT_VERIFIED, False, [])
     assert not sites.move("drill", "dc1", force=True).has_succeeded
@@ -295,3 +297,82 @@ def test_stopped_evacuated_host_raises_no_alert_and_delays_no_drain(sites):
     assert sites.directory.failovers_at_risk == {"web": False}
     assert sites.directory.evacuated_hosts == {("lb1", "dc1")}
     assert not [line for line in sites.get_unconfirmed() if "lb1" in line]
+
+
+def test_forced_evacuation_of_a_silent_host_does_not_end_the_wait_for_it(sites):
+    sites.cut_off.add(3)
+    sites.advance(60)
+    assert sites.move("evacuate", "lb3", force=True).has_succeeded
+    assert [line for line in sites.get_unconfirmed() if "lb3" in line]
+
+
+@pytest.mark.parametrize("action", ["evacuate", "return"])
+def test_path_that_fails_after_a_second_is_not_verified(sites, action):
+    if action == "return":
+        sites.move("evacuate", "dc1")
+    before = sites.evacuated
+    run = sites.begin(action, "dc1")
+    sites.advance_until(lambda: sites.evacuated != before)
+    sites.advance(1.5)
+    sites.carriers[3 if action == "evacuate" else 1] = drop_all
+    assert sites.finish(run).outcome is MoveOutcome.UNDONE
+
+
+def test_return_is_not_verified_while_its_last_round_has_a_fault(sites):
+    """A connection that is counted at its old and its new gateway can hide that fault in the average."""
+    sites.move("evacuate", "dc1")
+    run = sites.begin("return", "dc1")
+    sites.advance_until(lambda: not sites.evacuated)
+    end_s = sites.now_s + 2
+    sites.carriers[1] = lambda count: make_working(3 * count if sites.now_s < end_s else 0)
+    assert sites.finish(run).outcome is MoveOutcome.UNDONE
+
+
+def test_intermittent_path_is_undone_even_if_forced(sites):
+    sites.carriers[3] = lambda count: make_working(count * (int(sites.now_s) % 3 > 0))
+    move = sites.move("evacuate", "dc1", force=True)
+    assert (move.outcome, move.has_interrupted) == (MoveOutcome.UNDONE, True)
+
+
+def test_service_whose_loss_hides_in_its_noise_is_not_verified(sites):
+    noisy = {number: lambda count: make_working(count)._replace(variance=10**4) for number in (1, 2)}
+    sites.services["db"] = noisy | {3: drop_all}
+    sites.advance(1)
+    assert sites.move("evacuate", "dc1").message.startswith(
+        "not verified: the connections of db were too rarely active"
+    )
+    assert sites.evacuated == []
+
+
+def test_service_without_traffic_is_named_and_gets_no_verification(sites):
+    sites.services["db"] = dict.fromkeys(sites.carriers, drop_all)
+    sites.advance(1)
+    assert "(not verified without traffic: db)" in sites.move("evacuate", "dc1").message
+    assert [len(item.verifications) for item in sites.check().services] == [0, 1]
+
+
+def test_failing_new_connections_of_an_idle_service_undo_the_move(sites):
+    sites.services["db"] = {1: drop_all, 2: drop_all, 3: lambda count: Traffic(bool(count), opened=bool(count))}
+    sites.advance(1)
+    assert "New connections through lb3 in dc2 failed" in sites.move("evacuate", "dc1").message
+
+
+def test_without_any_client_only_a_standby_is_evacuated(sites):
+    sites.connections = 0
+    assert not sites.move("evacuate", "lb2").has_succeeded
+    sites.readiness[2] = READY._replace(state=BalancerState.STANDBY)
+    assert sites.move("evacuate", "lb2").has_succeeded
+
+
+def test_return_needs_the_connections_of_the_other_datacenter(sites):
+    sites.move("evacuate", "dc1")
+    sites.readiness[3] = READY._replace(is_replicated=False)
+    assert sites.move("return", "dc1").message == "refused: lb3 in dc2 has not shared its connections"
+    sites.readiness[3] = READY
+    sites.link_views = [LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE, lag_ms=60_000)]
+    assert sites.move("return", "dc1").message.startswith("refused: datacenter dc2: its link lags")
+
+
+def test_measurement_of_another_sample_is_not_used(sites):
+    sites.fixed_samplings[3] = 7
+    assert sites.move("evacuate", "dc1").outcome is MoveOutcome.REFUSED

@@ -61,3 +61,15 @@ def test_average_has_a_smaller_variance():
 def test_scanners_are_no_failed_connections():
     traffic = Traffic(*[100] * 4, opened=50, established=5)
     assert compare_traffic(traffic, traffic, 100, 3).is_conclusive
+
+
+def test_single_failed_attempt_is_no_fault():
+    assert compare_traffic(Traffic(*[100] * 4), Traffic(*[100] * 4, opened=1), 100, 1).is_conclusive
+
+
+def test_lost_datagrams_without_responses_are_a_fault():
+    assert compare_traffic(Traffic(100), Traffic(), 100, 3).obstacle
+
+
+def test_noise_of_a_failure_does_not_excuse_it():
+    assert compare_traffic(Traffic(*[100] * 4), Traffic(*[80] * 4, variance=100), 100, 3).obstacle
