@@ -226,10 +226,7 @@ def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[Se
         ServingState.BACKENDS_UNREACHABLE: facts.backend_path.select(version),
         ServingState.DROPPING: facts.passage.select(version),
         # A VRRP pair shares its return address, so moving the traffic within it would not repair that route.
-        # The responses to an evacuated gateway's address go to the others.
-        ServingState.NO_RETURN_PATH: PASSED
-        if facts.is_vrrp_member or facts.is_evacuated
-        else facts.return_path.select(version),
+        ServingState.NO_RETURN_PATH: PASSED if facts.is_vrrp_member else facts.return_path.select(version),
     }
     for fault, finding in findings.items():
         if finding.outcome is Outcome.FAILED:
