@@ -38,6 +38,8 @@ class Sites(StatusNode):
         self.connections = 100
         self.services = {"web": self.carriers}
         self.fixed_samplings = {}
+        self.stuck = set()
+        """The gateways whose traffic does not move."""
         self.cut_off = set()
         self.runs = []
         self._ids = count()
@@ -78,7 +80,7 @@ class Sites(StatusNode):
                 self._run_agent(number, shares.get(number, 0))
 
     def _route(self):
-        attracting = [number for number in DATACENTERS if number not in self.evacuated]
+        attracting = [number for number in DATACENTERS if number in self.stuck or number not in self.evacuated]
         chosen = [number for number in attracting if number < 3] or attracting or [1, 2]
         return dict.fromkeys(chosen, 1 / len(chosen))
 
