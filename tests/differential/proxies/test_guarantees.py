@@ -238,6 +238,7 @@ def test_cookies_can_be_in_two_headers(lab, form):
     for backend, user in log_in_everywhere(lab, form).items():
         request = ClientRequest(headers=[("Cookie", "theme=dark")])
         assert [user.send(form, request).request.backend for _ in range(2)] == [backend] * 2
+        assert "route" not in user.send(form, request).cookies, "the user counts as new"
 
 
 @each_form(Mode.CONTROL, Mode.AGENT)

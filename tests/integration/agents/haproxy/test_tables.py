@@ -59,6 +59,12 @@ def test_only_an_expired_mark_without_a_pending_write_is_cleared() -> None:
     assert (list(replica.entries), replica.expired_marks) == ([], [])
 
 
+def test_repeated_clear_of_a_table_keeps_the_time_at_which_it_was_issued() -> None:
+    replica = TableReplica(COUNTERS)
+    replica.record_clear([], stamp=1, now_ms=50_000, age_ms=20_000)
+    assert replica.cleared_ms == 30_000
+
+
 def test_entry_outranks_the_tombstone_of_another_definition() -> None:
     tables = TableReplicaRegistry({})
     cleared, written = (tables.get_or_create(COUNTERS._replace(expire_ms=ms), "") for ms in (5_000, 60_000))
