@@ -21,6 +21,7 @@ from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntr
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
+    HALF_OPEN_STATES,
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
     entry_to_record,
@@ -318,7 +319,8 @@ class FlowInstaller:
                 # tuple.
                 is_adjusted = has_newer_seqadj(value, local_flow.value)
                 since_ms = local_flow.created_ms if is_adjusted else times_ms(local_flow.value)[1]
-                if not self._is_forwarding(local_flow) or times_ms(value)[1] > since_ms:
+                is_newer = times_ms(value)[1] > since_ms or self._has_lost_handshake(local_flow, value)
+                if is_newer or not self._is_forwarding(local_flow):
                     to_replace.append(change)
         if to_update:
             rejected = {
@@ -343,6 +345,13 @@ class FlowInstaller:
             rejected = self._ctnetlink.replace([entry for _, _, entry in to_replace])
             self._record_install_results(to_replace, rejected)
             self.has_failed_installs = self.has_failed_installs or bool(rejected)
+
+    def _has_lost_handshake(self, flow: LocalFlow, value: bytes) -> bool:
+        """Returns whether a scan has found a handshake whose repeated SYN has got further at another gateway. Its time
+        is that of the scan."""
+        is_own = flow.written_ms >= 0 or self._queue.has_pending_write(flow)
+        is_behind = flow.value[STATE_OFFSET] in HALF_OPEN_STATES and is_earlier_connection_stage(flow.value, value)
+        return is_behind and not is_own
 
     def _is_mere_renewal(self, flow: LocalFlow, value: bytes) -> bool:
         """Returns whether a record only extends a connection whose entry the scans keep alive (copies.py). An update

@@ -452,3 +452,19 @@ def test_udp_flow_that_begins_again_after_a_flush_gets_its_new_copies_at_once() 
         world.run_for(COPY_S + 1)
         world.move_route(world.datacenters[1])
         assert not list_broken(world, [flow])
+
+
+def test_restarted_agent_replaces_the_handshake_of_a_connection_that_has_opened_elsewhere() -> None:
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (first, second), gateway = world.datacenters, world.gateways[1]
+        world.begin(Fault.AGENT_KILLED, gateway)
+        world.begin(Fault.FORWARDING_FILTER, gateway)
+        world.move_route(second)
+        flow = world.traffic.open_flow(TCP, IDLE_S)
+        world.move_route(first)
+        world.run_for(5)
+        world.heal()
+        world.run_for(COPY_S)
+        world.move_route(second)
+        assert flow.find_request_gateway() is gateway
+        assert not list_broken(world, [flow])
