@@ -7,7 +7,9 @@ import json
 import logging
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -145,6 +147,29 @@ def test_rest_writes_are_audited(
     assert {(line["by"], line["shown_by"], line["right"]) for line in records} == {("token 1", "token", "admin")}
     logged = [record.message for record in caplog.records if record.name == "rocinante.server.auth.audit"]
     assert json.loads(logged[-1]) == records[-1]
+
+
+def test_moves_are_audited_and_name_their_caller(
+    policy_store: PolicyStore, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
+) -> None:
+    def begin(request):
+        (result := Future()).set_result(request.move)
+        return result
+
+    node.moves = SimpleNamespace(begin=begin)
+    server = RestServer(node, host="127.0.0.1", port=0, threads=8, policy_store=policy_store)
+    server.start()
+    url, headers = f"http://127.0.0.1:{server.port}/v1/failover/moves", bearer_header(TOKENS["evacuates"])
+    move = httpx.post(url, json={"action": "drill", "place": "dc1"}, headers=headers, verify=NO_TLS).json()
+    server.stop()
+    assert move["requested_by"] == "evacuates"
+    wire = RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}")
+    call = wire.channel.unary_unary("/rocinante.v1.Backend/MoveTraffic", bytes, bytes)
+    request = backend_pb2.MoveTrafficRequest(action="drill", place="dc1")
+    call(request.SerializeToString(), metadata=bearer_metadata(TOKENS["evacuates"]), timeout=30)
+    wire.close()
+    records = read_audit_records(policy_store, tmp_path / "audit")
+    assert [(line["right"], line["what"]) for line in records] == [("failover", "action: drill, place: dc1")] * 2
 
 
 def test_etcd_gateway_write_is_audited(
