@@ -16,9 +16,11 @@ options:
     description: The step of a change or of a retirement.
     type: str
     required: true
-    choices: [plan, apply, commit, restore, check_failover, check_retirement, withdraw]
+    choices: [plan, apply, commit, restore, evacuate, return, check_retirement, withdraw]
   request:
-    description: The balancer's C(kind), and its settings and files. Without them, a managed proxy is updated.
+    description:
+      - The balancer's C(kind), and its settings and files. Without them, a managed proxy is updated.
+      - For C(evacuate) and C(return), which run on a node, the balancer's host name as C(place).
     type: dict
     default: {}
   replace:
@@ -47,7 +49,7 @@ notices:
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.balancers.director import Director
-from ..module_utils.balancers.failover import check_failover
+from ..module_utils.balancers.failover import end_evacuation, evacuate
 from ..module_utils.balancers.gateway import Gateway
 from ..module_utils.balancers.host import HostProblem
 from ..module_utils.balancers.procedure import apply, commit, plan, restore
@@ -57,9 +59,10 @@ from ..module_utils.balancers.unmanaged_proxy import UnmanagedProxy
 
 BALANCERS = {balancer.name: balancer for balancer in (ManagedProxy(), UnmanagedProxy(), Gateway(), Director())}
 CHANGE_STEPS = {"plan": plan, "apply": apply, "commit": commit, "restore": restore}
+MOVE_STEPS = {"evacuate": evacuate, "return": end_evacuation}
 HOST_STEPS = {"check_retirement": check_retirement, "withdraw": withdraw}
 OPTIONS = {
-    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, "check_failover", *HOST_STEPS]},
+    "step": {"type": "str", "required": True, "choices": [*CHANGE_STEPS, *MOVE_STEPS, *HOST_STEPS]},
     "request": {"type": "dict", "default": {}},
     "replace": {"type": "list", "elements": "str", "default": []},
     "allow_outage": {"type": "bool", "default": False},
@@ -75,8 +78,8 @@ def main() -> None:
     try:
         if module.check_mode and step not in ("plan", "check_retirement"):
             result["skipped"] = True
-        elif step == "check_failover":
-            result.update(check_failover(allows_outage=request["allow_outage"]))
+        elif step in MOVE_STEPS:
+            result.update(MOVE_STEPS[step](request["place"], allows_outage=request["allow_outage"]))
         elif step in HOST_STEPS:
             result.update(HOST_STEPS[step]())
         else:

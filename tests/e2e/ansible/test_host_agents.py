@@ -119,10 +119,11 @@ def test_token_file_counts_as_installed_only_while_it_is_private(host):
         assert host.script.inspect([])["private_token_file"] == expected
 
 
-def test_host_out_of_service_stays_queued(host: FakeHost) -> None:
-    host.write("etc/rocinante/agents.paused")
+@pytest.mark.parametrize("marker", ["paused", "evacuated"])
+def test_host_out_of_service_stays_queued(host: FakeHost, marker: str) -> None:
+    host.write(f"etc/rocinante/agents.{marker}")
     state = host.script.inspect([])
-    assert state["paused"]
+    assert state[marker]
     assert state["outdated"]
 
 

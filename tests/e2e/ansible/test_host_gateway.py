@@ -32,7 +32,6 @@ class GatewayHost(DirectoryHost):
         super().__init__(root)
         self.port = port
         self.reports = []
-        self.failover = []
         self.tables = {}
         """Each table of the forwarding filter, with the value of the sysctl when it was first loaded."""
         self._loaded = []
@@ -52,8 +51,6 @@ class GatewayHost(DirectoryHost):
     def execute(self, program, *arguments):
         if arguments[:2] == ("agent", "list"):
             return complete(json.dumps({"agents": self.reports}))
-        if arguments[:2] == ("failover", "status"):
-            return self.failover.pop(0)
         if program == "birdc":
             state = "Idle   BGP Error: Bad peer AS" if "wrong" in (self.read(BIRD) or "") else "Established"
             return complete(f"router_1 BGP  ---  up  14:00:00.000  {state}   \n" * ("bird" in self.active))
@@ -138,55 +135,6 @@ def test_renamed_service_and_dead_address_may_change(host):
     host.deploy(host.build_request(port=free_port(), address="192.0.2.1:1838"))
     assert host.deploy(host.build_request()) == []
     assert host.deploy(host.build_request("renamed")) == []
-
-
-def check_failover(allows_outage=False):
-    return import_part("failover").check_failover(allows_outage=allows_outage)["notices"]
-
-
-def report_failover(outcome, lost, place=None):
-    scenario = {"place": place or socket.gethostname(), "is_datacenter": False, "outcome": outcome, "lost": lost}
-    return complete(json.dumps({"services": [{"name": "mqtt", "scenarios": [scenario | {"result": "lb2 failed"}]}]}))
-
-
-@pytest.mark.parametrize(
-    ("response", "warning"),
-    [
-        (report_failover("safe", None), ""),
-        (report_failover("unsafe", 0), ""),
-        (report_failover("unsafe", 7, "another host"), ""),
-        (report_failover("unprotected", 7), "its 7 connections of the service mqtt may be lost"),
-        (report_failover("unknown", None), "its connections of the service mqtt may be lost"),
-        (complete(status=3), "it is unknown whether"),
-    ],
-)
-def test_failover_that_would_lose_connections_gets_a_warning(host, monkeypatch, response, warning):
-    monkeypatch.setattr(import_part("failover"), "RECOVERY_TIMEOUT_S", 0)
-    host.failover = [response]
-    notices = check_failover()
-    assert [notice[: len(warning)] for notice in notices] == [warning] * bool(warning)
-
-
-def test_unsafe_failover_needs_an_allowed_outage(host, monkeypatch):
-    monkeypatch.setattr(import_part("failover"), "RECOVERY_TIMEOUT_S", 0)
-    host.failover = [report_failover("unsafe", 7)] * 2
-    with pytest.raises(HostProblem, match=r"its 7 connections .*lb2 failed.*rocinante_agent_allow_outage=true"):
-        check_failover()
-    assert len(check_failover(allows_outage=True)) == 1
-
-
-@pytest.mark.parametrize(("outcome", "warnings"), [("unsafe", 0), ("unprotected", 1)])
-def test_failover_check_waits_only_for_a_gateway_that_can_recover(host, outcome, warnings):
-    host.failover = [report_failover(outcome, 7), report_failover("safe", 0)]
-    assert len(check_failover()) == warnings
-
-
-@pytest.mark.parametrize(("options", "warnings"), [("--group edge", 0), (f"--group edge --services {SERVICES}", 1)])
-def test_failover_check_skips_a_gateway_without_services(host, options, warnings):
-    """The token of such a gateway may read no service, so the command fails."""
-    host.write("/etc/default/rocinante-conntrack", f"CONNTRACK_OPTIONS={options}\n")
-    host.failover = [complete(status=1)]
-    assert len(check_failover()) == warnings
 
 
 def test_intended_outage_is_allowed(host):
@@ -443,9 +391,3 @@ def test_gateway_is_not_retired_while_own_keepalived_could_hold_its_address(host
     host.enabled.add("keepalived")
     with pytest.raises(HostProblem, match="Your own keepalived"):
         retirement.check_retirement()
-
-
-def test_failover_check_only_warns_on_a_host_without_the_package(tmp_path, monkeypatch):
-    monkeypatch.setenv("PATH", str(tmp_path))
-    (notice,) = check_failover()
-    assert notice.startswith("it is unknown whether its connections would survive: cannot run rocinante")

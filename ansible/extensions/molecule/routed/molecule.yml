@@ -10,6 +10,7 @@ scenario:
     - verify mistakes.yml
     - verify deploy.yml
     - verify procedures.yml
+    - verify evacuation.yml
     - verify
     - destroy
 ansible:

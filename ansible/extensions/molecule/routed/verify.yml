@@ -31,7 +31,7 @@
         run_playbook: gateways.yml
         run_vars: {routed_as: 65009}
         run_fails: true
-        run_prints: [The change of dc1b failed, Bad peer AS, The host has its previous services]
+        run_prints: [The change of dc1b failed, Bad peer AS, The host has its previous services, dc1b is in service]
 
     - name: Reboot each gateway
       ansible.builtin.include_tasks: ../tasks/reboot_gateway.yml
@@ -59,7 +59,7 @@
       vars:
         run_playbook: uninstall.yml
         run_vars: {uninstall_confirm: dc1b}
-        run_prints: ["- Report the retirement of the host to the cluster"]
+        run_prints: ["- Report the retirement of the host to the cluster", dc1b carries nothing, dc1b is in service]
 
     - name: Verify that it attracts no traffic
       ansible.builtin.import_tasks: ../tasks/route.yml
@@ -111,7 +111,7 @@
         run_playbook: agents.yml
         run_inventories: [routed_spare]
         run_options: ["--inventory={{ lab_directory }}/remaining.yml"]
-        run_prints: ["Changed on dc1c, dc2a: - Restart or reload the outdated agents"]
+        run_prints: ["- Restart or reload the outdated agents", "dc1c carries nothing", "dc1c is in service"]
 
     - name: Disconnect the last gateway of dc1, so that only BFD notices its loss
       ansible.builtin.command:

@@ -1,65 +1,116 @@
-"""Checks whether the other gateways could continue the connections of this one."""
+"""Evacuates a gateway or director before a run interrupts it, and returns it afterwards.
+
+This runs on a node, because an agent's token may not move traffic. The owner keeps a run from changing an operator's
+evacuation."""
 
 from __future__ import annotations
 
 import json
-import socket
+from contextlib import suppress
 from typing import Final
 
 from . import host
-from .agent_options import list_option_values
-from .files import read_file
-from .gateway import Gateway
 from .host import HostProblem, Json, wait_until
 
+OWNER: Final = "ansible"
 RECOVERY_TIMEOUT_S = 30.0
 """Long enough for the gateway that the run has changed before this one to report that it is ready."""
+OTHER_MOVE_TIMEOUT_S = 90.0
 _UNAVAILABLE: Final = "unavailable"
+_USAGE_STATUS: Final = 2
+_NOT_EVACUATED_BY_OWNER: Final = ("NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED", "UNIMPLEMENTED")
+"""The error codes of a return that has nothing to do."""
+_OVERRIDE: Final = "To proceed anyway, pass -e rocinante_agent_allow_outage=true"
 
 
-def check_failover(*, allows_outage: bool) -> Json:
-    """Returns a warning for each service that would lose connections if this host stopped forwarding.
+def evacuate(place: str, *, allows_outage: bool) -> Json:
+    """Moves the traffic away from a host if that is possible. Otherwise warns about the connections that it may lose.
 
-    Raises HostProblem if a fault is the cause, unless the outage is allowed. A gateway that has no successor, or one in
-    an unknown state, must remain able to get a new token or release."""
-    risks: dict[str, str] = {}
-
-    def is_settled() -> bool:
-        risks.clear()
-        risks.update(_list_risks())
-        return all(outcome in ("unprotected", _UNAVAILABLE) for outcome in risks.values())
-
-    wait_until(is_settled, RECOVERY_TIMEOUT_S)
+    Raises HostProblem if a fault is the cause, unless the outage is allowed. A host that has no successor, or one in an
+    unknown state, must remain able to get a new token or release."""
+    wait_until(lambda: set(_list_risks(place).values()) <= {"unprotected", _UNAVAILABLE}, RECOVERY_TIMEOUT_S)
+    move = _move("evacuate", place, "--reason=a playbook is changing this host") if _has_successors(place) else {}
+    if move.get("has_succeeded"):
+        return {"has_moved": move["outcome"] != "unchanged", "message": move["message"]}
+    risks = _list_risks(place)
+    if move.get("outcome") == "undone":
+        risks = {f"its evacuation was {move['message']}": "unsafe"}
     if not allows_outage and (faults := [text for text, outcome in risks.items() if outcome == "unsafe"]):
         raise HostProblem(
-            f"this gateway was not interrupted, because {'; '.join(faults)}. Repair the fault that `rocinante failover "
-            "status` names. To proceed anyway, pass -e rocinante_agent_allow_outage=true"
+            f"{place} was not interrupted, because {'; '.join(faults)}. Repair the fault, and check `rocinante "
+            f"failover status`. {_OVERRIDE}"
         )
-    return {"notices": list(risks)}
+    return {"notices": list(risks), "message": move.get("message", "")}
 
 
-def _list_risks() -> dict[str, str]:
+def end_evacuation(place: str, *, allows_outage: bool) -> Json:
+    """Ends the evacuation that `evacuate` has made, if any. Raises HostProblem unless the outage is allowed."""
+    move = _move("return", place)
+    if move.get("outcome") == "refused":  # the others may differ until the run reaches them; the traffic still decides
+        move = _move("return", place, "--force")
+    if move.get("has_succeeded"):
+        return {"has_moved": move["outcome"] != "unchanged", "message": move["message"]}
+    if move.get("code") in _NOT_EVACUATED_BY_OWNER and move["reason"] != "MOVE_IN_PROGRESS":
+        return {}
+    problem = f"its return failed ({move['message']}). Check `rocinante failover status`"
+    if not allows_outage:
+        raise HostProblem(f"{place} may still be evacuated, because {problem}, and run this again")
+    return {"notices": [f"{problem}, and run `rocinante failover return {place}`"]}
+
+
+def _call(*arguments: str) -> Json:
+    """Returns the result of a subcommand, or else the `code`, `reason` and `message` of its error."""
+    result = host.execute("env", "ROCINANTE_ERROR_FORMAT=json", "rocinante", "failover", *arguments, "--output=json")
+    with suppress(ValueError):
+        return dict(json.loads(result.stdout))
+    # An invalid configuration has the same exit status as an unknown subcommand, but fails `status` too.
+    if result.returncode == _USAGE_STATUS and arguments[0] != "status" and "services" in _call("status"):
+        return {"code": "UNIMPLEMENTED", "reason": "", "message": "the node's release cannot move traffic"}
+    with suppress(ValueError, LookupError):
+        return dict(json.loads(result.stderr.splitlines()[-1])["error"])
+    return {"message": result.stderr.strip()[-300:]}
+
+
+def _move(action: str, place: str, *options: str) -> Json:
+    """Waits for another move to finish, such as that of a run that was killed."""
+    move: Json = {}
+
+    def has_run() -> bool:
+        nonlocal move
+        move = _call(action, place, f"--owner={OWNER}", *options)
+        return move.get("reason") != "MOVE_IN_PROGRESS"
+
+    wait_until(has_run, OTHER_MOVE_TIMEOUT_S)
+    return move | {"message": ". ".join(move["message"].splitlines())}
+
+
+def _list_scenarios(status: Json, place: str) -> list[tuple[Json, Json]]:
+    """Returns each service that the host balances as a gateway or director, with the scenario of its loss."""
+    return [
+        (service, scenario)
+        for service in status.get("services", ())
+        if any(item["host"] == place and item["kind"] in ("gateway", "director") for item in service["balancers"])
+        for scenario in service["scenarios"]
+        if scenario["place"] == place and not scenario["is_datacenter"]
+    ]
+
+
+def _has_successors(place: str) -> bool:
+    """Includes an unsafe failover, because only a move can show that the fault of an earlier one has been repaired."""
+    outcomes = {scenario["outcome"] for _, scenario in _list_scenarios(_call("status"), place)}
+    return bool(outcomes) and outcomes <= {"safe", "unsafe"}
+
+
+def _list_risks(place: str) -> dict[str, str]:
     """Returns each warning with the outcome of its scenario."""
-    try:
-        services = _read_services()
-    except (HostProblem, ValueError) as error:  # a damaged installation must not block its repair or its removal
-        return {f"it is unknown whether its connections would survive: {error}": _UNAVAILABLE}
+    status = _call("status")
+    if "services" not in status and status.get("code") != "PERMISSION_DENIED":  # such a token has no services
+        return {f"it is unknown whether its connections would survive: {status['message']}": _UNAVAILABLE}
     return {
         _describe_loss(service["name"], scenario): scenario["outcome"]
-        for service in services
-        for scenario in service["scenarios"]
-        if scenario["place"] == socket.gethostname() and not scenario["is_datacenter"]
+        for service, scenario in _list_scenarios(status, place)
         if scenario["outcome"] != "safe" and scenario["lost"] != 0
     }
-
-
-def _read_services() -> list[Json]:
-    if (options := read_file(Gateway().options_path)) and not list_option_values(options, "--services"):
-        return []  # the token of such a gateway may not be allowed to read any service
-    result = host.execute("rocinante", "failover", "status", "--output=json")
-    if result.returncode:
-        raise HostProblem(result.stderr.strip()[-300:])
-    return list(json.loads(result.stdout)["services"])
 
 
 def _describe_loss(service: str, scenario: Json) -> str:

@@ -43,7 +43,7 @@ def check_retirement() -> Json:
     return {
         "hostname": socket.gethostname(),
         "has_run_balancer": has_run_balancer,
-        "is_gateway": is_active(Gateway.unit),
+        "forwards": is_active(Gateway.unit) or is_active(Director.unit),
     }
 
 

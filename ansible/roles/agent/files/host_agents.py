@@ -33,6 +33,8 @@ PROXY_JOURNAL: Final = "etc/rocinante/proxy.previous.json"
 """The module balancer_host writes these two."""
 PAUSED: Final = "etc/rocinante/agents.paused"
 """Exists from the operator's tasks before a restart until those after it."""
+EVACUATED: Final = "etc/rocinante/agents.evacuated"
+"""Exists from before a run evacuates the host until after its return."""
 MARKERS: Final = "run/rocinante-ansible"
 """Holds UNIT.reloaded, UNIT.unverified, and `restart`, which outdates all agents that started before it was touched."""
 POLL_INTERVAL_S: Final = 2.0
@@ -170,7 +172,8 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
 
     units = list_units()
     # An agent that failed after its update must stop the next run too, before that reaches the active host.
-    is_unverified = (ROOT / PAUSED).exists() or any(unit.marker("unverified").exists() for unit in units)
+    markers = (ROOT / PAUSED, ROOT / EVACUATED, *(unit.marker("unverified") for unit in units))
+    is_unverified = any(marker.exists() for marker in markers)
     has_proxy = (ROOT / PROXY_RECORD).exists() and any(unit.kind == "affinity" for unit in units)
     is_proxy_outdated = has_proxy and changed_at_s(PACKAGE, PROXY_JOURNAL) > changed_at_s(PROXY_RECORD)
     return {
@@ -179,8 +182,9 @@ def inspect(virtual_addresses: list[str]) -> dict[str, object]:
         "units": [unit.name for unit in units],
         "outdated": is_unverified or is_proxy_outdated or any(map(required_action, units)),
         "unverified": is_unverified,
-        "restarts": any(unit.pid and required_action(unit) == "restart" for unit in units),
+        "restarts": [unit.name for unit in units if unit.pid and required_action(unit) == "restart"],
         "paused": (ROOT / PAUSED).exists(),
+        "evacuated": (ROOT / EVACUATED).exists(),
         "has_proxy": has_proxy,
         "active": bool(units) and holds_virtual_address(virtual_addresses),
         "has_node": any(name.startswith("rocinante@") for name in list_services()),

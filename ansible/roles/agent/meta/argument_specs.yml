@@ -32,7 +32,7 @@ argument_specs:
         default: false
         description: >-
           Whether a change may leave a working service without a backend, remove a working address, or interrupt a gateway
-          whose failover is unsafe.
+          or director whose failover is unsafe, or whose evacuation or return has failed.
   start:
     short_description: Starts an agent, or restarts it if its package, its options or its token changed
     options:

@@ -1,7 +1,7 @@
 ---
-- name: Run the operator's tasks before a restart
+- name: Take the host out of service before a restart
   ansible.builtin.include_tasks: before.yml
-  when: agent_has_hooks
+  when: agent_has_hooks or agent_forwards
 
 - name: Restart or reload the outdated agents
   ansible.builtin.command:

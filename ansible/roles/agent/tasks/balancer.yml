@@ -9,12 +9,6 @@
   register: agent_plan
   failed_when: false
 
-- name: Check the failover before a gateway is interrupted
-  ansible.builtin.include_tasks: failover.yml
-  when:
-    - agent_is_running_gateway and agent_plan.is_due is defined
-    - agent_plan.interrupts or agent_plan.reloads | length > 0 or agent_state.restarts or agent_token_written | default({}) is changed
-
 - name: Change the balancer, or print its warnings
   ansible.builtin.include_tasks: "{{ 'change.yml' if agent_plan.is_due | default(true) else 'notices.yml' }}"
   vars:

@@ -1,5 +1,6 @@
 ---
 # Runs the operator's tasks if an agent is about to restart, or if the caller sets agent_interrupts. after.yml ends this.
+# A gateway or director is evacuated first if its own agent is about to restart, or with agent_interrupts_forwarding.
 - name: Find the running agents that need a restart
   ansible.builtin.command:
     argv: [python3, -I, "-", inspect]
@@ -8,10 +9,16 @@
   changed_when: false
   check_mode: false
 
+- name: Evacuate a gateway or director
+  ansible.builtin.include_tasks: evacuate.yml
+  when:
+    - agent_forwards and not ansible_check_mode and not agent_evacuated | default(false) and not agent_in_change | default(false)
+    - agent_interrupts_forwarding | default(false) or (agent_pending.stdout | from_json).restarts | intersect(agent_forwarding_units) | length > 0
+
 - name: Take the host out of service
   when:
-    - not ansible_check_mode and not agent_paused | default(false)
-    - agent_interrupts | default(false) or (agent_pending.stdout | from_json).restarts
+    - agent_has_hooks and not ansible_check_mode and not agent_paused | default(false)
+    - agent_interrupts | default(false) or (agent_pending.stdout | from_json).restarts | length > 0
   block:
     - name: Verify that the operator's task files exist
       ansible.builtin.fail:

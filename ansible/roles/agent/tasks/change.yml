@@ -14,11 +14,13 @@
   changed_when: ansible_check_mode
   when: ansible_check_mode and agent_plan.has_effect or ansible_diff_mode and agent_plan.lines | length > 0
 
-- name: Run the operator's tasks before a restart or a reload
+- name: Take the host out of service before a restart or a reload
   ansible.builtin.include_tasks: before.yml
   vars:
     agent_interrupts: "{{ agent_plan.interrupts | default(false) }}"
-  when: agent_has_hooks
+    agent_interrupts_forwarding: >-
+      {{ agent_request.kind | default('') in ['gateway', 'director'] and (agent_interrupts or agent_plan.reloads | default([]) | length > 0) }}
+  when: agent_has_hooks or agent_forwards
 
 - name: Change the balancer
   when: not ansible_check_mode
@@ -40,6 +42,11 @@
       ansible.builtin.import_tasks: verify.yml
       when: not agent_plan.needs_operator
 
+    # Here, so that a change that stops the clients' connections is undone.
+    - name: Return the evacuated host
+      ansible.builtin.include_tasks: return.yml
+      when: agent_is_evacuated and not agent_is_paused
+
     - name: Test the services
       rocinante.cluster.balancer_host:
         step: commit
@@ -60,6 +67,10 @@
     - name: Return the restored host to service
       ansible.builtin.include_tasks: after.yml
       when: agent_is_paused and agent_restored.notices is defined
+
+    - name: Return the restored host from its evacuation
+      ansible.builtin.include_tasks: return.yml
+      when: agent_is_evacuated and agent_restored.notices is defined
 
     - name: Stop the run
       ansible.builtin.fail:

@@ -1,18 +1,13 @@
 ---
-- name: Check the failover before a gateway is interrupted
-  ansible.builtin.include_tasks: failover.yml
-  when:
-    - agent_is_running_gateway
-    - agent_upgrade_due | default(false) or (agent_inspection.stdout | from_json).restarts
-
 - name: Upgrade the package of a host without a node
   when: agent_upgrade_due | default(false)
   block:
-    - name: Run the operator's tasks before the upgrade
+    - name: Take the host out of service for the upgrade
       ansible.builtin.include_tasks: before.yml
       vars:
         agent_interrupts: true
-      when: agent_has_hooks
+        agent_interrupts_forwarding: true
+      when: agent_has_hooks or agent_forwards
 
     - name: Install the package
       ansible.builtin.include_role:

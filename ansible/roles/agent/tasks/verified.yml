@@ -14,3 +14,7 @@
 - name: Return the host to service
   ansible.builtin.include_tasks: after.yml
   when: agent_is_paused and not agent_in_change | default(false)
+
+- name: Return the evacuated host
+  ansible.builtin.include_tasks: return.yml
+  when: agent_is_evacuated and not agent_in_change | default(false)

@@ -9,4 +9,4 @@
 
 - name: Act on the result of the check
   ansible.builtin.include_tasks: verified.yml
-  when: not ansible_check_mode and (agent_verified.rc | default(1) != 0 or agent_verified.stdout | length > 0 or agent_is_paused)
+  when: not ansible_check_mode and (agent_verified.rc | default(1) != 0 or agent_verified.stdout | length > 0 or agent_is_paused or agent_is_evacuated)

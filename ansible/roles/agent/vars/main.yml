@@ -23,6 +23,7 @@ agent_hook_directories: ["{{ inventory_dir | default(playbook_dir, true) }}", "{
 agent_is_paused: "{{ agent_paused | default(agent_state.paused) }}"
 agent_stopped_advice: >-
   No further host was changed.{{ ' rocinante_agent_after_tasks has not run for this one.' if agent_is_paused else '' }}
+  {{ 'It may be evacuated until a run succeeds.' if agent_is_evacuated else '' }}
   Fix the cause, then run this again.
 agent_has_node: "{{ 'rocinante' in group_names }}"
 agent_has_config: "{{ agent_state.config | length > 0 or agent_cluster.stat.exists | default(false) }}"
@@ -51,7 +52,17 @@ agent_inventory_tokens: "{{ hostvars[(agent_peers + [inventory_hostname])[0]].ro
 # A new node token is in the inventory before rotate_secrets.yml makes the nodes accept it.
 agent_token_is_early: >-
   {{ agent_token in agent_inventory_tokens and agent_source | length > 0 and agent_token | hash('sha256') not in agent_source.accepted_tokens }}
-agent_is_running_gateway: "{{ 'rocinante-conntrack' in agent_state.units and not ansible_check_mode }}"
+agent_forwarding_units: [rocinante-conntrack, rocinante-ipvs]
+agent_forwards: "{{ agent_state.units | intersect(agent_forwarding_units) | length > 0 }}"
+# Whether this run or an earlier one may have evacuated the host.
+agent_is_evacuated: "{{ agent_evacuated | default(agent_state.evacuated) }}"
+# The host that moves the traffic. For a cluster outside the inventory, that is the agent's own.
+agent_mover: >-
+  {{ (agent_peers | reject('in', hostvars['localhost'].facts_down | default([]))
+      | reject('in', agent_hosts_without_node) | list + [inventory_hostname]) | first }}
+agent_hosts_without_node: >-
+  {{ agent_peers | map('extract', hostvars) | selectattr('agent_state', 'defined') | rejectattr('agent_state.has_node')
+     | map(attribute='inventory_hostname') | list }}
 agent_kinds:
   - {group: gateways, role: gateway, unit: rocinante-conntrack}
   - {group: directors, role: director, unit: rocinante-ipvs}

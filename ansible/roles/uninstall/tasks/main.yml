@@ -22,11 +22,14 @@
     name: install
     tasks_from: lock
 
-- name: Check the failover before a gateway is retired
+- name: Evacuate a gateway or director
   ansible.builtin.include_role:
     name: agent
-    tasks_from: failover
-  when: uninstall_retirement.is_gateway and not ansible_check_mode
+    tasks_from: "{{ uninstall_step }}"
+  loop: [inspect, evacuate]
+  loop_control:
+    loop_var: uninstall_step
+  when: uninstall_retirement.forwards and not ansible_check_mode
 
 # Before the agent stops, so that other hosts take over the connections.
 - name: Give up the virtual addresses and the routes, and stop forwarding for the services
@@ -38,6 +41,15 @@
   ansible.builtin.debug:
     msg: "WARNING: {{ inventory_hostname }}: {{ uninstall_withdrawn.notices | join('; ') }}"
   when: uninstall_withdrawn.notices | length > 0
+
+# Otherwise a new host with the same name would be evacuated. This one no longer attracts traffic.
+- name: End the evacuation
+  ansible.builtin.include_role:
+    name: agent
+    tasks_from: return
+  vars:
+    agent_is_retired: true
+  when: uninstall_retirement.forwards and not ansible_check_mode
 
 - name: Remove the package
   ansible.builtin.import_tasks: package.yml
