@@ -56,6 +56,11 @@ writes:
   returned: otherwise
   type: list
   elements: dict
+lines:
+  description: The changes of the callers and their permissions, as a diff without secrets.
+  returned: otherwise
+  type: list
+  elements: str
 nodes:
   description: How each node uses TLS and tokens.
   returned: otherwise

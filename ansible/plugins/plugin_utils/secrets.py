@@ -175,17 +175,19 @@ class SecretsPlan:
         return exposed | {name: text for name, text in desired.items() if node.files.get(name) != text}
 
     def _build_result(self) -> dict[str, Any]:
-        nodes, writes = {}, []
+        nodes, writes, diff = {}, [], []
         for node in self._nodes:
             tokens = next(each for each in self._tokens if node in each.nodes)
             authorities = next(each for each in self._authorities if node in each.nodes)
             nodes[node.host] = self._describe(node, tokens, authorities)
             if node in self._targets and (changed := self._plan_files(node, tokens, authorities)):
                 writes.append({"host": node.host, "files": changed, "record": node.files.get(files.RECORD, "")})
+                diff += tokens.diff_permissions(node) if files.ACCESS in changed else []
         generated = self._tokens[0]
         is_rotating = any(each.rotation.phase is not Phase.SETTLED for each in self._authorities)
         return {
             "writes": writes,
+            "lines": diff,
             "nodes": nodes,
             "agents": {
                 host: {"token": generated.caller_tokens[name], "may": sorted(generated.permissions[name])}

@@ -6,6 +6,7 @@ has been updated, and its previous tokens until the end of a rotation."""
 
 from __future__ import annotations
 
+import difflib
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -165,6 +166,15 @@ class Tokens:
         if not is_own_file or (callers and callers != _parse_callers(node)):
             result[files.ACCESS] = _ACCESS_HEADER + yaml.safe_dump({"callers": callers}, sort_keys=False, width=120)
         return result
+
+    def diff_permissions(self, node: Node) -> list[str]:
+        """Returns the changes of a node's callers. It omits their tokens, because a manual entry may have a secret."""
+        before, after = (
+            yaml.safe_dump([{key: caller.get(key) for key in ("name", "may")} for caller in callers], sort_keys=False)
+            for callers in (_parse_callers(node) or (), self.list_callers(node))
+        )
+        path = f"{node.host}:{files.DIRECTORY / files.ACCESS}"
+        return list(difflib.unified_diff(before.splitlines(), after.splitlines(), path, path, lineterm=""))
 
     def format_tokens(self) -> str:
         return "".join(f"{token}\n" for token in self.rotation.items)

@@ -37,7 +37,11 @@ def test_new_cluster_requires_tls_and_a_token_and_a_second_run_changes_nothing(s
     assert {(node["tls"], node["plain"]) for node in result["nodes"].values()} == {("true", False)}
     site.assert_connected()
     assert site.find_accepting("") == ""
-    assert site.plan(configured="abcd") == result | {"writes": [], "nodes": site.plan(configured="abcd")["nodes"]}
+    assert site.plan(configured="abcd") == result | {
+        "writes": [],
+        "lines": [],
+        "nodes": site.plan(configured="abcd")["nodes"],
+    }
     assert sorted(path.name for path in site.root.iterdir()) == list("abcd")
     assert {path.name for path in (site.root / "a").iterdir() if not path.stat().st_mode & 0o007} == {
         *("access.yaml", "ansible.json", "secret", "tls", "tokens")

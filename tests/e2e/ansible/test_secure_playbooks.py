@@ -140,9 +140,11 @@ def test_role_refuses_a_host_that_would_get_no_token(hosts: SecureHosts) -> None
 def test_prometheus_playbook_makes_the_nodes_accept_its_new_token(hosts: SecureHosts) -> None:
     hosts.secure()
     hosts.add_prometheus()
-    status, output = hosts.run_playbook("playbooks/prometheus.yml")
+    status, output = hosts.run_playbook("playbooks/prometheus.yml", "--diff")
     assert status == 0, output
     digest = hash_token((hosts.root / "scrape/token").read_text())
+    assert "+- name: ansible-prometheus" in output
+    assert digest not in output
     assert [name for name in NODES if digest in hosts.read_access(name)] == list(NODES)
     assert hosts.list_reloaded() == list(NODES)
     assert "Changed on a, b, c:\n  - Update the secrets" in output

@@ -40,6 +40,11 @@
         msg: "No secret was changed, and no node was restarted. {{ configure_plan.error }}"
       when: configure_plan.error is defined
 
+    - name: Show the changes of the permissions
+      ansible.builtin.debug:
+        msg: "{{ configure_plan.lines }}"
+      when: ansible_diff_mode and not configure_only_plans | default(false) and configure_plan.lines | default([]) | length > 0
+
     - name: Update the secrets of each node that lacks them
       rocinante.cluster.node_secrets:
         files: "{{ configure_write.files }}"
