@@ -105,6 +105,9 @@ class FakeReplication:
     def suspend_sync_delay(self):
         self.sync_delay_ms = 0
 
+    def hasten_scan(self):
+        """It has no table."""
+
     def find_takeover_problem(self):
         return self.problem
 

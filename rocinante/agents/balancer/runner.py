@@ -196,7 +196,7 @@ class BalancerRunner:
             await self._start_services()
             group.create_task(self._synchronize())
             group.create_task(self._find_guests())
-            group.create_task(self._evacuation.measure(lambda: self._synchronizer.applied, self._update_reports))
+            group.create_task(self._evacuation.measure(lambda: self._synchronizer.applied, self._report_window))
             while True:
                 await asyncio.sleep(service_constants.TICK_S)
                 await self._file.reload_if_due(self._reload_services, self._report)
@@ -293,6 +293,11 @@ class BalancerRunner:
         await service.store.flush()
         await self._runtime.close_service(service, is_serving=is_serving)
         del self._services[name], self._rules[name]
+
+    def _report_window(self) -> None:
+        """Adds current counts to each measurement of a move, so that the status shows where the traffic is."""
+        self._flow_counts_due_s = 0.0
+        self._update_reports()
 
     def _update_reports(self) -> None:
         """Adds the facts of the host to each service's report."""

@@ -197,6 +197,10 @@ class Gateway:
         """Queues the delayed flows, and delays no others for a while."""
         self._sharing.suspend_delay(self._update_clock())
 
+    def hasten_scan(self) -> None:
+        """Scans soon, because only a scan shows which flows have moved to this gateway."""
+        self._scanner.hasten()
+
     def share_all_flows(self, should_abort: Callable[[], bool] = lambda: False) -> bool:
         """Suspends the delay, and blocks until the cluster has all flows. Returns whether that happened within the time
         limit, and before `should_abort()` returned True."""

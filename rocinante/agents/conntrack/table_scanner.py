@@ -72,6 +72,11 @@ class TableScanner:
         an overrun many times per second."""
         self.due_s = min(self.due_s, self._monotonic() + delay_s)
 
+    def hasten(self) -> None:
+        """Requests the next scan as early as its share of the CPU time allows."""
+        if not self.dump.running:
+            self.request_scan(max(constants.RESCAN_DELAY_S, constants.SCAN_INTERVAL_FACTOR * self._cpu_s))
+
     def read(self, *, is_delayed: bool) -> bool:
         """Reads the next part of the table, and returns whether the scan has ended. `is_delayed` means that this part
         may date from before a pause."""

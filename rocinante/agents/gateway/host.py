@@ -72,6 +72,7 @@ class GatewayHost:
         if self._must_share:
             self._must_share = False
             self._gateway.suspend_sync_delay()
+            self._gateway.hasten_scan()
         takeovers = self._gateway.finished_takeovers
         if was_absent(self._observed_s, now_s):
             self._copies = _outdate(self._copies)
