@@ -11,9 +11,10 @@ export class AgentTable {
     this.rows = new KeyedList(byId("agents-rows"), { key: (agent) => agent.instance, create: () => createRow() });
   }
 
-  update({ agents }) {
+  /** An operator is working on the `evacuatedHosts`, so the states of their agents are no problems. */
+  update({ agents }, evacuatedHosts) {
     byId("agents").hidden = !agents.length;
-    if (agents.length) this.rows.show(agents, { isRefresh: true });
+    if (agents.length) this.rows.show(agents.map((agent) => ({ ...agent, isEvacuated: evacuatedHosts.has(agent.host) })), { isRefresh: true });
   }
 }
 
@@ -44,10 +45,10 @@ function createRow() {
       setText(cells.kind, agent.kind);
       setText(host, agent.host);
       setText(listenOn, agent.place);
-      setText(state, agent.state);
-      setClass(state, `role ${STATE_LEVELS[agent.state] ?? "idle"}`);
+      setText(state, agent.isEvacuated ? "evacuated" : agent.state);
+      setClass(state, `role ${(!agent.isEvacuated && STATE_LEVELS[agent.state]) || "idle"}`);
       setText(cells.coverage, agent.coverage === null ? "–" : `${(Math.floor(agent.coverage * 1000) / 10).toFixed(1)} %`);
-      setClass(cells.coverage, `num${agent.coverage !== null && agent.coverage < COVERAGE_MIN ? " degraded" : ""}`);
+      setClass(cells.coverage, `num${!agent.isEvacuated && agent.coverage !== null && agent.coverage < COVERAGE_MIN ? " degraded" : ""}`);
       setText(cells.pending, formatCompact(agent.waiting));
       setText(cells.lag, agent.lag_ms < 1000 ? formatDuration(agent.lag_ms) : formatLag(agent.lag_ms));
       setText(cells.details, agent.state === "silent" ? `no report for ${formatDuration(agent.heard_ms)}` : agent.problem || agent.about);

@@ -1,5 +1,5 @@
-// One datacenter in the overview's picture: its link to the local one, its traffic, balancers and backends, and the
-// result of losing it.
+// One datacenter in the overview's picture: its link to the local one, its traffic, balancers and backends, the
+// result of losing it, and the buttons that move its traffic.
 import { countOf } from "./backend-problems.js";
 import { showLines } from "./backend-row.js";
 import { h, setAttribute, setClass, setText } from "./dom.js";
@@ -7,6 +7,7 @@ import { BALANCER_LEVELS, OUTCOME_LEVELS } from "./failover-model.js";
 import { formatLag, formatNames, formatPercent, formatTally, linkLevel } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { describeLink } from "./link-map.js";
+import { createMoveControls } from "./move-controls.js";
 import { viewUrl } from "./router.js";
 import { ShortList } from "./short-list.js";
 
@@ -20,15 +21,18 @@ function formatLoad({ connections, sessions, isPartial }) {
   return counts.length ? `${isPartial ? "at least " : ""}${counts.join(", ")}` : "traffic unknown";
 }
 
-/** Returns {root, update(datacenter)} for an item of `arrangeDatacenters` that also has `local`, `loadMax` and `foundHost`. */
+/** Returns {root, update(datacenter)} for an item of `arrangeDatacenters` that also has `local`, `loadMax`, `foundHost` and `moves`. */
 export function createDatacenterCard({ name, isLocal }) {
   const [tag, traffic, hostCount, hostList] = [h("span", { class: "tag" }), h("span", { class: "datacenter-load" }), h("h4"), h("ul", { class: "hosts" })];
   const hosts = new ShortList(hostList, { key: ({ host }) => host, create: createHostRow, limit: HOSTS_MAX, getCategory: ({ state }) => state });
-  const [link, backends, loss] = [createLink(), createBackends(), createLoss(name)];
-  const card = h("article", {}, h("div", { class: "node-head" }, h("h3", {}, name), tag, traffic), hostCount, hostList, hosts.footer, backends.root, loss.root);
+  const [link, backends, loss, controls] = [createLink(), createBackends(), createLoss(name), createMoveControls(name)];
+  const head = h("div", { class: "node-head" }, h("h3", {}, name), tag, traffic);
+  const card = h("article", {}, head, controls.root, hostCount, hostList, hosts.footer, backends.root, loss.root);
   const root = h("div", { class: isLocal ? "site local" : "site" }, isLocal ? null : link.root, card);
   const update = (datacenter) => {
     const isCutOff = !isLocal && datacenter.link?.state !== "live";
+    const { loadMax, moves } = datacenter;
+    controls.update(datacenter.hosts.some(({ isMovable }) => isMovable) ? moves.findPlace(name) : undefined, moves);
     setClass(card, `node${isCutOff ? " outdated" : ""}`);
     setText(tag, isLocal ? "this datacenter" : "last known state");
     tag.hidden = !isLocal && !isCutOff;
@@ -37,7 +41,7 @@ export function createDatacenterCard({ name, isLocal }) {
       datacenter.hosts.length ? `${formatLoad(datacenter.load)}${datacenter.share === null ? "" : ` (${formatPercent(datacenter.share)})`}` : "",
     );
     setText(hostCount, datacenter.hosts.length ? countOf(datacenter.hosts.length, "balancer") : "No balancers");
-    const rows = datacenter.hosts.map((host) => ({ ...host, loadMax: datacenter.loadMax, isFound: host.host === datacenter.foundHost }));
+    const rows = datacenter.hosts.map((host) => ({ ...host, loadMax, moves, isFound: host.host === datacenter.foundHost }));
     hosts.show(rows.sort((a, b) => b.isFound - a.isFound));
     link.update(datacenter);
     backends.update(datacenter.backends);
@@ -49,6 +53,7 @@ export function createDatacenterCard({ name, isLocal }) {
 function createHostRow({ host }) {
   const [mark, kind, state] = [h("i", { "aria-hidden": "true" }), h("small", { class: "muted" }), h("span")];
   const [fill, load, notes] = [h("i"), h("span", { class: "host-load" }), h("div", { class: "host-notes" })];
+  const controls = createMoveControls(host);
   const root = h(
     "li",
     {},
@@ -58,6 +63,7 @@ function createHostRow({ host }) {
     h("span", { class: "load-bar", "aria-hidden": "true" }, fill),
     load,
     notes,
+    controls.root,
   );
   const update = (balancer) => {
     const level = BALANCER_LEVELS[balancer.state] ?? "unknown";
@@ -72,6 +78,7 @@ function createHostRow({ host }) {
     const reasons = balancer.reasons.map(({ text, services }) => (services.length ? `${formatNames(services)}: ${text}` : text));
     const omitted = reasons.length - REASONS_MAX;
     const risk = level === "good" && ["unsafe", "unprotected"].includes(balancer.outcome) && `if it fails: ${balancer.outcome}`;
+    controls.update(balancer.isMovable ? balancer.moves.findPlace(host) : undefined, balancer.moves);
     showLines(notes, [...reasons.slice(0, REASONS_MAX), omitted > 0 && `and ${countOf(omitted, "other reason")}`, risk]);
   };
   return { root, update };

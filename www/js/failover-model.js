@@ -12,9 +12,12 @@ export const BALANCER_LEVELS = {
   stopped: "warn",
   unknown: "unknown",
   withdrawn: "idle",
+  evacuated: "idle",
   active: "good",
   standby: "good",
 };
+/** The kinds of balancers that can be evacuated. */
+const MOVABLE_KINDS = ["gateway", "director"];
 
 const compareNames = new Intl.Collator("en", { numeric: true }).compare;
 const compareBy = (levels) => {
@@ -53,7 +56,16 @@ function mergeHost(balancers, scenarios) {
     const services = unique(group.map(({ service }) => service));
     return { text: group[0].reason, services: services.length < serviceCount ? services : [] };
   });
-  return { host, state, reasons, kinds: unique(balancers.map(({ kind }) => kind)), load: sumLoads(balancers), outcome: scenarios?.[0].outcome ?? "safe" };
+  const kinds = unique(balancers.map(({ kind }) => kind));
+  return {
+    host,
+    state,
+    reasons,
+    kinds,
+    isMovable: kinds.some((kind) => MOVABLE_KINDS.includes(kind)),
+    load: sumLoads(balancers),
+    outcome: scenarios?.[0].outcome ?? "safe",
+  };
 }
 
 /** Sorts the hosts with a problem of their own first, and then those that no other host could replace. */
@@ -121,6 +133,38 @@ export function listRisks(services) {
     lost: max(group, "lost"),
     ending: max(group, "ending"),
   }));
+}
+
+export const isRunning = (move) => move.phase !== "finished";
+
+/** Returns the newest verification, or a failed one. It names its `services` if the place has others too. */
+function selectVerification(verifications, serviceCount) {
+  const [move] = verifications.sort((a, b) => a.has_succeeded - b.has_succeeded || b.updated_ms - a.updated_ms);
+  const services = verifications.filter(({ id }) => id === move.id).map(({ service }) => service);
+  return move && { ...move, services: services.length < serviceCount ? services : [] };
+}
+
+/**
+ * Returns a function that finds the place of a name, if it has gateways or directors. As for the node, the name is
+ * case-insensitive, and covers the hosts that have it in all datacenters.
+ */
+export function indexPlaces(services) {
+  const index = (items) => new Map(groupBy(items, ({ place }) => place.toLowerCase()).map((group) => [group[0].place.toLowerCase(), group]));
+  const movable = listOf(services, "balancers").filter(({ kind }) => MOVABLE_KINDS.includes(kind));
+  const members = index(movable.flatMap((balancer) => [balancer.host, balancer.datacenter].map((place) => ({ ...balancer, place }))));
+  const verifications = index(listOf(services, "verifications"));
+  return (name) => {
+    const balancers = members.get(name.toLowerCase());
+    if (!balancers) return undefined;
+    const evacuated = balancers.filter(({ state }) => state === "evacuated");
+    return {
+      name,
+      hosts: unique(balancers.map(({ host, datacenter }) => `${host} in ${datacenter}`)),
+      isEvacuated: evacuated.length === balancers.length,
+      evacuationReasons: unique(evacuated.map(({ reason }) => reason)),
+      verification: selectVerification(verifications.get(name.toLowerCase()) ?? [], unique(balancers.map(({ service }) => service)).length),
+    };
+  };
 }
 
 export const listLinkProblems = (services) => unique(services.flatMap((service) => service.link_problems));

@@ -1,19 +1,25 @@
-// The top of the overview: whether a failover would succeed, a picture of the datacenters, and the scenarios that are
-// not safe. It is hidden if there is no balancer, or if the user may not read the backends.
+// The top of the overview: whether a failover would succeed, the recent moves, a picture of the datacenters, and the
+// scenarios that are not safe. It is hidden if there is no balancer, or if the user may not read the backends.
 import { get } from "./api.js";
 import { STATUS_PATH } from "./backend-dialog.js";
 import { showLines } from "./backend-row.js";
 import { createDatacenterCard } from "./datacenter-card.js";
 import { byId, h, setClass, setText } from "./dom.js";
-import { arrangeDatacenters, listLinkProblems, listRisks, OUTCOME_LEVELS } from "./failover-model.js";
+import { arrangeDatacenters, indexPlaces, isRunning, listLinkProblems, listRisks, OUTCOME_LEVELS } from "./failover-model.js";
 import { RiskTable } from "./failover-risks.js";
 import { formatEventTime } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
+import { beginMove } from "./move-dialog.js";
+import { MoveList } from "./move-list.js";
+import { hasPermission } from "./permissions.js";
 import { PollingView } from "./polling-view.js";
 import { viewUrl } from "./router.js";
 
 const QUERY = "?skip_sessions=true&consistency=stale";
 const REFRESH_MS = 4000;
+const MOVE_REFRESH_MS = 700;
+/** The time for which that interval remains after a move has been requested or seen, because the reports follow later. */
+const MOVE_AFTERMATH_MS = 5000;
 /** An older response is outdated even if no request has failed, as after the tab was hidden. */
 const AGE_MAX_MS = 20_000;
 
@@ -28,6 +34,8 @@ export class FailoverPanel extends PollingView {
     /** Identifies the latest call of `load`, so that the response to an earlier one is ignored. */
     this.loadCount = 0;
     this.cards = new KeyedList(byId("datacenters"), { key: ({ name }) => name, create: createDatacenterCard });
+    this.moves = new MoveList();
+    this.moveSeenAt = -Infinity;
     this.risks = new RiskTable();
     this.select = byId("failover-service");
     this.options = new KeyedList(this.select, { key: ({ name }) => name, create: createOption });
@@ -48,8 +56,17 @@ export class FailoverPanel extends PollingView {
     const result = await fetchData(this.service).then((data) => ({ data, error: null }), (error) => (isUnavailable(error) ? { data: null, error } : { error }));
     if (!this.isOpen || loadCount !== this.loadCount) return;
     Object.assign(this, result);
-    if (!isUnavailable(this.error)) this.scheduleRefresh(REFRESH_MS);
+    if (result.data?.failover.moves.some(isRunning)) this.moveSeenAt = performance.now();
+    if (!isUnavailable(this.error)) this.scheduleRefresh(performance.now() - this.moveSeenAt < MOVE_AFTERMATH_MS ? MOVE_REFRESH_MS : REFRESH_MS);
     this.store.notify();
+  }
+
+  async requestMove(place, action) {
+    const id = await beginMove(place, action);
+    if (!id || !this.isOpen) return;
+    this.moveSeenAt = performance.now();
+    this.moves.follow(id);
+    this.load();
   }
 
   /** Whether the cluster has balancers to show. If no request has succeeded, its agents are the evidence. */
@@ -75,6 +92,12 @@ export class FailoverPanel extends PollingView {
     return this.outdatedReason ? "unknown" : this.data.failover.outcome;
   }
 
+  /** Returns the evacuated hosts of a datacenter. */
+  listEvacuatedHosts(name) {
+    const balancers = this.data?.failover.services.flatMap((service) => service.balancers) ?? [];
+    return new Set(balancers.filter(({ state, datacenter }) => state === "evacuated" && datacenter === name).map(({ host }) => host));
+  }
+
   update({ status, links }) {
     byId("failover").hidden = !this.isShown;
     if (!this.isShown) return;
@@ -86,7 +109,7 @@ export class FailoverPanel extends PollingView {
     setText(byId("failover-summary"), outdatedReason ? `${outdatedReason.replace(/\.$/, "")}. ${lastUpdate}` : data.selected.summary);
     byId("failover-picture").hidden = !data;
     byId("failover-picture").classList.toggle("outdated", Boolean(outdatedReason));
-    const inputs = [data, links, status.datacenter];
+    const inputs = [data, links, status.datacenter, hasPermission("failover")];
     if (data && inputs.some((input, index) => input !== this.drawnInputs?.[index])) this.draw(data, status.datacenter, links);
     this.drawnInputs = inputs;
   }
@@ -100,7 +123,14 @@ export class FailoverPanel extends PollingView {
     const loadMax = Math.max(1, ...datacenters.flatMap(({ hosts }) => hosts.map(({ load }) => load.total)));
     setClass(byId("datacenters"), `datacenters${datacenters.length > 1 ? " linked" : ""}`);
     byId("datacenters").style.setProperty("--remotes", datacenters.length - 1);
-    this.cards.show(datacenters.map((datacenter) => ({ ...datacenter, local, loadMax, foundHost: this.foundHost })), { isRefresh: true });
+    const moves = {
+      findPlace: indexPlaces(failover.services), // a move ignores the selected service
+      isRunning: failover.moves.some(isRunning),
+      nowMs: failover.now_ms,
+      begin: (place, action) => this.requestMove(place, action),
+    };
+    this.moves.show(failover.moves, failover.now_ms);
+    this.cards.show(datacenters.map((datacenter) => ({ ...datacenter, local, loadMax, moves, foundHost: this.foundHost })), { isRefresh: true });
     showLines(byId("failover-links"), listLinkProblems(services));
     this.risks.show(listRisks(services));
   }

@@ -87,7 +87,7 @@ export class Overview {
     this.updateProperties(status);
     this.updateActions(status, !isDisconnected);
     this.links.update(store);
-    this.agents.update(store);
+    this.agents.update(store, this.failover.listEvacuatedHosts(store.status.datacenter));
     this.balancers.update(store);
     this.timeline.update(store);
     const incidents = omitClusterStart(store.incidents);

@@ -6,25 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
 
 from tests.integration.browser.demo_node import DemoNode, populate_node
-from tests.integration.browser.pages import DemoPage, serve_page
-from tests.support.browser import CHROMEDRIVER, CHROMIUM, CHROMIUM_OPTIONS
+from tests.integration.browser.pages import DemoPage, serve_page, start_chromium
 
 
 @pytest.fixture(scope="session")
 def shared_chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chrome]:
-    options = webdriver.ChromeOptions()
-    options.binary_location = str(CHROMIUM)
-    for option in (*CHROMIUM_OPTIONS, f"--user-data-dir={tmp_path_factory.mktemp('chromium')}"):
-        options.add_argument(option)
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    driver = webdriver.Chrome(options=options, service=Service(str(CHROMEDRIVER)))
-    try:
+    with start_chromium(tmp_path_factory.mktemp("chromium")) as driver:
         yield driver
-    finally:
-        driver.quit()
 
 
 @pytest.fixture

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from selenium import webdriver
+from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.keys import Keys
 
 from rocinante.server.api.rest import RestServer
 from tests.integration.browser.demo_node import WWW_DIR, DemoNode
-from tests.support.browser import Browser
+from tests.support.browser import CHROMEDRIVER, CHROMIUM, CHROMIUM_OPTIONS, Browser
 
 GET_LOCATION_HASH = "return decodeURIComponent(location.hash)"
+LIST_TEXTS = "return [...document.querySelectorAll(arguments[0])].map((e) => e.innerText.replace(/\\s+/g, ' ').trim())"
 
 
 class DemoPage(Browser):
@@ -45,6 +48,20 @@ class DemoPage(Browser):
 
 
 @contextmanager
+def start_chromium(profile: Path) -> Iterator[webdriver.Chrome]:
+    options = webdriver.ChromeOptions()
+    options.binary_location = str(CHROMIUM)
+    for option in (*CHROMIUM_OPTIONS, f"--user-data-dir={profile}"):
+        options.add_argument(option)
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+    driver = webdriver.Chrome(options=options, service=Service(str(CHROMEDRIVER)))
+    try:
+        yield driver
+    finally:
+        driver.quit()
+
+
+@contextmanager
 def serve_page(driver: webdriver.Chrome, node: DemoNode) -> Iterator[DemoPage]:
     """Serves the web UI of `node`. On exit, asserts that no name was interpreted as HTML."""
     server = RestServer(node, host="127.0.0.1", port=0, wwwroot=WWW_DIR)
@@ -57,6 +74,13 @@ def serve_page(driver: webdriver.Chrome, node: DemoNode) -> Iterator[DemoPage]:
     finally:
         driver.get("about:blank")
         server.stop()
+
+
+def wait_texts(page: Browser, selector: str, *texts: str) -> None:
+    page.wait_until(
+        lambda: page.run_script(LIST_TEXTS, selector) == list(texts),
+        lambda: f"{texts} in {selector}, which has {page.run_script(LIST_TEXTS, selector)}",
+    )
 
 
 def submit_search(page: DemoPage, text: str) -> None:

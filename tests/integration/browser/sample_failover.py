@@ -40,6 +40,13 @@ def supply_status(page: DemoPage, body: dict[str, object]) -> Iterator[None]:
         page.run_cdp_command("Page.removeScriptToEvaluateOnNewDocument", identifier=script["identifier"])
 
 
+def reload_status(page: DemoPage, body: dict[str, object]) -> None:
+    """Returns to the overview from another view, which is faster than waiting for the next poll."""
+    page.run_script("window.failover = arguments[0]; location.hash = '#/limits'", body)
+    page.find("#view-overview[hidden]")
+    page.run_script("location.hash = '#/'")
+
+
 def make_error(status: int, message: str) -> dict[str, object]:
     return {"error": {"status": status, "code": "UNKNOWN", "message": message}}
 

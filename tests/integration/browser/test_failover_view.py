@@ -18,9 +18,16 @@ from rocinante.errors import RocinanteError
 from rocinante.server.interfaces import LinkState
 from tests.integration.browser.accessibility import FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS
 from tests.integration.browser.demo_node import XSS_PAYLOAD, DemoNode, report_agents
-from tests.integration.browser.pages import DemoPage, serve_page
+from tests.integration.browser.pages import DemoPage, serve_page, wait_texts
 from tests.integration.browser.sample_backends import list_healthy, put_service, put_sessions
-from tests.integration.browser.sample_failover import make_error, make_gateway, make_service, make_status, supply_status
+from tests.integration.browser.sample_failover import (
+    make_error,
+    make_gateway,
+    make_service,
+    make_status,
+    reload_status,
+    supply_status,
+)
 from tests.integration.browser.sample_links import DC2_LINK
 from tests.integration.dev.dev_run import TIMEOUT_S, DevRun
 from tests.support.browser import Browser
@@ -30,7 +37,6 @@ from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
-LIST_TEXTS = "return [...document.querySelectorAll(arguments[0])].map((e) => e.innerText.replace(/\\s+/g, ' ').trim())"
 COUNT_GREEN = """
 const probe = document.body.appendChild(document.createElement("i"));
 probe.style.color = "var(--good)";
@@ -38,6 +44,7 @@ const green = getComputedStyle(probe).color;
 return [...document.querySelectorAll(arguments[0])].map((e) => getComputedStyle(e))
   .filter((style) => [style.color, style.backgroundColor, style.borderTopColor].includes(green)).length;
 """
+CONTROLS = "Not verified yet Evacuate Drill"
 GATEWAYS = (make_gateway("gateway1", "dc1", 487), make_gateway("gateway2", "dc1", 0, "standby"))
 HEALTHY = make_status(
     "every balancer can be taken over", make_service("mqtt", [*GATEWAYS, make_gateway("gateway3", "dc2", 163)])
@@ -50,20 +57,6 @@ def page(chromium: webdriver.Chrome) -> Iterator[DemoPage]:
         yield page
 
 
-def wait_texts(page: Browser, selector: str, *texts: str) -> None:
-    page.wait_until(
-        lambda: page.run_script(LIST_TEXTS, selector) == list(texts),
-        lambda: f"{texts} in {selector}, which has {page.run_script(LIST_TEXTS, selector)}",
-    )
-
-
-def reload_status(page: DemoPage, body: dict[str, object]) -> None:
-    """Returns to the overview from another view, which is faster than waiting for the next poll."""
-    page.run_script("window.failover = arguments[0]; location.hash = '#/limits'", body)
-    page.find("#view-overview[hidden]")
-    page.run_script("location.hash = '#/'")
-
-
 def test_healthy_deployment_shows_traffic_until_a_request_fails(page: DemoPage) -> None:
     page.node.links.link_views = (DC2_LINK,)
     put_service(page.node, "mqtt", list_healthy(1))
@@ -74,7 +67,7 @@ def test_healthy_deployment_shows_traffic_until_a_request_fails(page: DemoPage) 
         page.find("#health.good")
         wait_texts(page, ".datacenter-load", "487 connections (75 %)", "163 connections (25 %)")
         hosts = "gateway1 gateway active 487 connections", "gateway2 gateway standby 0 connections"
-        wait_texts(page, ".local .hosts li", *hosts)
+        wait_texts(page, ".local .hosts li", *(f"{host} {CONTROLS}" for host in hosts))
         wait_texts(page, ".site-backends", "4 backends 4 up", "No backends")
         wait_texts(page, ".link-arrow", "2.5 s behind", "1.2 s behind")
         wait_texts(page, ".site .node-foot", "If dc1 fails: all continue safe", "If dc2 fails: all continue safe")
@@ -107,12 +100,12 @@ def test_degraded_deployment_leads_with_its_risks(page: DemoPage) -> None:
         page.find("#health.warn")
         wait_texts(page, "#failover-outcome", "unsafe")
         hosts = ".site:not(.local) .hosts li"
-        wait_texts(page, hosts, "gateway3 gateway failed 9 connections dns, mqtt: forwarding is disabled")
+        wait_texts(page, hosts, f"gateway3 gateway failed 9 connections dns, mqtt: forwarding is disabled {CONTROLS}")
         unprotected = "gateway3 web nobody unprotected no other gateway"
         wait_texts(page, "#failover-risk-rows tr", f"dc1 dns, mqtt nobody unsafe {risk[1]}", unprotected)
 
         Select(page.find("#failover-service")).select_by_visible_text("web: unprotected")
-        wait_texts(page, hosts, "gateway3 gateway active 9 connections if it fails: unprotected")
+        wait_texts(page, hosts, f"gateway3 gateway active 9 connections if it fails: unprotected {CONTROLS}")
         wait_texts(page, "#failover-risk-rows tr", unprotected)
         wait_texts(page, "#failover-outcome, #failover-summary", "unprotected", "summary of web")
         page.find("#health.warn")
@@ -224,6 +217,7 @@ def test_development_cluster_shows_its_balancers_and_a_partition(chromium, tmp_p
         wait_texts(page, "#failover-outcome, .site .role", "safe", "safe", "safe")
         wait_texts(page, ".local .hosts strong", "sample1", "sample2")
         wait_texts(page, ".site:not(.local) .hosts strong", "sample3", "sample4")
+        assert page.count(".move-controls:not([hidden])") == 0
         wait_texts(page, ".site-backends h4", "3 backends", "3 backends")
         page.wait_text("datacenters", "sessions (")
 
