@@ -236,6 +236,8 @@ class Invariants:
         is_tie = mapping != flow.mapping and mapping in facts.used_at and (is_close or facts.origin is None)
         if is_forwarded:
             facts.used_at[mapping] = now
+        elif packet.destination != SERVICE_ADDRESS:  # the other translation may have won at this gateway
+            is_tie = any(item != mapping and used_at > now - 2.0 for item, used_at in facts.used_at.items())
         if self.owes(gateway, flow) and not (is_tie and flow.protocol != TCP):
             self._scheduler.count("packets that had to pass")
             if not is_forwarded or mapping != flow.mapping:

@@ -32,6 +32,8 @@ _WATCH_S: Final = 10.0
 _PASSING_S: Final = 5.0
 """Time for which steady traffic cannot pass a gateway without showing in one of three rounds."""
 _POLLING_S: Final = 0.5
+_STEP_S: Final = 2 * STEP_S
+"""The index of a `StatusCluster` changes no more often."""
 _PROVISIONAL: Final = MovePhase.WITHDRAWING, MovePhase.RETURNING
 
 
@@ -140,7 +142,7 @@ class Moves:
         if move.run.has_ended:
             self._end(move, f"{move.result.action}: {move.result.outcome}", move.result.outcome)
         else:
-            self._scheduler.schedule(STEP_S, None, "move", lambda: self._step(move))
+            self._scheduler.schedule(_STEP_S, None, "move", lambda: self._step(move))
 
     def _end(self, move: Move, label: str, text: str) -> None:
         move.ended_at = self._scheduler.now
