@@ -206,7 +206,9 @@ class _Fleet:
         findings = _Findings()
         parts: dict[tuple[tuple[object, ...], str], list[Member]] = defaultdict(list)
         for member in loss.members:
-            if member.status.state.is_known and member.status.state is not BalancerState.EVACUATED:
+            is_evacuated = member.status.state is BalancerState.EVACUATED
+            # One that runs has the traffic if the others have failed, so it cannot be stopped without them.
+            if self._is_planned and member.is_reporting if is_evacuated else member.status.state.is_known:
                 parts[member.group, member.status.datacenter].append(member)
         for (group, datacenter), members in parts.items():
             self._examine(members, self._groups[group], datacenter, lost, findings)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase
 from tests.sim.conntrack.kernel.packet import TCP
 
 from .invariants import STALE_S
-from .plan import Layout
+from .plan import Layout, Plan
 from .scripted import TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import STEADY_S
 from .world import FILTERS, Fault
@@ -57,6 +59,17 @@ def test_evacuated_gateways_keep_their_return_addresses_as_the_last_resort():
         world.begin(Fault.SITE, world.datacenters[1])
         world.run_for(2)
         assert all(flow.is_open for flow in open_flows(world, 8))
+
+
+def test_evacuated_gateway_cannot_be_stopped_while_it_is_the_last_resort():
+    with start(TCP, layouts=TWO_GATEWAYS, agent_options=replace(Plan().agent_options, sync_delay_s=1.0)) as world:
+        open_flows(world, 2, STEADY_S)
+        assert evacuate(world).has_succeeded
+        world.run_for(70)
+        assert world.failover.query(world.datacenters[0], "dc1").outcome == "safe"
+        world.begin(Fault.BIRD_STOPPED, world.gateways[1])
+        world.run_for(10)
+        assert world.failover.query(world.datacenters[0], "dc1").outcome == "unsafe"
 
 
 @pytest.mark.parametrize("fault", FILTERS, ids=lambda fault: fault.name)
