@@ -293,7 +293,12 @@ def test_agent_token_appears_only_in_private_file(tmp_path: Path) -> None:
     file = tmp_path / "agents.env"
 
     def run_agent_role(token: str) -> str:
-        extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"agent_directory": str(tmp_path), "agent_token": token}))
+        extra = (
+            "-e",
+            INTERPRETER_OPTION,
+            "-e",
+            json.dumps({"agent_directory": str(tmp_path), "agent_token": token and f"{token}.MII{'A' * 500}"}),
+        )
         command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", *extra, "--diff", "-vvv")
         result = run_ansible(tmp_path, *command, str(tmp_path / "agent.yml"))
         assert token == "" or token not in result.stdout + result.stderr

@@ -17,7 +17,8 @@
   register: agent_moved
   changed_when: false
 
-- name: "Report the move of the traffic: {{ agent_move }}"
+# The summary would attribute the change of the delegated task to the node.
+- name: "Move the traffic: {{ agent_move }}"
   ansible.builtin.debug:
     msg: "{{ agent_moved.message }}"
   changed_when: agent_moved.has_moved | default(false)

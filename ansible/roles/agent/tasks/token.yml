@@ -1,7 +1,7 @@
 ---
 - name: Validate the token format
   ansible.builtin.assert:
-    that: agent_token is match('([A-Za-z0-9._~+/-]{16,128}=*)?$')
+    that: agent_own_token is match('([A-Za-z0-9._~+/-]{16,128}=*)?$')
     fail_msg: "agent_token: expected 16 to 128 letters, digits and -._~+/ (rocinante access token NAME generates one)"
     quiet: true
 

@@ -6,8 +6,10 @@ agent_token_text: |
   {{ 'ROCINANTE_TOKEN=' ~ agent_used_token if agent_used_token | length > 0 else '' }}
 # The generated caller of this host. An agent of a cluster outside the inventory must not get its token.
 agent_caller: "{{ hostvars['localhost'].configure_secrets.agents[inventory_hostname] | default({}) if agent_peers else {} }}"
+# Without the CAs that a token may include, because the agents follow the host's CA file through a rotation.
+agent_own_token: "{{ (agent_token | string).partition('.MII')[0] }}"
 # Other collections use the name agent_token too.
-agent_used_token: "{{ agent_caller.token if agent_caller and not rocinante_agent_token | default('') else agent_token }}"
+agent_used_token: "{{ agent_caller.token if agent_caller and not rocinante_agent_token | default('') else agent_own_token }}"
 agent_lacks_permissions: "{{ agent_caller | length > 0 and agent_permissions | default([]) | difference(agent_caller.may) | length > 0 }}"
 agent_script: "{{ lookup('ansible.builtin.file', 'host_agents.py') }}"
 agent_virtual_addresses: >-

@@ -27,7 +27,7 @@
     msg: >-
       Nothing was done. scrape_token must be a token of 16 to 128 letters, digits and -._~+/. Create one with
       `openssl rand -base64 32`, add it to rocinante_access as the secret of a caller with `may: metrics`, and run site.yml.
-  when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_used_token is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
+  when: (scrape_token | length > 0 or scrape_token_hosts | length > 0) and scrape_used_token.partition('.MII')[0] is not match('[A-Za-z0-9._~+/-]{16,128}=*$')
 
 - name: Create the directory
   ansible.builtin.file:
