@@ -83,9 +83,9 @@ def test_lost_majority_recovers_the_data(hosts: LocalHosts) -> None:
     hosts.write_script("dpkg-query", "printf installed/1.0\n")
     hosts.prefix = ["unshare", "--mount", "sh", "-ec", PRIVATE_ETC_SCRIPT, str(hosts.root / "etc")]
     package = str(build_package(hosts.root, "1.0"))
-    assert_proxy_left_out(
-        *hosts.run_playbook("playbooks/lost_majority.yml", LIMIT, backup_confirm="dc1", rocinante_package=package)
-    )
+    # The nodes of this test are open, and the private /etc has no configuration that would show it.
+    variables = {"backup_confirm": "dc1", "rocinante_package": package, "rocinante_tokens": ["anonymous"]}
+    assert_proxy_left_out(*hosts.run_playbook("playbooks/lost_majority.yml", LIMIT, **variables))
     assert [read_value(hosts, name) for name in NODES] == [b"saved"] * 3
     identities = [read_identity(hosts.data_dir(name)) for name in NODES]
     assert all(identity and identity.lineage.startswith("restored-") for identity in identities)
