@@ -134,7 +134,11 @@ def _move(
 ) -> None:
     settings = get_settings(ctx)
     with settings.connect() as client:
-        move = client.backends.move_traffic(action, place, reason=reason, owner=owner, force=force)
+        try:
+            move = client.backends.move_traffic(action, place, reason=reason, owner=owner, force=force)
+        except KeyboardInterrupt:
+            typer.echo("rocinante: the move continues: `rocinante events` will show its result", err=True)
+            raise
     if move.has_succeeded or settings.is_json_or_yaml or settings.is_csv:
         print_result(ctx, dataclass_to_dict(move), move.message.splitlines())
     if not move.has_succeeded:

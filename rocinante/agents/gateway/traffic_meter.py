@@ -1,7 +1,7 @@
 """Measures a gateway's traffic with an nftables table that exists only during a move.
 
 The rules see the packets on the clients' side: a request when it arrives, and a response when it leaves, after all
-firewalls. They record each direction of a connection in these sets, whose elements expire after one window:
+firewalls. They record each direction of a connection in these sets. Most elements expire after one window.
 
 | Set | Has the connections |
 | --- | --- |
@@ -9,6 +9,8 @@ firewalls. They record each direction of a connection in these sets, whose eleme
 | marked, first | whose first TCP segment of the window has been noted, and the acknowledgment number of that segment |
 | advanced | with a later segment that has another acknowledgment number |
 | opened | with a SYN |
+| paced, sent, resent | with a data segment that was just noted; the noted segments; those sent again |
+| sending, repeating | with a newly noted segment, and with a third transmission of one |
 | routed | of other gateways, whose responses this host forwards unchanged |
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
@@ -25,6 +27,7 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.gateway.entry_filter import make_filter
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
+from rocinante.agents.gateway.retransmissions import RetransmissionCounter
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.backends.evacuation.traffic import WINDOW_S, Traffic
 from rocinante.backends.flow_planner import Plan
@@ -34,6 +37,10 @@ TABLE_NAME: Final = "rocinante_meter"
 _DELETION: Final = f"add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n"
 _SET_SIZE: Final = 32_768
 _WINDOW_MS: Final = round(1000 * WINDOW_S)
+_PACE_MS: Final = 400
+_SEGMENT_MS: Final = 5_000
+"""The pause between the data segments that are noted, and the time for which their retransmissions are recognized."""
+_EMPTY_SEGMENT_BYTES_MAX: Final = 120
 _HEADERS: Final = {4: "ip", 16: "ip6"}
 """By the size of an address."""
 
@@ -67,6 +74,7 @@ class NftablesTrafficMeter:
         self._services: Mapping[tuple[object, ...], str] = {}
         """By the protocol, address and port of each frontend."""
         self._previous: Mapping[str, _Window] = {}
+        self._retransmissions: dict[tuple[str, _Direction], RetransmissionCounter] = defaultdict(RetransmissionCounter)
 
     def start(self, plan: Plan, samplings: Mapping[str, int]) -> None:
         plan = {name: service for name, service in plan.items() if name in samplings}
@@ -74,6 +82,7 @@ class NftablesTrafficMeter:
             make_filter(item)[:3]: name for name, service in plan.items() for item in service.config.frontends
         }
         self._previous = {}
+        self._retransmissions.clear()
         self._table.run_script(render_meter(plan, samplings, self._get_return_paths()))
 
     def stop(self) -> None:
@@ -89,6 +98,10 @@ class NftablesTrafficMeter:
             responses, delivered, accepted = (
                 self._read_set(nftables, _RESPONSES, name) for name in ("seen", "advanced", "opened")
             )
+            data = {
+                direction: [self._read_set(nftables, direction, name) for name in ("repeating", "sending")]
+                for direction in (_REQUESTS, _RESPONSES)
+            }
             routed = sum(len(nftables.list_elements(TABLE_NAME, f"routed_{header}")) for header in _HEADERS.values())
             if not nftables.has_table(TABLE_NAME):  # its sets would read as empty
                 raise DataPlaneError(f"the table {TABLE_NAME} has been deleted, as by a reload of the firewall")
@@ -103,7 +116,16 @@ class NftablesTrafficMeter:
             new_counts = len(opened[name]), len(opened[name] & received[name])
             *counts, variance = _count_keys(sets, previous.sets)
             lasting_counts = _count_keys(lasting, previous.lasting)
-            result[name] = Traffic._make((*counts, *new_counts, routed, variance, *lasting_counts))
+            # The other direction may pass another gateway. A response to a request shows that it has arrived too.
+            acknowledged = {
+                _REQUESTS: received[name] | set(map(_reverse_key, delivered[name])),
+                _RESPONSES: set(map(_reverse_key, received[name])),
+            }
+            stalled = sum(
+                self._retransmissions[name, direction].update(repeating[name], acknowledged[direction], sending[name])
+                for direction, (repeating, sending) in data.items()
+            )
+            result[name] = Traffic._make((*counts, *new_counts, routed, variance, *lasting_counts, stalled))
         self._previous = current
         return result
 
@@ -128,6 +150,26 @@ def _get_protocol(key: bytes) -> int:
     return key[-4]
 
 
+def _reverse_key(key: bytes) -> bytes:
+    size = (len(key) - 8) // 2
+    return key[size : 2 * size] + key[:size] + key[-6:-4] + key[-8:-6] + key[-4:]
+
+
+def _declare_retransmissions(suffix: str, connection: str, segment: str) -> Iterator[str]:
+    """A healthy connection rarely loses the same segment twice."""
+    yield from (_declare_set(f"{name}_{suffix}", connection) for name in ("sending", "repeating"))
+    yield from (_declare_set(f"{name}_{suffix}", segment, _SEGMENT_MS) for name in ("sent", "resent"))
+    yield _declare_set(f"paced_{suffix}", connection, _PACE_MS)
+    yield from _declare_chain(
+        f"data_{suffix}",
+        f"{segment} @resent_{suffix} update @resent_{suffix} {{ {segment} }} "
+        f"update @repeating_{suffix} {{ {connection} }} return",
+        f"{segment} @sent_{suffix} update @resent_{suffix} {{ {segment} }} return",
+        f"{connection} != @paced_{suffix} add @paced_{suffix} {{ {connection} }} add @sent_{suffix} {{ {segment} }} "
+        f"update @sending_{suffix} {{ {connection} }}",
+    )
+
+
 def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -> str:
     """Returns the nft script that replaces the table."""
     lines = []
@@ -140,6 +182,7 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
             lines += (_declare_set(f"{name}_{suffix}", connection) for name in ("seen", "marked", "advanced", "opened"))
             # It outlasts the mark, so that its absence means another number.
             lines.append(_declare_set(f"first_{suffix}", segment, 2 * _WINDOW_MS))
+            lines += _declare_retransmissions(suffix, connection, f"{ends} . tcp sequence")
             lines += _declare_chain(
                 f"record_{suffix}",
                 "tcp flags & rst != 0 return",
@@ -149,6 +192,8 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
                 f"update @advanced_{suffix} {{ {connection} }}",
                 f"{connection} != @marked_{suffix} update @first_{suffix} {{ {segment} }} "
                 f"add @marked_{suffix} {{ {connection} }}",
+                f"tcp flags & psh != 0 goto data_{suffix}",
+                f"meta l4proto tcp meta length > {_EMPTY_SEGMENT_BYTES_MAX} goto data_{suffix}",
             )
             chains, dispatch = _build_service_chains(plan, samplings, direction, size)
             if direction is _RESPONSES and (

@@ -20,7 +20,7 @@ _OBSTACLES: Final = {
     ),
     Obstacle.TOWARD_CLIENTS: (
         "Packets passed {hosts}, but one end did not receive them. Likely causes: a firewall, a filter of source "
-        "addresses, or a missing route from there to the clients or the backends"
+        "addresses, a smaller MTU, or a missing route from there to the clients or the backends"
     ),
     Obstacle.NEW_CONNECTIONS: (
         "New connections through {hosts} failed. Likely causes: a firewall that drops them there or on the way to its "

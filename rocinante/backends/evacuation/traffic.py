@@ -8,7 +8,10 @@ every connection is active in every second. Each balancer reports that variance,
 explain is a fault. With 500 steadily active connections, 16 that stop are a fault.
 
 Short connections vary the most, and many faults spare them, because they do not move. The *lasting* ones, which are all
-but the TCP connections of the last two windows, are therefore also compared on their own."""
+but the TCP connections of the last two windows, are therefore also compared on their own.
+
+Connections that are rarely active hide in any variance, and so does a path that drops only large packets. Both show as
+*stalled* connections, of which healthy traffic has hardly any."""
 
 from __future__ import annotations
 
@@ -21,6 +24,9 @@ WINDOW_S: Final = 1.0
 _DEVIATIONS: Final = 3
 _ENDING_SHARE: Final = 0.03
 """Share of the moved connections that may end or become idle during a move."""
+_STALLING_SHARE: Final = 0.005
+_STALL_GROWTH: Final = 4
+"""Clients vanish at any time. Their stalled connections accumulate, and the baseline is the shorter measurement."""
 _NEW_CONNECTIONS_MIN: Final = 3
 """Number of attempts from which their failure counts. A single one may come from a scanner."""
 
@@ -45,6 +51,8 @@ class Traffic(NamedTuple):
     lasting_received: float = 0
     lasting_delivered: float = 0
     lasting_variance: float = 0
+    stalled: float = 0
+    """Those that have sent the same data three times, and have made no progress since."""
 
     @property
     def lasting(self) -> Traffic:
@@ -108,11 +116,14 @@ def compare_traffic(before: Traffic, after: Traffic, moved: float, windows: int)
     if lost_lasting or lost:
         stopped = max(moved_lasting * max(lost_lasting.values(), default=0), moved * max(lost.values(), default=0))
         return Comparison(_locate_obstacle(lost_lasting or lost), moved - stopped if after.progress else 0, False)
+    continuing = moved - max(0.0, after.stalled - before.stalled)
+    usual_stalls = _STALL_GROWTH * before.stalled + _DEVIATIONS * math.sqrt(before.stalled)
+    if after.stalled > usual_stalls + _STALLING_SHARE * moved:
+        return Comparison(Obstacle.TOWARD_CLIENTS, continuing, False)
     usual_share = before.established / before.opened if before.opened else 1.0
     if after.opened * windows >= _NEW_CONNECTIONS_MIN and after.established < after.opened * usual_share / 2:
         return Comparison(Obstacle.NEW_CONNECTIONS, moved, False)
-    shortfall = max(0.0, before.progress - after.progress)
-    return Comparison(None, moved - shortfall, shortfall < min(moved, before.progress) / 2)
+    return Comparison(None, continuing, before.progress - after.progress < min(moved, before.progress) / 2)
 
 
 def _find_losses(before: Traffic, after: Traffic, moved: float) -> dict[str, float]:

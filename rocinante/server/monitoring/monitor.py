@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import Final
 
 from rocinante.files import write_file_atomically
-from rocinante.formats.agents import AgentState
+from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.health import (
     BACKEND_STATE,
@@ -431,12 +431,14 @@ class ClusterMonitor:
         return self._anomalies.surges if status.leader == status.id else ()
 
     def _check_links_and_agents(self, status: NodeStatus, now_ms: int) -> list[Alert]:
-        evacuated = self.backends.evacuated_hosts  # an operator is working on them
-        agents = [item for item in self._node.agents.list_reports() if (item.host, status.datacenter) not in evacuated]
+        def is_in_service(agent: AgentView) -> bool:
+            return (agent.host, status.datacenter) not in self.backends.evacuated_hosts
+
+        agents = list(filter(is_in_service, self._node.agents.list_reports()))
         silent = {agent.instance: agent.last_contact_ms for agent in agents if agent.state is AgentState.SILENT}
         reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
         link_alerts = check_datacenter_links(self._node.links.link_statuses(), now_ms, status.datacenter)
-        balancer_alerts = check_balancers(self._node.balancers.list_problems())
+        balancer_alerts = check_balancers(filter(is_in_service, self._node.balancers.list_problems()))
         agent_alerts = check_agents(agents, reporting_elsewhere, now_ms)
         return [*link_alerts, *self.backends.silent_services.alerts, *agent_alerts, *balancer_alerts]
 

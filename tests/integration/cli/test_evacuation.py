@@ -114,6 +114,7 @@ def test_rest_runs_a_repeated_request_once(pair):
     request = {"action": "evacuate", "place": "lb1", "id": "a1"}
     first, second = (httpx.post(f"{url}/v1/failover/moves", json=request) for _ in range(2))
     assert (first.status_code, second.status_code) == (200, 200)
+    assert httpx.post(f"{url}/v1/failover/moves", json=request | {"place": "lb2"}).status_code == 400
     wait_until(lambda: httpx.get(f"{url}/v1/failover/status").json()["moves"][0]["has_succeeded"], "the move ends")
     with RestClient(url) as client:
         assert len(client.backends.check_failover().moves) == 1

@@ -13,7 +13,7 @@ from functools import partial
 
 from rocinante import limits
 from rocinante.backends.evacuation.run import STEP_S, MoveRun
-from rocinante.errors import RocinanteError
+from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowRecord, encode_batch
 from rocinante.formats.evacuation import MoveRequest, TrafficMove
 from rocinante.formats.health import HealthLevel
@@ -63,6 +63,8 @@ class TrafficMover:
                 run = self._runs[request.move.id] = MoveRun(request, services, self._monotonic(), self._node.now_ms())
                 move = run.move
                 self._step(run)
+            elif (move.action, move.place.lower()) != (request.move.action, request.move.place.lower()):
+                raise InvalidArgument("id", f"was already used for another move ({move.action} {move.place})")
             result.set_result(move)
         except RocinanteError as error:
             result.set_exception(error)

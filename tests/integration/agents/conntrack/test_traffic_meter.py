@@ -63,6 +63,7 @@ def test_retransmissions_are_no_progress(stack, host, family):
     wait_for(stack, "db", exchange, lambda traffic: traffic == ONE_LASTING)
     stack.host.run("nft", "table inet fault { chain a { type filter hook input priority 0; tcp sport 80 drop; }; }")
     wait_for(stack, "db", lambda: pairs[0][0].sendall(b"."), lambda traffic: traffic[:3] == (1, 1, 0))
+    wait_for(stack, "db", lambda: None, lambda traffic: traffic.stalled == 1)
     stack.meter.stop()
     assert TABLE_NAME not in stack.host.run("nft", "list", "tables")
 

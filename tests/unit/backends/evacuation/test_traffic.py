@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from rocinante.agents.gateway.retransmissions import RetransmissionCounter
 from rocinante.backends.evacuation.traffic import Obstacle, Traffic, average_traffic, compare_traffic
 
 
@@ -32,7 +33,7 @@ def test_varying_traffic_is_rarely_a_fault_and_its_loss_is_never_verified(connec
 def test_steady_traffic_has_a_margin_of_three_percent(stopped, is_fault):
     comparison = compare_traffic(Traffic(*[500] * 4), Traffic(*[500 - stopped] * 4), 500, 3)
     assert bool(comparison.obstacle) is is_fault
-    assert comparison.continuing == pytest.approx(500 - stopped)
+    assert comparison.continuing == pytest.approx(500 - stopped * is_fault)
 
 
 def test_loss_within_the_noise_is_not_conclusive():
@@ -73,3 +74,22 @@ def test_lost_datagrams_without_responses_are_a_fault():
 
 def test_noise_of_a_failure_does_not_excuse_it():
     assert compare_traffic(Traffic(*[100] * 4), Traffic(*[80] * 4, variance=100), 100, 3).obstacle
+
+
+@pytest.mark.parametrize(
+    ("active", "before", "after", "is_fault"),
+    [(40, 0, 1, True), (1000, 0, 4, False), (40, 1, 6, False), (40, 1, 9, True)],
+)
+def test_stalled_connections_are_a_fault_within_any_noise(active, before, after, is_fault):
+    traffic = Traffic(*[active] * 4, variance=active)
+    comparison = compare_traffic(traffic._replace(stalled=before), traffic._replace(stalled=after), active, 3)
+    assert bool(comparison.obstacle) is is_fault
+    assert comparison.continuing == active - after + before
+
+
+def test_connection_is_stalled_until_it_progresses_or_its_retransmission_is_overdue():
+    counter, keys, none = RetransmissionCounter(), {b"idle", b"acknowledged", b"sending"}, set()
+    assert counter.update(keys, none, keys) == 3
+    assert counter.update(none, {b"acknowledged"}, {b"sending"}) == 1
+    assert counter.update({b"idle"}, none, none) == 1
+    assert [counter.update(none, none, none) for _ in range(6)] == [1, 1, 1, 1, 1, 0]
