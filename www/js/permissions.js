@@ -15,7 +15,6 @@ let principal = null;
 /** Fetches the user's name and permissions. Returns null if the node does not report them. */
 export async function loadPermissions() {
   principal = await get("/v1/login").catch(() => null);
-  if (principal?.may) principal.may.failover ??= principal.may.admin || principal.rights.includes("failover");
   return principal;
 }
 

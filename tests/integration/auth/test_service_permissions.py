@@ -175,6 +175,7 @@ def test_login_names_services_whose_backends_can_change(site):
 
     assert log_in(*AGENT) == ({"write_sessions"}, None)
     assert log_in(*PIPELINE, f"backends: read {OTHER.name}") == ({"write_backends"}, [OWN.name])
+    assert log_in("failover") == ({"failover"}, None)
     assert log_in("flows: write") == ({"write_flows", "write_sessions", "write_backends"}, None)
 
 

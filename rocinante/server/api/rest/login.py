@@ -17,6 +17,7 @@ from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import (
     ADMIN,
     ANY_PERMISSION,
+    FAILOVER,
     PUBLIC,
     WRITE_FLOWS,
     WRITE_KEYS,
@@ -95,6 +96,7 @@ _UI_PERMISSIONS: Final = {
     "write_sessions": WRITE_SESSIONS,
     "write_keys": WRITE_KEYS,
     "write_sticks": WRITE_STICKS,
+    "failover": FAILOVER,
 }
 """The permissions reported to the web UI, so that it does not offer actions that would be denied."""
 _LOGIN_ASSETS: Final = {

@@ -370,7 +370,16 @@ SCHEMAS: Final[dict[str, Schema]] = {
         may=with_description(
             object_schema(
                 **dict.fromkeys(
-                    ("admin", "write_flows", "write_sessions", "write_backends", "write_keys", "write_sticks"), BOOLEAN
+                    (
+                        "admin",
+                        "write_flows",
+                        "write_sessions",
+                        "write_backends",
+                        "write_keys",
+                        "write_sticks",
+                        "failover",
+                    ),
+                    BOOLEAN,
                 )
             ),
             "Whether the caller has each permission, at least for a subset of the data",
