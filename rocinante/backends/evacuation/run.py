@@ -41,6 +41,7 @@ class _Result(NamedTuple):
     has_interrupted: bool = False
     services: Sequence[str] = ()
     """Those whose traffic has confirmed or refuted the move."""
+    obstacle: Obstacle | None = None
 
     def complete(self, move: TrafficMove) -> TrafficMove:
         fields = {name: getattr(self, name) for name in ("outcome", "message", "has_succeeded", "has_interrupted")}
@@ -119,10 +120,12 @@ class MoveRun:
             result = _report_unverified(f"{place} carries no traffic", has_succeeded=not is_drill)
         else:
             result = _report_unverified(f"no connection through {place} is active", has_succeeded=self._may_force)
+        if not result.has_succeeded:
+            result = yield from self._undo(result, f"{place} is not evacuated")
         verification = MoveRecord(RecordRole.VERIFICATION, replace(result.complete(self.move), updated_ms=self._now_ms))
         self._decided |= {(name, verification.role): verification for name in result.services}
         if not result.has_succeeded:
-            return (yield from self._undo(result, f"{place} is not evacuated"))
+            return result
         self._store_state(MoveAction.EVACUATE)
         if is_drill:
             return result
@@ -240,7 +243,7 @@ class MoveRun:
             # If only the responses have moved, the first one of a new connection can arrive before its entry.
             is_half_moved = sum_place(measured.rounds[-1:]).requests
             message = f"{undone}: {self._explain_remainder()}" if is_half_moved else message
-        return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures))
+        return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures), obstacle=obstacle)
 
     def _report_success(self, beginning: str, verified: Sequence[str]) -> _Result:
         measured = self._measured
@@ -261,6 +264,9 @@ class MoveRun:
                 break
             if self._elapsed_s >= _RECOVERY_S:
                 state += ", but not all connections have resumed yet"
+                if result.obstacle is Obstacle.BEFORE_BALANCER:  # the move is not shown to be the cause
+                    state += ". They may have become idle by themselves"
+                    result = result._replace(services=())
                 break
         return result._replace(message=f"{result.message}\n{state}")
 

@@ -376,3 +376,11 @@ def test_return_needs_the_connections_of_the_other_datacenter(sites):
 def test_measurement_of_another_sample_is_not_used(sites):
     sites.fixed_samplings[3] = 7
     assert sites.move("evacuate", "dc1").outcome is MoveOutcome.REFUSED
+
+
+def test_traffic_that_ends_by_itself_undoes_the_move_but_refutes_nothing(sites):
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.connections = 10
+    assert sites.finish(run).message.endswith("They may have become idle by themselves")
+    assert sites.find("dc1").outcome is FailoverOutcome.SAFE
