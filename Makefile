@@ -205,7 +205,7 @@ soak: setup-dev ## Check that memory and disk usage stay flat under sustained wr
 
 ##@ Integration with other software
 
-gateways: setup-dev ## Test failover between up to five active gateways, through NAT, and across a slow WAN (root; 25 minutes)
+gateways: setup-dev ## Test failover between up to five active gateways, through NAT, across a slow WAN, and evacuations (root; 45 minutes)
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/conntrack/test_active_gateways.py \
 		tests/integration/agents/conntrack/test_readiness.py tests/e2e/layer4 $(ARGS)

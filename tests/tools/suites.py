@@ -88,7 +88,7 @@ OPTIONAL: Final = {
     "syscall-faults": Suite("make syscall-faults SEED={seed}", "the WAL, snapshots or the key store"),
     "partitions": Suite("make partitions", "links"),
     "soak": Suite("make soak", "caches, compaction or expiry"),
-    "gateways": Suite("make gateways", "the conntrack agent"),
+    "gateways": Suite("make gateways", "the conntrack agent or evacuations"),
     "ipvs": Suite("make ipvs", "the IPVS agent or flowtable support"),
     "operations": Suite(
         "make operations ARGS='--minutes 5 --seeds {seed}-{last_seed}'",

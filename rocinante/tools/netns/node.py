@@ -40,6 +40,7 @@ class LabNode:
         self.address = addresses[host.name]
         self.endpoint = format_endpoint(self.address, _GRPC_PORT)
         self._directory = directory
+        self.command_log = directory / "commands.log"
         tokens = directory / "anonymous.tokens"  # only the lab's own namespaces can reach the node
         tokens.touch(mode=0o600)
         tokens.write_text(f"{ANONYMOUS}\n")
@@ -65,8 +66,7 @@ class LabNode:
 
     def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:
         """Starts `rocinante` on the node's host."""
-        log = self._directory / "commands.log"
-        return self.host.start_python("-m", "rocinante", "-c", self.endpoint, *arguments, log=log)
+        return self.host.start_python("-m", "rocinante", "-c", self.endpoint, *arguments, log=self.command_log)
 
     def get(self, path: str) -> Any:
         """Returns a response of the REST API, or an empty one after an error."""

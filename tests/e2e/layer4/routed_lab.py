@@ -171,6 +171,13 @@ class RoutedLab(SiteLab):
         (self.directory / f"{host.name}-bird.conf").write_text(config)
         return self.restart_bird(host)
 
+    def read_bird_config(self, host: NamespaceHost) -> str:
+        return (self.directory / f"{host.name}-bird.conf").read_text()
+
+    def reconfigure_bird(self, host: NamespaceHost, config: str) -> None:
+        (self.directory / f"{host.name}-bird.conf").write_text(config)
+        assert "Reconfigur" in self.run_birdc(host, "configure")
+
     def stop_bird(self, host: NamespaceHost) -> None:
         self._birds[host.name].terminate()
         self._birds[host.name].wait(TIMEOUT_S)
@@ -207,9 +214,9 @@ class RoutedLab(SiteLab):
 
     def start_rocinante(self, gateway: Gateway) -> None:
         gateway.start_agent()
-        self._start_announcer(gateway)
+        self.start_announcer(gateway)
 
-    def _start_announcer(self, gateway: Gateway) -> None:
+    def start_announcer(self, gateway: Gateway) -> None:
         command = build_command(gateway.software, "agent", "conntrack", "announce", f"--control={gateway.control}")
         self.announcers[gateway.host.name] = gateway.host.start(*command, log=gateway.directory / "announce.log")
 
@@ -217,7 +224,7 @@ class RoutedLab(SiteLab):
         gateway.upgrade_agent()
         self.announcers[gateway.host.name].terminate()
         self.announcers[gateway.host.name].wait(TIMEOUT_S)
-        self._start_announcer(gateway)
+        self.start_announcer(gateway)
 
     def start_gateways(
         self, describe_services: Callable[[int], Mapping[str, Any]], *, timeouts_s: int = 0, options: Sequence[str] = ()
