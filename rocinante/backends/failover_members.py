@@ -57,7 +57,7 @@ class Member:
     def list_unshared(self) -> Iterator[tuple[int, str]]:
         """Yields the number of connections that it carries and leaves out for each cause, with a description."""
         for count, cause in (
-            (self.left_out.masqueraded, "their source address does not move: replace masquerade with snat"),
+            (self.left_out.masqueraded, "of their source address: replace masquerade with snat to a --virtual-address"),
             (self.left_out.local, "their backend is on that host"),
             (self.left_out.filtered, _FILTERS),
         ):

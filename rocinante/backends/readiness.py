@@ -18,7 +18,7 @@ class LeftOut(NamedTuple):
     """The numbers of a service's connections that a gateway does not replicate, by cause."""
 
     masqueraded: int = 0
-    """It carries them, and translates their source to an address that does not move."""
+    """It carries them, and translates their source to an address of its own that is not a virtual one."""
     local: int = 0
     """It carries them, and their backend is on its own host."""
     filtered: int = 0

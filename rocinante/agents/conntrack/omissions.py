@@ -14,7 +14,7 @@ from rocinante.flows.record import CLOSED_STATES
 
 
 class Omission(Enum):
-    """Why a gateway does not share a connection that it carries."""
+    """Why no other gateway could continue a connection that this one carries."""
 
     MASQUERADED = auto()
     LOCAL = auto()
@@ -30,8 +30,12 @@ class OmissionFinder:
         scope = self._table.scope
         if entry.has_counters and not entry.packets_original:
             return None
-        if not scope.is_replicated(entry):
-            return Omission.LOCAL if entry.reply_source in scope.local_addresses else Omission.MASQUERADED
+        if entry.reply_source in scope.local_addresses:
+            return Omission.LOCAL
+        # Such a flow is shared until its address is known to be static, which never happens on a host that has held
+        # the virtual addresses since it booted.
+        if entry.reply_destination in scope.local_addresses and entry.reply_destination not in scope.virtual:
+            return Omission.MASQUERADED
         return None if scope.matches_filters(entry_to_record(entry, 0, 0)[0]) else Omission.FILTERED
 
     def estimate_uninstalled(self, sample_size: int) -> Counter[Route]:

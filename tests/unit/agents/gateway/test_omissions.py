@@ -49,6 +49,14 @@ def test_left_out_connection_counts_as_carried_with_its_cause(connection, filter
     assert kernel.plane.left_out == {}
 
 
+@pytest.mark.parametrize(("virtual", "expected"), [({STATIC}, {}), (set(), {"db": LeftOut(masqueraded=1)})])
+def test_translation_to_an_own_address_is_safe_only_if_that_is_virtual(virtual, expected):
+    kernel, replication = start_gateway(BUSY._replace(reply_destination=STATIC), virtual=frozenset(virtual))
+    replication.local_flows.table.scope.set_addresses(frozenset({STATIC}))
+    kernel.plane.count_connections(SERVICES)
+    assert kernel.plane.left_out == expected
+
+
 def test_copy_from_before_the_filter_is_not_left_out():
     kernel, _ = start_gateway(BUSY._replace(source=STRANGER, packets_original=0), **EXCLUDING)
     kernel.plane.count_connections(SERVICES)
