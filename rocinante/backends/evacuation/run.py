@@ -240,8 +240,8 @@ class MoveRun:
         counts = f"{measured.format_counts(failures)} of {join_names(failures)} got a response"
         message = f"{undone}: {counts}. {explain_obstacle(obstacle, measured.name_carriers())}"
         if obstacle is Obstacle.NEW_CONNECTIONS and self.move.phase is MovePhase.WITHDRAWING:
-            # If only the responses have moved, the first one of a new connection can arrive before its entry.
-            is_half_moved = sum_place(measured.rounds[-1:]).requests
+            # If only one direction has moved, the first response of a new connection can arrive before its entry.
+            is_half_moved = sum_place(measured.rounds[-1:]).active
             message = f"{undone}: {self._explain_remainder()}" if is_half_moved else message
         return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures), obstacle=obstacle)
 

@@ -125,6 +125,12 @@ def test_failed_new_connections_are_blamed_on_requests_that_have_not_moved(sites
     assert "the clients' packets still reach lb1" in sites.finish(run).message
 
 
+def test_failed_new_connections_are_blamed_on_responses_that_have_not_moved(sites):
+    sites.carriers[1] = lambda count: make_working(count) if count else Traffic(responses=1)
+    sites.carriers[3] = lambda count: make_working(count)._replace(opened=count / 20)
+    assert "the backends' responses still pass lb1" in sites.move("evacuate", "dc1").message
+
+
 def test_remaining_traffic_is_explained_by_the_fault_that_a_successor_has_found(sites):
     sites.stuck = {1, 2}
     run = sites.begin("evacuate", "dc1")
