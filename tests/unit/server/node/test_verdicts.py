@@ -162,8 +162,8 @@ def test_count_is_discarded_if_the_leader_steps_down_during_it(leader):
     assert leader.attempts == 1
 
 
-def test_silent_host_is_forgotten_without_a_new_record(leader):
-    leader.report(3, {A: UP}, service="api", check_timeout_ms=0, forget_after_ms=60_000)
+def test_stopped_host_is_forgotten_without_a_new_record(leader):
+    leader.report(3, {A: UP}, service="api", check_timeout_ms=0, forget_after_ms=60_000, stopped_ms=1)
     leader.delete(*(record.key for number in (1, 2) for record in leader.report(number, {A: UP})))
     leader.run(59)
     assert leader.directory.feed.record_count == 1
