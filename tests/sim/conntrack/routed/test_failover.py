@@ -108,7 +108,7 @@ def test_gateway_with_a_sync_delay_can_be_stopped_only_after_share():
     with start(TCP, UDP, layouts=TWO_GATEWAYS, agent_options=DELAYING) as world:
         gateway = world.gateways[0]
         assert not wait_until_stoppable(world, gateway.name)
-        assert "agent conntrack share" in world.failover.query(world.datacenters[0], gateway.name).summary
+        assert "delays its new connections" in world.failover.query(world.datacenters[0], gateway.name).summary
         (scenario, *_) = world.failover.query(world.datacenters[0]).services[0].scenarios
         assert scenario.outcome == "safe"
         assert scenario.result.endswith("does not share those younger than 1 s")
