@@ -164,7 +164,7 @@ def test_wait_shows_what_remains_and_warns_once(service):
     assert max(map(len, result.err.splitlines())) <= 120
     assert "its deadline is 2" in result.err
     assert "its last session expires at 2" in result.err
-    assert "except by its deadline" in result.err
+    assert "unless it is used or released before" in result.err
     assert result.err.count("warning") == result.err.count("does not count open connections") == 1
 
 
