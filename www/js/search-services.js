@@ -37,8 +37,8 @@ export async function searchSessions(text, { names }) {
 
 /** Returns the names that contain the text as [name, isPartial], an exact match first. */
 function selectNames(names, text) {
-  const wanted = text.toLowerCase();
-  const matches = [...new Set(names)].filter((name) => name.toLowerCase().includes(wanted)).map((name) => [name, name.toLowerCase() !== wanted]);
+  const query = text.toLowerCase();
+  const matches = [...new Set(names)].filter((name) => name.toLowerCase().includes(query)).map((name) => [name, name.toLowerCase() !== query]);
   return matches.sort(([, a], [, b]) => a - b).slice(0, MATCHES_MAX);
 }
 

@@ -36,7 +36,7 @@ class SilentServiceDetector:
     def update(self, services: Iterable[ServiceIndex], node: NodeKnowledge, now_s: float) -> None:
         """Examines the services. Must be called only while this node has a leader."""
         self._trusted_s = min(self._trusted_s, now_s + FORGET_DELAY_S)
-        # The reports of a datacenter that is cut off say nothing about its balancers, and its link has an alert.
+        # The reports of a datacenter that is cut off do not show its balancers' states, and its link has an alert.
         audible = {node.datacenter, *(link.datacenter for link in node.links if link.state is LinkState.LIVE)}
         silent = {
             service.name: balancers

@@ -91,7 +91,7 @@ def test_evacuation_succeeds_after_firewall_reload_has_deleted_a_meter(host):
         assert evacuate(world).outcome is MoveOutcome.MOVED
 
 
-def test_evacuation_is_refused_if_the_host_is_forgotten_meanwhile():
+def test_evacuation_is_refused_if_the_host_is_forgotten_during_it():
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         world.begin(Fault.AGENT_STOPPED, world.gateways[0])
         world.scheduler.schedule(4.5, None, "replace", lambda: world.replace_gateway(world.gateways[0]))

@@ -1,4 +1,4 @@
-"""Tests the steps of evacuations, returns and drills, and what the status says afterwards."""
+"""Tests the steps of evacuations, returns and drills, and what the status reports afterwards."""
 
 from __future__ import annotations
 
