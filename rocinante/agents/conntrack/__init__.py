@@ -21,7 +21,8 @@
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
 | ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
-| dump_decoder, event_pacing, poll_set | skipping closed entries; reading events in batches; waiting for input |
+| dump_decoder, obsolete_events | skipping closed entries, and events that a later one replaces |
+| event_pacing, poll_set | reading events in batches; waiting for input |
 | addresses, sysctl | the host's IP addresses; kernel settings |
 """
 

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final, Protocol
 
-from rocinante import native
 from rocinante.agents.backlog import EventBacklog
 from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.constants import (
@@ -40,6 +39,7 @@ from rocinante.agents.conntrack.entry import (
     decode_expectation_master,
 )
 from rocinante.agents.conntrack.netlink import MalformedMessage
+from rocinante.agents.conntrack.obsolete_events import drop_obsolete_events
 from rocinante.agents.conntrack.sysctl import NO_ZONES
 from rocinante.agents.errors import AgentError
 from rocinante.flows import TcpState
@@ -176,9 +176,9 @@ class ConntrackEventReader:
 
         `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it.
         `on_expectation` receives the original tuple of a connection whose helper has announced a related one."""
-        events = self._receive()
+        events = list(islice(read_queued(self._socket), READ_EVENTS_MAX))
         decode = self._decoder.decode
-        for datagram in native.compiled.drop_obsolete_events(events):
+        for datagram in drop_obsolete_events(events):
             kind = netlink.peek_message_type(datagram)
             try:
                 if kind == CT_NEW:
@@ -193,12 +193,6 @@ class ConntrackEventReader:
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return len(events)
-
-    def _receive(self) -> list[bytes]:
-        """Returns the next events, with an empty one in place of those that were lost."""
-        if isinstance(self._socket, socket.socket):
-            return native.compiled.receive_datagrams(self._socket.fileno(), READ_EVENTS_MAX)
-        return list(islice(read_queued(self._socket), READ_EVENTS_MAX))
 
     def count_unread(self) -> int:
         """Estimates the number of queued events from their memory, which is the first field of SO_MEMINFO."""

@@ -24,7 +24,6 @@ TESTS: Final = (
     "tests/unit/native/test_flow_objects.py",
     "tests/unit/native/test_flow_requests.py",
     "tests/unit/native/test_flow_rounds.py",
-    "tests/unit/native/test_netlink_events.py",
     "tests/unit/native/test_data_frames.py",
     "tests/unit/net/test_bypass.py",
     "tests/unit/native/test_index.py",
