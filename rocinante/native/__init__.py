@@ -13,14 +13,12 @@ used."""
 from __future__ import annotations
 
 import os
-import zlib
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rocinante.native.source_hash import hash_sources
 
-__all__ = ["ENV_VAR", "compiled", "crc32", "fallback_reason", "in_use"]
+__all__ = ["ENV_VAR", "compiled", "fallback_reason", "in_use"]
 
 ENV_VAR: Final = "ROCINANTE_COMPILED"
 
@@ -50,5 +48,3 @@ elif os.environ.get(ENV_VAR) == "yes":
     raise ImportError(f"rocinante.native: {fallback_reason}")
 else:
     from rocinante.native import fallback as compiled
-crc32: Callable[..., int] = compiled.crc32 if compiled.supports_crc32() else zlib.crc32
-"""Computes the same checksum as zlib.crc32."""

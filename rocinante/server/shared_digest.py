@@ -6,8 +6,9 @@ import asyncio
 from functools import partial
 from typing import Final
 
+from zlib_ng.zlib_ng import crc32
+
 from rocinante.formats.datacenter_links import LinkState
-from rocinante.native import crc32
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import NodeInterface
 from rocinante.state.datacenter_links.digest import STEP_PAUSE_S

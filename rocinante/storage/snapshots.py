@@ -30,9 +30,10 @@ from pathlib import Path
 from threading import Lock
 from typing import BinaryIO, Final, NamedTuple
 
+from zlib_ng.zlib_ng import crc32
+
 from rocinante.errors import StorageError
 from rocinante.files import sync_directory
-from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import constants
 from rocinante.storage.directory import is_transient_error

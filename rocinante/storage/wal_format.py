@@ -28,8 +28,9 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from zlib_ng.zlib_ng import crc32
+
 from rocinante import native
-from rocinante.native import crc32
 from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import constants
 from rocinante.storage.record_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity

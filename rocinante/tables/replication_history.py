@@ -15,9 +15,9 @@ import struct
 from collections.abc import Iterable
 from itertools import dropwhile
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from rocinante.errors import InvalidArgument
-from rocinante.native import crc32
 
 EPOCHS_MAX: Final = 1024
 """Maximum number of epochs in a history. The oldest are discarded first."""

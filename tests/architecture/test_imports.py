@@ -50,7 +50,7 @@ ALLOWED = {
     "tables": "flows native",
     # The server
     "server.interfaces": "state tables",
-    "server.shared_digest": "native server.interfaces state",
+    "server.shared_digest": "server.interfaces state",
     "server.auth": "backends config flows state tables",
     "server.peers": "native net raft server.interfaces",
     "server.datacenter_links": "config flows net server.interfaces server.shared_digest state tables",

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 import numpy as np
+from zlib_ng.zlib_ng import crc32
 
-from rocinante.native import crc32
 from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import FREE, SUPERSEDED, FrozenRowView, RawArray, RowChunk, RowStore, get_slot_deadlines
 

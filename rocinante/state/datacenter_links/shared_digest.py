@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 import numpy as np
+from zlib_ng.zlib_ng import crc32
 
-from rocinante.native import crc32
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.state.datacenter_links.digest import BUCKETS, STEP_ROWS, hash_items
 from rocinante.state.kv.versions import FROM_KEY, KeySpan

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final
 
-from rocinante.native import crc32
+from zlib_ng.zlib_ng import crc32
+
 from rocinante.state import constants
 
 MAGIC: Final = b"RSTATE"

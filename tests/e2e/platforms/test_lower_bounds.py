@@ -39,6 +39,8 @@ TESTS_BY_LIBRARY: Final = {
     "jinja2": ("tests/golden/test_outputs.py",),
     "inotify-simple": ("tests/unit/agents/test_config_watcher.py",),
     "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migration.py"),
+    "zlib-ng": ("tests/unit/storage/test_snapshots.py", "tests/unit/state/test_snapshot.py"),
+    "google-crc32c": ("tests/integration/grpc/test_etcd_database.py", "-k", "hash"),
     "psutil": ("tests/integration/dev/test_process.py",),
     "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "each_option_combination"),
     "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "playbooks_pass_syntax_check or example_inventory"),

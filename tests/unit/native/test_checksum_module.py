@@ -1,10 +1,8 @@
-"""Compares functions of `native.compiled` with reference implementations: checksums, key search, single flow keys and
+"""Compares functions of `native.compiled` with reference implementations: key search, single flow keys and
 WAL frames."""
 
 from __future__ import annotations
 
-import random
-import zlib
 from typing import Any
 
 import numpy as np
@@ -23,50 +21,6 @@ from rocinante.storage.wal_format import WalState
 from tests.support.native_backends import compare_backends, use_backend
 
 pytestmark = pytest.mark.usefixtures("each_backend")
-
-
-@given(st.binary(max_size=400), st.integers(0, 40), st.integers(0, 2**32 - 1))
-def test_crc32_matches_zlib(data: bytes, start: int, initial: int) -> None:
-    """Covers all lengths, start offsets and initial values."""
-    part = memoryview(data)[start:]
-    assert native.crc32(part, initial) == zlib.crc32(part, initial)
-    assert native.crc32(part) == zlib.crc32(part)
-
-
-def test_crc32_matches_zlib_for_large_input() -> None:
-    data = np.random.default_rng(7).bytes(1_000_003)
-    assert native.crc32(data) == zlib.crc32(data)
-    assert native.crc32(data[500_001:], native.crc32(data[:500_001])) == zlib.crc32(data)
-
-
-def chunked_crc32c(data: bytes, chunk_bytes: int) -> int:
-    checksum = 0
-    for offset in range(0, len(data), chunk_bytes):
-        checksum = native.compiled.crc32c(data[offset : offset + chunk_bytes], checksum)
-    return checksum
-
-
-def reference_crc32c(data: bytes) -> int:
-    register = 0xFFFFFFFF
-    for byte in data:
-        register ^= byte
-        for _ in range(8):
-            register = register >> 1 ^ (0x82F63B78 if register & 1 else 0)
-    return register ^ 0xFFFFFFFF
-
-
-def test_crc32c_matches_known_vectors() -> None:
-    """The vectors are from RFC 3720, appendix B.4."""
-    assert chunked_crc32c(b"", 1) == 0
-    assert chunked_crc32c(b"123456789", 4) == 0xE3069283
-    assert chunked_crc32c(bytes(32), 32) == 0x8A9136AA
-    assert chunked_crc32c(b"\xff" * 32, 5) == 0x62A8AB43
-
-
-@pytest.mark.parametrize("size", [1023, 1024, 1025, 20_000])
-def test_crc32c_is_independent_of_chunk_size(size: int) -> None:
-    data = random.Random(size).randbytes(size)
-    assert chunked_crc32c(data, 777) == chunked_crc32c(data, 5_000) == reference_crc32c(data)
 
 
 @given(st.integers(0, 2**32), st.sampled_from((8, 16, 24, 40)), st.integers(0, 5))

@@ -13,10 +13,10 @@ from hashlib import sha256
 from threading import Event
 from typing import Final, NamedTuple, TypeVar
 
+import google_crc32c
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import native
 from rocinante.limits import KIB
 from rocinante.pb.etcd import auth_pb2, kv_pb2, lease_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
@@ -114,9 +114,9 @@ def compute_keys_hash(state: StateMachine, revision: int, canceled: Event) -> Ha
         state.flush_keys(frozen.revision)
         versions = _KeyVersions(frozen, revision or frozen.revision, canceled, _select_hashed_versions)
     try:
-        checksum = native.compiled.crc32c(_KEY_BUCKET, 0)
+        checksum = google_crc32c.value(_KEY_BUCKET)
         for chunk in versions.chunks():
-            checksum = native.compiled.crc32c(chunk.content, checksum)
+            checksum = google_crc32c.extend(checksum, chunk.content)
     finally:
         versions.release()
     return HashKvResult(checksum, frozen.compacted)
