@@ -56,6 +56,9 @@ test: WORKERS = 2
 test: setup-dev ## Run the unit tests and a smoke test with real clusters (ARGS="-k name")
 	@$(BOOTSTRAP) apt-test fast
 	@$(PY) -m pytest $(PARALLEL) -o testpaths="tests/unit tests/integration/test_smoke.py" -m "not (slow or root or extended)" $(ARGS)
+ifeq ($(ARGS),)
+	@$(PY) -m pytest $(PARALLEL) --interpreted -m "kernel and not (slow or root or extended)" $$(grep -rl --include='test_*.py' mark.kernel tests/unit)
+endif
 
 test-all: setup-dev ## Run all tests except the extended suites
 	@$(BOOTSTRAP) apt-test
@@ -95,7 +98,7 @@ endif
 
 clean: ## Remove build output, caches and the data of `make run`
 	rm -rf .release .molecule site build packaging/client/build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .rocinante .fuzz
-	rm -f rocinante/native/*.so
+	find rocinante -name '*.so' -delete
 	find rocinante tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 ##@ Development

@@ -5,18 +5,17 @@ from __future__ import annotations
 
 import os
 import runpy
-import shlex
 import shutil
 import sysconfig
 from pathlib import Path
 
 from setuptools import Extension, setup
-from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 HERE = Path(__file__).parent
 WWW = HERE / "www"
 DOCS = HERE / "docs"
+EXTENSIONS = runpy.run_path(str(HERE / "packaging" / "extensions.py"))
 NATIVE = Path("rocinante", "native")
 COMPILE_MODE = os.environ.get("ROCINANTE_COMPILED", "")
 """`no` skips the C extension and `yes` requires it. With any other value, it is built only if it can be compiled."""
@@ -45,20 +44,6 @@ class BuildWithWebUi(build_py):
         return Path(self.build_lib) / "rocinante" / "www"
 
 
-class BuildWithoutRpath(build_ext):
-    """Builds extensions without the -rpath flags that a Python installed under a custom prefix adds to every module."""
-
-    def build_extensions(self) -> None:
-        linker = self.compiler.linker_so
-        self.compiler.linker_so = [flag for flag in linker if not flag.startswith("-Wl,-rpath")]
-        super().build_extensions()
-
-
-def can_compile() -> bool:
-    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")[0]
-    return shutil.which(compiler) is not None and Path(sysconfig.get_path("include"), "Python.h").exists()
-
-
 def define_extension() -> Extension:
     """Returns the definition of the C extension. It supports Python 3.11 and later, and the same compiler builds it
     reproducibly on any host."""
@@ -81,12 +66,13 @@ def should_compile() -> bool:
         if COMPILE_MODE == "yes":
             raise SystemExit("ROCINANTE_COMPILED is yes, but free-threaded Python cannot use the C extension")
         return False
-    return COMPILE_MODE == "yes" or (COMPILE_MODE != "no" and can_compile())
+    return COMPILE_MODE == "yes" or (COMPILE_MODE != "no" and EXTENSIONS["can_compile"]())
 
 
-is_compiled = should_compile()
+modules = [] if COMPILE_MODE == "native" else EXTENSIONS["define_extensions"]()
+modules += [define_extension()] if should_compile() else []
 setup(
-    cmdclass={"build_py": BuildWithWebUi, "build_ext": BuildWithoutRpath},
-    ext_modules=[define_extension()] if is_compiled else [],
-    options={"bdist_wheel": {"py_limited_api": "cp311"}} if is_compiled else {},
+    cmdclass={"build_py": BuildWithWebUi, "build_ext": EXTENSIONS["BuildWithCython"]},
+    ext_modules=modules,
+    options={"bdist_wheel": {"py_limited_api": "cp311"}} if modules else {},
 )

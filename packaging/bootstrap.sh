@@ -131,13 +131,16 @@ compile_native() {
     fi
     step 4 "compiling the C extension rocinante/native, which speeds up flow batches"
     rm -rf $module "$logs/native-failed" "$logs/native-build"
-    if ! quietly "$venv/bin/python" setup.py --quiet build_ext --inplace --build-lib "$logs/native-build" --build-temp "$logs/native-build" ||
+    if ! ROCINANTE_COMPILED=native quietly "$venv/bin/python" setup.py --quiet build_ext --inplace --build-lib "$logs/native-build" --build-temp "$logs/native-build" ||
         ! [ -e $module ]; then
         touch "$logs/native-failed"
         report "the C extension was not compiled, so flow operations will be slower. It needs a C compiler and Python's header files (on Debian: gcc, python3-dev); see $logs/last-command.log"
     fi
     echo "$stamp" >"$logs/native"
 }
+
+# Brings the modules of rocinante/compiled.py up to date. Without a compiler, they run interpreted.
+compile_modules() { "$venv/bin/python" -P packaging/extensions.py; }
 
 stamp_of() {
     { echo "$PWD"; "$venv/bin/python" -VV; cat requirements.lock "$1" pyproject.toml; } | sha256sum
@@ -190,8 +193,8 @@ mkdir -p "$logs"
 exec 9>"$logs/lock"
 flock 9
 case ${1:-} in
-run) set_up run requirements.lock && compile_native ;;
-dev) set_up dev requirements-dev.lock && compile_native ;;
+run) set_up run requirements.lock && compile_native && compile_modules ;;
+dev) set_up dev requirements-dev.lock && compile_native && compile_modules ;;
 compiler)
     [ -e $module ] || { apt_install gcc libc6-dev $(missing_python_headers) && rm -f "$logs/native" && compile_native; }
     [ -e $module ] || die "rocinante/native cannot be compiled: see .deps/last-command.log"

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import child_logs, forkserver, hypothesis_profiles, leaks, ports, tools
+from tests.support import child_logs, forkserver, hypothesis_profiles, interpreted, leaks, ports, tools
 from tests.tools import cpu_time
 
 _RUN_ID = leaks.mark_this_run()
@@ -42,6 +42,10 @@ tools.add_system_directories_to_path()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cpu-log", help="append the CPU time of each test file (tests/tools/cpu_time.py)")
+    parser.addoption("--interpreted", action="store_true", help="import the compiled modules from their source files")
+    # Other conftest files import the package before the options are parsed. The variable reaches xdist's workers.
+    if "--interpreted" in sys.argv or interpreted.ENV_VAR in os.environ:
+        interpreted.import_from_source()
 
 
 def pytest_collection_finish() -> None:

@@ -26,9 +26,14 @@ class BuildWithPath(build_py):
 
 
 found = find_packages("../..", include=["rocinante", *(f"rocinante.{part}*" for part in PARTS)])
+extensions = runpy.run_path("../extensions.py")
+compiled = tuple(module for module in extensions["MODULES"] if module.rpartition(".")[0] in found)
+modules = extensions["define_extensions"](compiled, f"{PLACE}.")
 setup(
     version=runpy.run_path("../../rocinante/version.py")["__version__"],
-    cmdclass={"build_py": BuildWithPath},
+    cmdclass={"build_py": BuildWithPath, "build_ext": extensions["BuildWithCython"]},
+    ext_modules=modules,
+    options={"bdist_wheel": {"py_limited_api": "cp311"}} if modules else {},
     package_dir={"": ".", PLACE: "../.."},
     packages=[f"{PLACE}.{name}" for name in found],
     py_modules=["rocinante"],

@@ -48,7 +48,7 @@ PLATFORM: Final = "manylinux_2_28"
 SOURCES: Final = ("LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setup.py", "requirements.lock")
 PROGRAM_DIRECTORIES: Final = ("DEBIAN", "bin", "system-generators")
 SOURCE_TREES: Final = ("rocinante", "www", "proto", "docs", "packaging", "systemd")
-BUILD_ONLY: Final = ("setuptools", "wheel", "packaging")
+BUILD_ONLY: Final = ("cython", "setuptools", "wheel", "packaging")
 """Packages in requirements.lock that are needed only at build time."""
 SDISTS: Final = ("sdnotify",)
 """Pure Python packages that have no wheel. They are built with the setuptools in .venv."""

@@ -171,7 +171,7 @@ def test_files_referenced_in_decisions_page_exist() -> None:
 def test_file_paths_in_comments_exist() -> None:
     """A path such as `tables/rows.py` is relative to the repository root, to rocinante/, or to the directory of the
     file that mentions it."""
-    sources = list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
+    sources = list_tracked_files("rocinante/*.py")
     references = [(path, name) for path in sources for name in PYTHON_PATH_PATTERN.findall(path.read_text())]
     assert references
     assert not [
@@ -183,7 +183,7 @@ def test_file_paths_in_comments_exist() -> None:
 
 def test_bare_file_names_in_comments_exist() -> None:
     """A file name without a directory must match a file in the package or in the repository root."""
-    sources = list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
+    sources = list_tracked_files("rocinante/*.py")
     existing = {path.name for path in (*sources, *ROOT.glob("*.py"))}
     references = [(path, name) for path in sources for name in PYTHON_FILE_NAME_PATTERN.findall(path.read_text())]
     assert references

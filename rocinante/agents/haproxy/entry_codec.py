@@ -4,7 +4,7 @@ The agent forwards entry data without decoding it. It only validates the data ag
 HAProxy closes the connection on invalid data.
 
 On a peer connection, HAProxy sends a server name once and then refers to it by an ID: `varint length | varint
-ID [| varint length | name]`. The cluster stores the name itself: `varint length | name`. `native.compiled` translates
+ID [| varint length | name]`. The cluster stores the name itself: `varint length | name`. `update_codec.py` translates
 this field with `ServerNameDecoder` in data received from HAProxy, and with `ServerNameEncoder` in data sent to it."""
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple
 
-from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.stick_tables import Column, KeyType, Shape, StickError, StickTable, encode_data
-from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.stick_tables.table import SERVER_COLUMNS
 from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
@@ -27,7 +25,7 @@ _NO_SERVER: Final = b"\x00"
 
 
 class StickEntryFormat(NamedTuple):
-    """The encoding of a table's keys and data, in the form that `native.compiled` takes."""
+    """The encoding of a table's keys and data."""
 
     key_bytes: int
     has_string_key: bool
@@ -69,11 +67,6 @@ class EntryLayout:
         """Returns the number of open connections (`conn_cur`) in valid entry data, or 0 if the table has no such
         column."""
         return _read_field(data, self._conn_cur_field)[0] if self._conn_cur_field >= 0 else 0
-
-    def find_invalid_data(self, data: PackedBytes) -> list[int]:
-        """Returns the indexes of the items that do not match the table definition. HAProxy would close the connection
-        if it received them."""
-        return native.compiled.find_invalid_stick_data(data.lengths.tobytes(), data.joined, self.format)
 
 
 def _read_field(data: bytes, index: int) -> tuple[int, int]:

@@ -4,7 +4,7 @@
 
 All integers are big-endian, and keys and data are padded with zeros. A cleared entry has the length `DELETED_LENGTH`.
 The deadline is the last time at which the entry is kept, plus 1 ms, and so also gives the time of its write.
-`native.compiled.encode_stick_updates` reads slots in this layout."""
+`update_codec.encode_updates` reads slots in this layout."""
 
 from __future__ import annotations
 

@@ -7,15 +7,9 @@ from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from functools import cached_property
-from secrets import randbits
-from typing import Final
 
-from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.stick_tables.packed_bytes import PackedBytes
-
-_HASH_SEED: Final = randbits(64)
-"""Keeps HAProxy's clients from choosing keys whose hashes collide. No result depends on it."""
 
 
 class PackedEntries(Mapping[bytes, bytes]):
@@ -53,9 +47,7 @@ class PackedEntries(Mapping[bytes, bytes]):
 
 def collect_entries(keys: PackedBytes, data: PackedBytes) -> Mapping[bytes, bytes]:
     """Returns a mapping from each key to the data of its last occurrence."""
-    if len(keys) < constants.PACKED_ENTRIES_MIN or native.compiled.has_duplicates(
-        keys.lengths.tobytes(), keys.joined, _HASH_SEED
-    ):
+    if len(keys) < constants.PACKED_ENTRIES_MIN or len(set(keys)) < len(keys):
         return dict(zip(keys, data, strict=True))
     return PackedEntries(keys, data)
 

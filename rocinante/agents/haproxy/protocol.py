@@ -3,7 +3,7 @@
 A frame starts with `class | type`. Types from 128 up are followed by a body length and a body. Variable-length integers
 use the encoding in `rocinante.stick_tables`.
 
-A single read can contain thousands of updates, so `native.compiled` decodes consecutive ones in one call."""
+A single read can contain thousands of updates, so `update_codec.py` decodes consecutive ones in one call."""
 
 from __future__ import annotations
 
@@ -12,13 +12,12 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
 from rocinante.agents.haproxy.packed_entries import collect_entries
+from rocinante.agents.haproxy.update_codec import decode_updates
 from rocinante.stick_tables import KeyType, StickError, StickTable, read_table
 from rocinante.stick_tables.constants import KEY_BYTES_MAX, NAME_BYTES_MAX
-from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
 CLASS_CONTROL: Final = 0
@@ -215,25 +214,16 @@ class PeersProtocolDecoder:
     def _decode_updates(self, data: bytes, offset: int, pushed: PushedUpdates) -> int:
         """Decodes consecutive update frames into `pushed` and returns the offset at which decoding stopped."""
         table = pushed.table
-        limits = constants.FRAME_BYTES_MAX, constants.BATCH_ENTRIES_MAX, constants.BATCH_BYTES_MAX
         try:
-            offset, update_id, first_explicit_id, columns = native.compiled.decode_stick_updates(
-                data, offset, limits, table.layout.format, table.update_id, self._name_decoder
-            )
+            updates = decode_updates(data, offset, table.layout.format, table.update_id, self._name_decoder)
         except ValueError as error:
             raise PeersProtocolError(f"table {table.table.name}: {error}") from None
-        if table.first_update_id is None and first_explicit_id >= 0:
-            table.first_update_id = first_explicit_id
-        pushed.update_id = table.update_id = update_id
-        key_lengths, joined_keys, data_lengths, joined_data, ttl_column = columns
-        keys = PackedBytes.from_column(key_lengths, joined_keys)
-        pushed.entries = collect_entries(keys, PackedBytes.from_column(data_lengths, joined_data))
-        if ttl_column:
-            ttls_ms = memoryview(ttl_column).cast("q").tolist()
-            pushed.ttls_ms = dict(zip(keys, ttls_ms, strict=True))
-            if min(ttls_ms) < 0:
-                pushed.ttls_ms = {key: ttl_ms for key, ttl_ms in pushed.ttls_ms.items() if ttl_ms >= 0}
-        return offset
+        if table.first_update_id is None:
+            table.first_update_id = updates.first_explicit_id
+        pushed.update_id = table.update_id = updates.last_id
+        pushed.entries = collect_entries(updates.keys, updates.data)
+        pushed.ttls_ms = updates.ttls_ms
+        return updates.stop
 
     def _decode_non_update_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:
         if cls != CLASS_STICK_TABLE:
@@ -301,7 +291,7 @@ class PeersProtocolDecoder:
 
 
 _DECODED_KEY_BYTES_MAX: Final = 0xFFFF
-"""The longest key that `native.compiled` can decode."""
+"""The longest key that `PackedBytes` can hold."""
 _UPDATE_TYPES: Final = frozenset(
     (
         StickFrameType.UPDATE,

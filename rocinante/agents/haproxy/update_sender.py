@@ -21,7 +21,6 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import native
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
 from rocinante.agents.haproxy.entry_store import PaddedEntries, ReplicaEntry
@@ -33,6 +32,7 @@ from rocinante.agents.haproxy.protocol import (
     is_update_id_at_or_after,
 )
 from rocinante.agents.haproxy.tables import TableReplica
+from rocinante.agents.haproxy.update_codec import encode_updates
 from rocinante.stick_tables import table_bytes
 from rocinante.tables.mmap_array import I64
 
@@ -276,7 +276,7 @@ class UpdateSender:
         to another table."""
         replica = state.replica
         first_id = self._last_update_id + 1 if self._last_update_id + entries.size < U32_MAX else 1
-        frames = native.compiled.encode_stick_updates(
+        frames = encode_updates(
             entries.keys,
             entries.slots,
             entries.size,

@@ -32,6 +32,7 @@ from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, parse_route_id
 from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.haproxy.tables import TableReplica, TableReplicaRegistry
+from rocinante.agents.haproxy.update_codec import find_invalid_data
 from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.client import EventKind
 from rocinante.stick_tables.packed_bytes import PackedBytes
@@ -169,7 +170,7 @@ class StickTableWatcher:
         if author is None and has_source_name and not self._peers.serves_writer(change.writer):
             self.remote_write_times_s[replica.source] = self._now_s()
         written_ms = now_ms - np.asarray(change.ages_ms, np.int64)
-        if skipped_indexes := replica.layout.find_invalid_data(data):
+        if skipped_indexes := find_invalid_data(data, replica.layout.format):
             self._warning_log.warn(
                 f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
             )
@@ -206,7 +207,7 @@ class StickTableWatcher:
         if (
             replica is None
             or len(change.keys) > constants.UNCOMMITTED_ENTRIES_MAX
-            or replica.layout.find_invalid_data(PackedBytes.pack(change.data))
+            or find_invalid_data(PackedBytes.pack(change.data), replica.layout.format)
         ):
             return
         now_ms, peer = self._now_ms(), self._peers.find_by_writer(change.writer)

@@ -54,12 +54,6 @@ from rocinante.native.fallback.log_commands import (
 )
 from rocinante.native.fallback.netlink_events import drop_obsolete_events, receive_datagrams
 from rocinante.native.fallback.rows import restore_rows, save_rows, search, write_packed, write_values
-from rocinante.native.fallback.stick_updates import (
-    decode_stick_updates,
-    encode_stick_updates,
-    find_invalid_stick_data,
-    has_duplicates,
-)
 
 __all__ = [
     "DataFrameCodec",
@@ -74,7 +68,6 @@ __all__ = [
     "decode_batch",
     "decode_direct_frames",
     "decode_newest_versions",
-    "decode_stick_updates",
     "drop_obsolete_events",
     "encode_changes",
     "encode_flow_objects",
@@ -82,17 +75,14 @@ __all__ = [
     "encode_headers",
     "encode_message",
     "encode_pairs",
-    "encode_stick_updates",
     "evaluate_flow_deletions",
     "evaluate_flow_writes",
     "expand_flow_results",
     "fill_times",
     "find_invalid_record",
-    "find_invalid_stick_data",
     "flow_key",
     "frame_commands",
     "gc_untrack_changes",
-    "has_duplicates",
     "has_invalid_records",
     "is_canonical_packed",
     "is_valid_fixed",

@@ -1,12 +1,11 @@
-"""Fuzz targets for HAProxy's peers protocol. Each compares the C extension with the Python fallback, and does nothing
-if the extension is unavailable."""
+"""Fuzz targets for HAProxy's peers protocol."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
-from rocinante import native
-from rocinante.agents.haproxy.entry_codec import ServerNameEncoder, get_entry_layout
+from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_entry_layout
 from rocinante.agents.haproxy.entry_store import NO_AUTHOR, ReplicaEntryStore
 from rocinante.agents.haproxy.protocol import (
     PeersProtocolDecoder,
@@ -16,6 +15,7 @@ from rocinante.agents.haproxy.protocol import (
     encode_frame,
     encode_table_definition,
 )
+from rocinante.agents.haproxy.update_codec import decode_updates, encode_updates, find_invalid_data
 from rocinante.stick_tables import (
     TYPES,
     Column,
@@ -29,7 +29,6 @@ from rocinante.stick_tables import (
 )
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.fuzz.targets import FuzzTarget
-from tests.support.native_backends import compare_backends
 
 TABLES: Final = (
     StickTable("counters", KeyType.IPV4, 4, 60_000, (Column(TYPES[2]), Column(TYPES[10], 1, 10_000))),
@@ -53,22 +52,24 @@ def _select_table(data: bytes) -> StickTable:
 def fuzz_peer_stream(data: bytes) -> None:
     """Decodes the bytes that follow a table definition. The first byte selects the table, and the second where the
     stream is split into two reads."""
-    if native.fallback_reason or len(data) < 2:
+    if len(data) < 2:
         return
     definition, stream = encode_table_definition(1, table_bytes(_select_table(data))), data[2:]
-
-    def decode() -> list[object]:
-        decoder, decoded = PeersProtocolDecoder(), list[object]()
+    decoder = PeersProtocolDecoder()
+    with suppress(PeersProtocolError, StickError):
         for part in (definition + stream[: data[1]], stream[data[1] :]):
             for event in decoder.feed(part):
                 if isinstance(event, PushedUpdates):
-                    for key, entry_data in event.entries.items():
-                        event.table.table.check_key(key)
-                        assert _is_decodable(event.table.table, entry_data)
-                    decoded.append((dict(event.entries), event.ttls_ms, event.update_id, event.table.first_update_id))
-        return decoded
+                    assert event.ttls_ms.keys() <= event.entries.keys()
+                    assert all(_is_valid(event.table.table, *entry) for entry in event.entries.items())
 
-    compare_backends(decode, PeersProtocolError, StickError)
+
+def _is_valid(table: StickTable, key: bytes, data: bytes) -> bool:
+    try:
+        table.check_key(key)
+    except StickError:
+        return False
+    return _is_decodable(table, data)
 
 
 def _is_decodable(table: StickTable, data: bytes) -> bool:
@@ -80,32 +81,33 @@ def _is_decodable(table: StickTable, data: bytes) -> bool:
 
 
 def fuzz_entry_data(data: bytes) -> None:
-    """Validates entry data and looks for duplicates. The first byte selects the table, and 0x55 separates the items."""
-    if native.fallback_reason or not data:
+    """Validates entry data. The first byte selects the table, and 0x55 separates the items."""
+    if not data:
         return
     table, items = _select_table(data), PackedBytes.pack(data[1:].split(b"\x55"))
-    invalid = compare_backends(lambda: get_entry_layout(table).find_invalid_data(items))
+    invalid = find_invalid_data(items, get_entry_layout(table).format)
     assert invalid == [index for index, item in enumerate(items) if not _is_decodable(table, item)]
-    has_duplicates = compare_backends(
-        lambda: native.compiled.has_duplicates(items.lengths.tobytes(), items.joined, data[0])
-    )
-    assert has_duplicates == (len(set(items)) < len(items))
 
 
 def fuzz_entry_slots(data: bytes) -> None:
-    """Encodes arbitrary slots as updates. The first byte selects the table, and the second the number of slots."""
-    if native.fallback_reason or len(data) < 2:
+    """Encodes arbitrary slots as updates, which must decode again. The first byte selects the table, and the second the
+    number of slots."""
+    if len(data) < 2:
         return
     table, count, slots = _select_table(data), data[1] % 3 + 1, data[2:]
-    if len(slots) < 22 * count:
+    entry_format = get_entry_layout(table).format
+    keys = [bytes((number + 1,)) * table.longest_key for number in range(count)]
+    padded = b"".join(key.ljust(16, b"\0") for key in keys)
+    try:
+        frames = encode_updates(
+            padded, slots, count, entry_format, 2**32 - 2, ServerNameEncoder(), 70_000, table.expire_ms, 100
+        )
+    except ValueError:
         return
-    layout, keys = get_entry_layout(table), slots[-16 * count :]
-    compare_backends(
-        lambda: native.compiled.encode_stick_updates(
-            keys, slots, count, layout.format, 2**32 - 2, ServerNameEncoder(), 70_000, table.expire_ms, 100
-        ),
-        ValueError,
-    )
+    updates = decode_updates(frames, 0, entry_format, 0, ServerNameDecoder())
+    assert updates.stop == len(frames)
+    assert list(updates.keys) == keys
+    assert all(ttl_ms <= table.expire_ms for ttl_ms in updates.ttls_ms.values())
 
 
 def _encode_sample(table: StickTable) -> bytes:
@@ -126,7 +128,7 @@ def peer_stream_seeds() -> list[bytes]:
     for number, table in enumerate(TABLES):
         entry_format = get_entry_layout(table).format
         for expire_ms in (0, 60_000):
-            frames = native.compiled.encode_stick_updates(
+            frames = encode_updates(
                 *_sample_slots(table), 3, entry_format, 1, ServerNameEncoder(), 70_000, expire_ms, 100
             )
             body = frames[3 : 3 + frames[2]]

@@ -27,7 +27,6 @@ TESTS: Final = (
     "tests/unit/native/test_data_frames.py",
     "tests/unit/net/test_bypass.py",
     "tests/unit/native/test_index.py",
-    "tests/unit/native/test_stick_updates.py",
     "tests/unit/agents/haproxy",
     "tests/unit/flows/test_columnar.py",
     "tests/unit/state/test_version_cache.py",

@@ -32,6 +32,7 @@ from rocinante.agents.haproxy.protocol import (
     encode_table_definition,
 )
 from rocinante.agents.haproxy.tables import TableReplica
+from rocinante.agents.haproxy.update_codec import find_invalid_data
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.client import Client, EventKind
 from rocinante.client.stick_tables import StickChange, decode_stick_changes
@@ -223,7 +224,7 @@ def test_unknown_data_types_are_ignored_and_reported_once() -> None:
         (b"\x0a\x82\xff\xff\xff\x01", "frame of"),
         (b"\x01\x00", "reported a protocol error"),
         (DEFINE + bytes.fromhex("0a8005 00000001 7f"), "truncated update"),
-        (DEFINE + bytes.fromhex("0a800a 00000001 7f000001 01 01"), "is truncated"),
+        (DEFINE + bytes.fromhex("0a800a 00000001 7f000001 01 01"), "truncated update"),
         (DEFINE + UPDATE[:-3] + b"\x09s1", "is truncated"),
     ],
     ids=["endless", "long", "error", "key", "data", "name"],
@@ -257,7 +258,7 @@ def test_layout_rejects_integers_over_64_bits(number: int) -> None:
     """Accepted integers are later used to compute sums and ages, so they must be decodable."""
     layout = get_entry_layout(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
     oversized = (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f")
-    assert layout.find_invalid_data(PackedBytes.pack([varint(number), *oversized])) == [1, 2, 3]
+    assert find_invalid_data(PackedBytes.pack([varint(number), *oversized]), layout.format) == [1, 2, 3]
 
 
 NO_EXPIRY_TABLE = COUNTERS._replace(expire_ms=0)
@@ -291,6 +292,7 @@ def test_entry_age_is_derived_from_remaining_ttl(table: StickTable, ttl_ms: int,
         change = change._replace(entries=(), batch=decode_stick_columns(encode_entries(entries)))
     watch = FakeWatch(StickChange(EventKind.PUT, 1, COUNTS_TABLE, entries=(StickEntry(bytes(32), b"\1\0"),)), change)
     client = SimpleNamespace(sticks=SimpleNamespace(watch=lambda **_: watch), close=lambda: None)
+    client._connection = SimpleNamespace(read=lambda *_: SimpleNamespace(now_ms=0))
     cluster = ClientStickTableCluster(cast(Client, client), WAIT_S)
     changes: SimpleQueue[WatchedTableChange] = SimpleQueue()
     cluster.start_watch(changes.put)
