@@ -359,16 +359,6 @@ class ClientChannel:
             self._handle_disconnect("the connection was closed")
         self._dispatch_events()
 
-    def _send_bytes(self, data: bytes) -> None:
-        """Sends whole frames past the HTTP/2 library, without blocking. No earlier data may be unsent."""
-        try:
-            sent_bytes = self._socket.send(data)
-        except OSError:  # the socket is full, or has an error that the flush will report
-            sent_bytes = 0
-        if sent_bytes < len(data):
-            self._unsent = memoryview(data)[sent_bytes:]
-            self._flush_output()
-
     def _handle_disconnect(self, reason: str) -> None:
         """Marks the connection as lost and fails all of its calls."""
         self.is_closed = True

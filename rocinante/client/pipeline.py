@@ -6,7 +6,7 @@
     response = first.receive()                                     # the message, or `CallEnded`
 
 Each request is represented by a `ClientCall`, so any number of threads and tasks can wait for responses as they do on a
-`ClientChannel`. Small messages bypass the HTTP/2 library (`net/bypass.py`)."""
+`ClientChannel`."""
 
 from __future__ import annotations
 
@@ -130,19 +130,6 @@ class PipelineChannel(ClientChannel):
         return not (self.is_closed or self._is_draining)
 
     def _send_requests(self, requests: list[bytes]) -> None:
-        connection = self._http2
-        frame = None
-        if not self._unsent:
-            frame = connection.codec.encode(self._stream_id, requests, FLOW_STREAM_REQUESTS_MAX)
-            if frame is None and connection.start_bypass(self._stream_id):
-                frame = connection.codec.encode(self._stream_id, requests, FLOW_STREAM_REQUESTS_MAX)
-        if frame is None:
-            self._send_data_frames(requests)
-        else:
-            self._send_bytes(frame)
-
-    def _send_data_frames(self, requests: list[bytes]) -> None:
-        """Sends requests through the HTTP/2 library."""
         try:
             for request in requests:
                 self._http2.send(self._stream_id, request)
@@ -160,20 +147,8 @@ class PipelineChannel(ClientChannel):
             self._close_socket_if_unused()
 
     def _process_received_bytes(self, size: int) -> None:
-        self._last_receive_s = now_s = time.monotonic()
-        data = self._buffer[:size]
-        if (decoded := self._http2.codec.decode(data)) is None:
-            self._http2.receive(data, now_s)
-            self._dispatch_events()
-            if not self.is_closed and self._http2.needs_flush:
-                self._flush_output()
-            return
-        self._http2.record_activity(now_s)
-        responses, reply = decoded
-        for response in responses:
-            self._deliver(response)
-        if reply:
-            self._unsent = memoryview(bytes(self._unsent) + reply)
+        super()._process_received_bytes(size)
+        if not self.is_closed and self._http2.needs_flush:
             self._flush_output()
 
     def _dispatch_events(self) -> None:

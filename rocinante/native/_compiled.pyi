@@ -163,7 +163,7 @@ def wrap_flow_response(seq: int, tag: int, response: bytes, suffix: bytes, /) ->
     """Return a WriteFlowsResponse with `response` in the field with this one-byte tag, followed by `suffix`."""
 
 def decode_direct_frames(data: bytes | memoryview, bytes_max: int, /) -> list[tuple[int, bytes]] | None:
-    """Return the stream and message of each direct frame (`net/http2_extension_frames.py`).
+    """Return the stream and message of each direct frame.
 
     Returns None unless `data` consists of complete and valid direct frames, as most reads do."""
 
@@ -560,7 +560,7 @@ class NativeLevelDb:
         """Flush the memtable and compact the tables of a range."""
 
 class DataFrameCodec:
-    """Encodes and decodes the frames of one gRPC stream while it bypasses the HTTP/2 library (`net/bypass.py`).
+    """Encodes and decodes the frames of one gRPC stream while it bypasses the HTTP/2 library.
 
     `decode` must be given all incoming bytes of the connection, also while the codec is stopped, so that it knows where
     frames begin."""

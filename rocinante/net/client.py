@@ -13,15 +13,9 @@ Methods that wait for a call raise `CallFailed` for every kind of failure."""
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from functools import partial
-from threading import Lock
+from collections.abc import Iterable
 from typing import Final
 
-from rocinante.net import http2_extension_frames
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, ConnectionDraining, ConnectionEvent, MessageReceived, ResponseStarted
@@ -49,7 +43,7 @@ class CallFailed(Exception):
 class OutgoingCall:
     """The client side of one gRPC call. One task may write while another reads."""
 
-    __slots__ = ("_inbox", "_protocol", "_stream", "direct_bytes_max", "initial_metadata", "outcome")
+    __slots__ = ("_inbox", "_protocol", "_stream", "initial_metadata", "outcome")
 
     def __init__(self, protocol: GrpcClientProtocol, stream: int) -> None:
         self._protocol = protocol
@@ -59,9 +53,6 @@ class OutgoingCall:
         """The server's initial metadata, which arrives before its first message."""
         self.outcome: CallEnded | None = None
         """The call's final status, set after all messages have arrived."""
-        self.direct_bytes_max = 0
-        """Maximum message size that the server accepts as a direct frame (`http2_extension_frames.py`), or 0 if it
-        accepts none."""
 
     async def write(self, *message: bytes) -> None:
         """Sends a message, optionally given in chunks, and waits for flow control.
@@ -94,31 +85,6 @@ class OutgoingCall:
         except StreamClosed:
             return
         self._protocol.flush_soon()
-
-    def try_send_direct_frame(self, message: bytes) -> bool:
-        """Tries to write a small message straight to the socket as an HTTP/2 extension frame, bypassing the HTTP/2
-        library. Returns whether it was sent.
-
-        On False, nothing was sent and the caller must use a regular write. This happens if earlier messages of the call
-        may still be queued, the socket is full, or the HTTP/2 library has pending data."""
-        protocol = self._protocol
-        if self.outcome is not None or not 0 < len(message) <= self.direct_bytes_max:
-            return False
-        if protocol.is_write_paused or protocol._is_flush_scheduled or protocol.connection.backlog_bytes:
-            return False
-        if protocol.transport is None or protocol._closed_at_s is not None:
-            return False
-        (protocol.shared_socket or protocol).write(http2_extension_frames.encode_frame(self._stream, message))
-        return True
-
-    def make_direct_frame_sender(self, message: bytes) -> Callable[[], bool] | None:
-        """Returns a thread-safe function that sends the message, bypassing the HTTP/2 library, and reports success.
-
-        Returns None if the message cannot be sent that way on this connection."""
-        shared_socket = self._protocol.shared_socket
-        if shared_socket is None or not 0 < len(message) <= self.direct_bytes_max:
-            return None
-        return partial(shared_socket.write_frame, http2_extension_frames.encode_frame(self._stream, message))
 
     def half_close(self) -> None:
         """Half-closes the call to signal that no more messages follow. Does nothing if the call has ended."""
@@ -171,9 +137,6 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
         self._calls: dict[int, OutgoingCall] = {}
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._unavailable_reason = "the connection is closed"
-        self.shared_socket: SharedSocket | None = None
-        """The socket for direct frames. None until the server allows them, or if the socket cannot be written
-        directly."""
 
     @property
     def is_usable(self) -> bool:
@@ -214,18 +177,6 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
             call.cancel()
         return response
 
-    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:
-        if self.shared_socket is None:
-            super().write(data)
-        else:
-            self.shared_socket.write(data, ends_mid_frame=ends_mid_frame)
-
-    def enable_direct_frames(self) -> None:
-        """Creates the `SharedSocket` once the server accepts small messages in extension frames that bypass the HTTP/2
-        library."""
-        if self.shared_socket is None and self.transport is not None:
-            self.shared_socket = create_shared_socket(self.loop, self.transport)
-
     def cancel(self, stream: int) -> None:
         if self._calls.pop(stream, None) is not None:
             self.connection.cancel(stream)
@@ -253,8 +204,6 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
     def connection_lost(self, error: Exception | None) -> None:
         if self._keepalive_timer is not None:
             self._keepalive_timer.cancel()
-        if self.shared_socket is not None:
-            self.shared_socket.close()
         super().connection_lost(error)
 
     def abort_connection_attempt(self, error: BaseException) -> None:
@@ -281,90 +230,6 @@ class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
                 call.on_message(event)  # type: ignore[arg-type]
             elif kind is ResponseStarted:
                 call.initial_metadata = event.metadata  # type: ignore[union-attr]
-                call.direct_bytes_max = http2_extension_frames.max_payload_bytes(call.initial_metadata)
-                if call.direct_bytes_max:
-                    self.enable_direct_frames()
             elif kind is CallEnded:
-                del self._calls[call._stream]
+                del self._calls[event.stream]  # type: ignore[union-attr]
                 call.on_ended(event)  # type: ignore[arg-type]
-
-
-class SharedSocket:
-    """A peer connection's socket that both the event loop thread and one other thread can write to.
-
-    An asyncio transport may only be used on its loop's thread. A thread that has just synced data to disk would have to
-    wake the loop to notify a peer, so it writes to the socket directly instead. A lock serializes the writes of both
-    threads. After a partial write, the loop sends the remainder before anything else.
-
-    The file descriptor is duplicated, because the event loop may close the transport's descriptor at any time."""
-
-    __slots__ = ("_at_frame_boundary", "_descriptor", "_lock", "_loop", "_partial_frame", "_transport")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, descriptor: int) -> None:
-        """Duplicates `descriptor`. Raises OSError if the process is out of file descriptors."""
-        self._loop = loop
-        self._transport = transport
-        self._descriptor = os.dup(descriptor)
-        self._lock = Lock()
-        self._at_frame_boundary = False
-        """Whether all data from the loop has reached the socket and ends at a frame boundary. Only the loop thread can
-        know this: the transport's buffer may be briefly empty in the middle of a frame."""
-        self._partial_frame = b""
-        """The remainder of a frame that the other thread wrote only partially."""
-
-    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:
-        """Writes data from the loop thread, after any remainder of the other thread's frame.
-
-        `ends_mid_frame` means that the next write continues the last frame of this one."""
-        with self._lock:
-            if not (data or ends_mid_frame or self._partial_frame):
-                return
-            if self._partial_frame:
-                data, self._partial_frame = self._partial_frame + data, b""
-            elif self._descriptor >= 0 and not self._transport.get_write_buffer_size():
-                data = data[self._try_write(data) :]
-            self._at_frame_boundary = not (ends_mid_frame or data)
-            if data:
-                self._transport.write(data)
-
-    def write_frame(self, frame: bytes) -> bool:
-        """Writes a frame from any thread. Returns False, without writing, if earlier data is pending or the connection
-        is closed."""
-        with self._lock:
-            if (
-                not self._at_frame_boundary
-                or self._partial_frame
-                or self._descriptor < 0
-                or not (written := self._try_write(frame))
-            ):
-                return False
-            if written < len(frame):
-                self._partial_frame = frame[written:]
-                with suppress(RuntimeError):  # the loop has stopped, so the connection is closed
-                    self._loop.call_soon_threadsafe(self.write, b"")
-        return True
-
-    def _try_write(self, data: bytes) -> int:
-        try:
-            return os.write(self._descriptor, data)
-        except OSError:
-            return 0  # the socket is full, or has an error that the transport will detect
-
-    def close(self) -> None:
-        """Closes the duplicated descriptor. Call this when the transport closes."""
-        with self._lock:
-            descriptor, self._descriptor = self._descriptor, -1
-            self._partial_frame = b""
-        if descriptor >= 0:
-            os.close(descriptor)
-
-
-def create_shared_socket(loop: asyncio.AbstractEventLoop, transport: asyncio.Transport) -> SharedSocket | None:
-    """Returns a `SharedSocket` for a transport, or None if it uses TLS or the process is out of file descriptors."""
-    sock: socket.socket | None = transport.get_extra_info("socket")
-    if sock is None or transport.get_extra_info("sslcontext") is not None:
-        return None
-    try:
-        return SharedSocket(loop, transport, sock.fileno())
-    except OSError:
-        return None

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import Final
 
 from rocinante import limits
-from rocinante.net import http2_extension_frames
 from rocinante.net.codes import (
     GrpcStatus,
     Http2ErrorCode,
@@ -15,6 +14,7 @@ from rocinante.net.codes import (
     status_from_http_code,
 )
 from rocinante.net.connection import CallEnded, ConnectionDraining, GrpcConnection, GrpcStreamState, ResponseStarted
+from rocinante.net.http2_frames import NODE_SETTING_ID
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.messages import ENCODINGS, GrpcCallError, frame_message
 from rocinante.net.metadata import (
@@ -53,12 +53,12 @@ class ClientConnection(GrpcConnection):
         scheme: str = "http",
         keepalive: KeepaliveOptions | None = None,
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
-        has_direct_frames: bool = False,
+        is_node: bool = False,
         sends_token: bool = True,
     ) -> None:
         """Creates a connection to `authority`, the server's `HOST:PORT` as sent in requests.
 
-        Set `has_direct_frames` if the owner of the transport may send direct frames (`http2_extension_frames.py`).
+        Set `is_node` on a node, so that the server accepts the connection even if it is short of file descriptors.
         Without `sends_token`, the access token is removed from the metadata of all calls."""
         super().__init__(
             is_client=True,
@@ -66,7 +66,7 @@ class ClientConnection(GrpcConnection):
             keepalive=keepalive or KeepaliveOptions(),
             streams_max=0,
             message_bytes_max=message_bytes_max,
-            extra_settings={http2_extension_frames.SETTING_ID: int(has_direct_frames)},
+            extra_settings={NODE_SETTING_ID: int(is_node)},
         )
         self._pseudo_headers: Headers = (
             (b":method", b"POST"),
@@ -91,7 +91,7 @@ class ClientConnection(GrpcConnection):
             metadata = [(key, value) for key, value in metadata if key != AUTHORIZATION_KEY]
         stream_id = self._http2.send_request(headers + encode_metadata(metadata))
         stream = self._streams[stream_id] = GrpcStreamState()
-        stream.is_active = stream.headers_sent = True
+        stream.is_active = True
         return stream_id
 
     def send(self, stream: int, *message: bytes, last: bool = False) -> None:
@@ -128,7 +128,6 @@ class ClientConnection(GrpcConnection):
             if fields.get(b":status") != b"200" or not fields.get(b"content-type", b"").startswith(b"application/grpc"):
                 raise _make_non_grpc_error(fields)
             stream.encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
-            stream.remote_headers = headers
             self._events.append(ResponseStarted(stream_id, decode_metadata(headers)))
         except GrpcCallError as fault:
             self._fail_call(stream_id, stream, fault)

@@ -8,19 +8,13 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, cast
 
-from rocinante.net import bypass, constants, http2
+from rocinante.net import constants, http2
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
-from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2EventListener, StreamClosed
-from rocinante.net.http2_extension_frames import PREFACE
+from rocinante.net.http2 import FatalConnectionError, Http2EventListener, StreamClosed
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
 from rocinante.net.messages import GrpcCallError, MessageReader, try_parse_single_message
-from rocinante.net.metadata import Headers, Metadata
-
-if TYPE_CHECKING:
-    from rocinante.native._compiled import DataFrameCodec
+from rocinante.net.metadata import Metadata
 
 
 class GrpcStreamState:
@@ -34,7 +28,6 @@ class GrpcStreamState:
         "local_closed",
         "reader",
         "remote_closed",
-        "remote_headers",
         "undelivered_bytes",
         "unreleased_batches",
     )
@@ -46,8 +39,6 @@ class GrpcStreamState:
         """Buffers a partially received message until it is complete."""
         self.is_active = False
         """Whether the local application knows about the call and has not been notified of its end."""
-        self.remote_headers: Headers = ()
-        """The peer's initial headers, once they have arrived."""
         self.remote_closed = False
         self.headers_sent = False
         self.local_closed = False
@@ -57,17 +48,6 @@ class GrpcStreamState:
         """Received bytes for which the sender has not yet been granted new flow-control credit."""
         self.undelivered_bytes = 0
         """The part of `held_bytes` that does not belong to a delivered message."""
-
-    @property
-    def allows_bypass(self) -> bool:
-        """Whether the call is open in both directions and has processed all data that it received.
-
-        The HTTP/2 library checks a `content-length` as data arrives, so it must see each frame of such a call."""
-        if not (self.is_active and self.headers_sent and self.remote_headers):
-            return False
-        if self.local_closed or self.remote_closed or self.held_bytes or self.reader is not None:
-            return False
-        return all(name != b"content-length" for name, _ in self.remote_headers)
 
 
 class GrpcConnection(Http2EventListener):
@@ -92,7 +72,6 @@ class GrpcConnection(Http2EventListener):
         self._http2 = http2.create_connection(
             self, is_client=is_client, streams_max=streams_max, extra_settings=extra_settings
         )
-        self._is_client = is_client
         self._message_bytes_max = message_bytes_max
         self._now_s = now_s
         self._keepalive = KeepaliveMonitor(keepalive, now_s)
@@ -108,7 +87,6 @@ class GrpcConnection(Http2EventListener):
         """Whether any data was sent since the last `check_keepalive`."""
         self.backlog_bytes = 0
         """Message bytes that remained unsent after the last `data_to_send`."""
-        self._bypass_backoff_sends = 0
 
     # --- byte stream
 
@@ -160,52 +138,6 @@ class GrpcConnection(Http2EventListener):
             self._http2.ping()
         elif action is KeepaliveAction.CLOSE:
             raise FatalConnectionError("keepalive ping timed out")
-
-    # --- bypassing the HTTP/2 library (`bypass.py`)
-
-    @cached_property
-    def codec(self) -> DataFrameCodec:
-        """Carries a stream's messages after `start_bypass`."""
-        from rocinante import native  # its Python fallback imports numpy, which a client may never need
-
-        return native.compiled.DataFrameCodec(0 if self._is_client else len(PREFACE))
-
-    def start_bypass(self, stream_id: int) -> bool:
-        """Starts `codec` for a stream, unless the connection is busy otherwise. Returns whether it did. Call it before
-        sending messages that the codec has refused.
-
-        The owner must have passed all incoming data to the codec, and only what that refused to `receive`. The
-        transport must have accepted all output of `data_to_send`. The bypass ends by itself."""
-        if self._bypass_backoff_sends:
-            self._bypass_backoff_sends -= 1
-            return False
-        library = self._http2
-        stream = self._streams.get(stream_id)
-        if isinstance(library, bypass.SuspendedLibrary) or library.wants_write or library.unsent_bytes:
-            return False
-        if stream is None or not stream.allows_bypass or self._events or self._fatal_error or library.is_finished:
-            return False
-        windows = library.get_windows(stream_id)
-        send_bytes = min(bypass.BYPASS_BYTES_MAX, windows.connection_send, windows.stream_send)
-        # With half of the window, the bypass ends and grants new credit before the peer has to wait for it.
-        receive_bytes = min(bypass.BYPASS_BYTES_MAX, windows.connection_receive // 2, windows.stream_receive // 2)
-        if send_bytes <= 0 or self._message_bytes_max < bypass.FRAME_BYTES_MAX:
-            return False
-        increments = bypass.WINDOW_BYTES_MAX - windows.connection_send, bypass.WINDOW_BYTES_MAX - windows.stream_send
-        if not self.codec.start(stream_id, receive_bytes, send_bytes, *increments):
-            return False
-        self._http2 = cast(Http2Connection, bypass.SuspendedLibrary(partial(self._end_bypass, library, stream_id)))
-        return True
-
-    def _end_bypass(self, library: Http2Connection, stream_id: int) -> Http2Connection:
-        usage = bypass.BypassUsage(*self.codec.stop())
-        self._http2 = library
-        bypass.replay(library, stream_id, usage)
-        if usage.sent_bytes:
-            self._keepalive.record_data_sent()
-        if not (usage.received_bytes or self._is_client):  # a client gives the stream a connection of its own
-            self._bypass_backoff_sends = bypass.BACKOFF_SENDS
-        return library
 
     # --- calls
 

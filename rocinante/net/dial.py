@@ -71,7 +71,7 @@ async def _connect_to_address(
             scheme=scheme,
             keepalive=keepalive,
             message_bytes_max=message_bytes_max,
-            has_direct_frames=True,
+            is_node=True,
             sends_token=sends_token,
         )
         channel = GrpcClientProtocol(loop, connection)

@@ -12,18 +12,16 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
-from rocinante.net.http2_extension_frames import FatalConnectionError
 from rocinante.net.metadata import Headers
 
 __all__ = [
     "H2_LIBRARY",
     "NGH2_LIBRARY",
     "FatalConnectionError",
-    "FlowControlWindows",
     "Http2Connection",
     "Http2EventListener",
     "StreamClosed",
@@ -66,13 +64,8 @@ else:
         """The stream or its connection is closed, so nothing was sent."""
 
 
-class FlowControlWindows(NamedTuple):
-    """The bytes of DATA that may be sent and received now, on a connection and on one of its streams."""
-
-    connection_send: int
-    stream_send: int
-    connection_receive: int
-    stream_receive: int
+class FatalConnectionError(Exception):
+    """The peer violated the HTTP/2 protocol or exceeded a limit. The connection must be closed."""
 
 
 class Http2EventListener(Protocol):
@@ -119,14 +112,6 @@ class Http2Connection(Protocol):
 
         Raises `FatalConnectionError`, after which `data_to_send` returns the final data for the peer."""
 
-    def receive_with(self, listener: Http2EventListener, data: bytes) -> None:
-        """Processes data like `receive`, but reports its frames to another listener."""
-        own_listener, self._listener = self._listener, listener
-        try:
-            self.receive(data)
-        finally:
-            self._listener = own_listener
-
     def data_to_send(self) -> bytes:
         """Returns the next chunk of outgoing data that the peer's flow-control windows allow, or b"" if there is
         none."""
@@ -143,9 +128,6 @@ class Http2Connection(Protocol):
 
     def release_window(self, stream: int, size: int) -> None:
         """Returns flow-control credit to the sender for `size` bytes from `on_data` that have been processed."""
-
-    def get_windows(self, stream: int) -> FlowControlWindows:
-        """Returns the windows that apply to an open stream."""
 
     def stream_unsent_bytes(self, stream: int) -> int:
         """Returns the number of bytes of a stream that are blocked by the peer's flow-control windows."""

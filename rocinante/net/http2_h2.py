@@ -23,12 +23,11 @@ from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.http2 import (
     FatalConnectionError,
-    FlowControlWindows,
     Http2Connection,
     Http2EventListener,
     StreamClosed,
 )
-from rocinante.net.http2_extension_frames import HEADER_BYTES, Http2FrameSplitter
+from rocinante.net.http2_frames import HEADER_BYTES, Http2FrameSplitter
 from rocinante.net.keepalive import FrameRateLimiter
 from rocinante.net.metadata import Headers
 
@@ -221,15 +220,6 @@ class H2Backend(Http2Connection):
         with suppress(*_CLOSED_STREAM_ERRORS):
             self._h2.acknowledge_received_data(size, stream)
         self._buffer_output()
-
-    def get_windows(self, stream: int) -> FlowControlWindows:
-        state = self._h2.streams[stream]
-        return FlowControlWindows(
-            self._h2.outbound_flow_control_window,
-            state.outbound_flow_control_window,
-            self._h2.inbound_flow_control_window,
-            state.inbound_flow_control_window,
-        )
 
     def stream_unsent_bytes(self, stream: int) -> int:
         state = self._streams.get(stream)

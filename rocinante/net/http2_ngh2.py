@@ -18,12 +18,11 @@ from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.http2 import (
     FatalConnectionError,
-    FlowControlWindows,
     Http2Connection,
     Http2EventListener,
     StreamClosed,
 )
-from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
+from rocinante.net.http2_frames import HEADER_BYTES, PREFACE, Http2FrameSplitter
 from rocinante.net.metadata import Headers
 
 _BUNDLED_LIBNGHTTP2: Final = {"0.3.0": "1.70.0"}
@@ -175,15 +174,6 @@ class Ngh2Backend(Http2Connection):
             self._h2.acknowledge_received_data(size, stream)
         except ngh2.NGH2Error:
             return  # the connection is closed
-
-    def get_windows(self, stream: int) -> FlowControlWindows:
-        library = self._h2
-        return FlowControlWindows(
-            library.remote_window_size,
-            library.stream_remote_window_size(stream),
-            library.local_window_size,
-            library.stream_local_window_size(stream),
-        )
 
     def stream_unsent_bytes(self, stream: int) -> int:
         size: int = self._h2.queued_body_size(stream)

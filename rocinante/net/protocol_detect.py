@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
-from rocinante.net import constants, http2_extension_frames
+from rocinante.net import constants, http2_frames
 from rocinante.net.http2 import SETTINGS_MAX_HEADER_LIST_SIZE
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.transport import SharedBufferProtocol
@@ -43,7 +43,7 @@ def is_rocinante_client(settings: Mapping[int, int]) -> bool:
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
     is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == constants.GRPCIO_HEADER_LIST_BYTES
-    return http2_extension_frames.SETTING_ID in settings or is_native_grpcio
+    return http2_frames.NODE_SETTING_ID in settings or is_native_grpcio
 
 
 class ProtocolDetector(SharedBufferProtocol):
@@ -62,7 +62,7 @@ class ProtocolDetector(SharedBufferProtocol):
         self.has_reserved_fd = self.has_node_reserved_fd = False
         """Whether the file descriptor is in the reserved range, and in the part for nodes and HTTP only
         (`listen.py`)."""
-        self.has_direct_frames = self.is_native_client = False
+        self.is_node = self.is_native_client = False
         self.is_deferred = False
         """Whether this is a gRPC client that is waiting for the accept policy to change."""
         self.transport: asyncio.Transport
@@ -88,8 +88,8 @@ class ProtocolDetector(SharedBufferProtocol):
             self.hand_off(is_http1=True)
         elif _PARTIAL_HTTP1_METHOD.match(self.initial_data):
             return
-        elif (settings := http2_extension_frames.parse_client_settings(self.initial_data)) is not None:
-            self.has_direct_frames = bool(settings.get(http2_extension_frames.SETTING_ID))
+        elif (settings := http2_frames.parse_client_settings(self.initial_data)) is not None:
+            self.is_node = bool(settings.get(http2_frames.NODE_SETTING_ID))
             self.is_native_client = is_rocinante_client(settings)
             self.apply_accept_policy()
 
@@ -101,7 +101,7 @@ class ProtocolDetector(SharedBufferProtocol):
         policy = AcceptPolicy.ACCEPT if self.is_native_client else self._server.accept_policy
         # Or any application that uses Rocinante's client.
         is_operator_allowed = self.is_native_client and not self.has_node_reserved_fd
-        if self.has_reserved_fd and not (self.has_direct_frames or is_operator_allowed):
+        if self.has_reserved_fd and not (self.is_node or is_operator_allowed):
             DESCRIPTOR_BUDGET.record_rejection()
             self.transport.abort()
         elif policy is AcceptPolicy.ACCEPT:

@@ -12,23 +12,16 @@ import ssl
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from rocinante import error_fragments, native
+from rocinante import error_fragments
 from rocinante.errors import Reason
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
-from rocinante.net.http2 import FatalConnectionError
-from rocinante.net.http2_extension_frames import (
-    FRAME_TYPE,
-    LARGE_MESSAGE_BYTES_MAX,
-    Http2FrameSplitter,
-    decode_frame,
-)
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
 from rocinante.net.metadata import reason_metadata
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
-from rocinante.net.server_call import IncomingCall, MessageConsumer, RequestStream
+from rocinante.net.server_call import IncomingCall
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
 from rocinante.net.tls import TlsManager, describe_tls_error, names_from_certificate
 from rocinante.net.tls_mux import RelayEndpoint, TlsDetectingAcceptor, start_relay
@@ -77,12 +70,6 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         self.certificate_names: tuple[str, ...] = ()
         """The names in the client's TLS certificate."""
         self.calls: dict[int, IncomingCall] = {}
-        self.frame_splitter = (
-            Http2FrameSplitter(FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX) if detector.has_direct_frames else None
-        )
-        self._codec = connection.codec
-        self._on_bypassed: MessageConsumer | None = None
-        """Receives the messages of the stream that bypasses the HTTP/2 library."""
         self.is_native_client = detector.is_native_client
         self.drained = asyncio.Event()
         """Set when no new calls can start on this connection."""
@@ -100,67 +87,6 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         super().connection_made(transport)
 
     def handle_data(self, data: bytes | memoryview) -> None:
-        if (decoded := self._codec.decode(data)) is not None:
-            messages, reply = decoded
-            if reply:
-                self.write(reply)
-            if messages and self._on_bypassed is not None:
-                self._on_bypassed(messages)
-        elif self.frame_splitter is None:
-            self._receive_http2(data)
-        else:
-            self._receive_with_direct_frames(self.frame_splitter, data)
-
-    def _receive_with_direct_frames(self, splitter: Http2FrameSplitter, data: bytes | memoryview) -> None:
-        self.connection.record_activity(self.loop.time())  # a partial direct frame also counts as activity
-        starts_with_frame = not (splitter.buffered or splitter.skip_bytes) and self._closed_at_s is None
-        try:
-            if starts_with_frame and (frames := native.compiled.decode_direct_frames(data, LARGE_MESSAGE_BYTES_MAX)):
-                for stream, message in frames:
-                    self._on_direct_frame(stream, message)
-                return
-            for is_direct, part in splitter.split(data):
-                if self._closed_at_s is not None:
-                    return
-                if is_direct:
-                    self._on_direct_frame(*decode_frame(part))  # type: ignore[arg-type]  # frames are always bytes
-                else:
-                    self._receive_http2(part)
-        except FatalConnectionError as error:
-            self._close_with_error(str(error))
-
-    def _on_direct_frame(self, stream: int, message: bytes) -> None:
-        """Delivers a gRPC message that arrived in an extension frame, bypassing the HTTP/2 library. Raises
-        `FatalConnectionError`."""
-        call = self.calls.get(stream)
-        if call is None:
-            return  # the call has just ended
-        if call.requests is None or not call.requests.has_direct_frames:
-            raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
-        call.requests.deliver_direct(message)
-
-    def try_send_bypassing(
-        self, requests: RequestStream, consumer: MessageConsumer, messages: list[bytes], message_credit: int
-    ) -> bool:
-        """Writes small messages of a call past the HTTP/2 library (`bypass.py`), if possible. Returns whether it did.
-
-        Up to `message_credit` further requests may then be passed to `consumer` instead of the reader of `requests`,
-        which has consumed all earlier ones. Any beyond these go to the reader, under flow control."""
-        transport = self.transport
-        if self.is_write_paused or transport is None or transport.is_closing():
-            return False
-        stream = requests.stream
-        if (frame := self._codec.encode(stream, messages, message_credit)) is None:
-            # A splitter would hide bytes from the bypass.
-            if self.frame_splitter or not (requests.is_reader_waiting and self.connection.start_bypass(stream)):
-                return False
-            self._on_bypassed = consumer
-            if (frame := self._codec.encode(stream, messages, message_credit)) is None:
-                return False
-        transport.write(frame)
-        return True
-
-    def _receive_http2(self, data: bytes | memoryview) -> None:
         super().handle_data(data)
         if (
             self.is_write_paused
@@ -180,7 +106,6 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         was_closing = self._closed_at_s is not None or self.drained.is_set() or bool(self._eviction_reason)
         self.is_closed_by_client = not was_closing and (error is None or isinstance(error, ConnectionError))
         self._server.connections.discard(self)
-        self._on_bypassed = None
         super().connection_lost(error)
         self.drained.set()
         self.closed.set()

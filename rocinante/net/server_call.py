@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.identity import format_endpoint
-from rocinante.net import constants, http2_extension_frames
+from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
@@ -18,29 +18,15 @@ if TYPE_CHECKING:
     from rocinante.net.server import GrpcServerProtocol
 
 OutgoingMetadata = Iterable[tuple[str, str | bytes]]
-MessageConsumer = Callable[[list[bytes]], None]
 
 
 class RequestStream(ReceivedMessageQueue):
     """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
-    __slots__ = ("call", "has_direct_frames", "protocol", "stream")
+    __slots__ = ()
 
     def __init__(self, call: IncomingCall) -> None:
         super().__init__(call.protocol.release_window)
-        self.call = call
-        self.protocol = call.protocol
-        self.stream = call.stream
-        self.has_direct_frames = False
-
-    def allow_direct_frames(self) -> None:
-        """Allows the client to send small messages in extension frames that bypass the HTTP/2 library
-        (`http2_extension_frames.py`), if it supports them. Call this only within `for_each`."""
-        if self.call.protocol.frame_splitter is not None:
-            self.has_direct_frames = True
-            self.call.send_initial_metadata(
-                (http2_extension_frames.ALLOWED_METADATA, http2_extension_frames.LARGE_FRAMES_METADATA)
-            )
 
     def __aiter__(self) -> RequestStream:
         return self

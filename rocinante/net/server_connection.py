@@ -84,13 +84,6 @@ class ServerConnection(GrpcConnection):
     def send(self, stream: int, message: bytes) -> None:
         self._send_data(stream, *frame_message(message))
 
-    def check_keepalive(self, now_s: float) -> None:
-        has_received, has_sent = self.codec.take_activity()
-        if has_received:
-            self.record_activity(now_s)
-        self._has_sent |= has_sent
-        super().check_keepalive(now_s)
-
     def start_message(self, stream: int, size: int) -> None:
         """Starts a message of `size` bytes, whose content follows with `send_chunk`."""
         self._send_data(stream, encode_length_prefix(size))
@@ -171,7 +164,6 @@ class ServerConnection(GrpcConnection):
 
     def on_headers(self, stream_id: int, headers: Headers, ended: bool) -> None:
         stream = self._streams[stream_id] = GrpcStreamState()
-        stream.remote_headers = headers
         stream.remote_closed = ended
         try:
             path, metadata, timeout_s, stream.encoding = parse_request_headers(headers)

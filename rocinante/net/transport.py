@@ -120,22 +120,14 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is not None:
             self.transport.set_write_buffer_limits(high=constants.SOCKET_HIGH_WATER_BYTES)
 
-    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:  # noqa: ARG002  (subclasses use it)
-        """Writes data to the transport, which must be connected.
-
-        `ends_mid_frame` means that the next write continues the last frame of this one."""
-        assert self.transport is not None
-        self.transport.write(data)
-
     def flush(self) -> None:
         self._is_flush_scheduled = False
         connection = self.connection
         if self.transport is None or self._closed_at_s is not None:
             return
         while not self.is_write_paused and (data := connection.data_to_send()):
-            ends_mid_frame = len(data) >= constants.SOCKET_HIGH_WATER_BYTES
-            self.write(data, ends_mid_frame=ends_mid_frame)
-            if not ends_mid_frame:
+            self.transport.write(data)
+            if len(data) < constants.SOCKET_HIGH_WATER_BYTES:
                 break
         if events := connection.pop_events():
             self.dispatch_events(events)
@@ -201,8 +193,7 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         if self.transport is not None:
             self._failure_reason = reason
             self.report_error(reason)
-            # It may end mid-frame, and nothing may follow.
-            self.write(self.connection.data_to_send(), ends_mid_frame=True)
+            self.transport.write(self.connection.data_to_send())
             self.close_transport()
 
     def abort(self) -> None:
@@ -225,36 +216,23 @@ class ReceivedMessageQueue:
         self._waiter: asyncio.Future[None] | None = None
         self._callback: Callable[[bytes], None] | None = None
 
-    @property
-    def is_reader_waiting(self) -> bool:
-        """Whether the reader has consumed all messages and waits for the next."""
-        return self._waiter is not None and not self._waiter.done()
-
     def put(self, event: MessageReceived) -> None:
         if self._callback is None:
             self._queue.append(event)
             self._ended = event.last
             self._wake_reader()
-        elif self.deliver_direct(event.message):
-            if event.held_bytes:
-                self._release_window(event)
-            if event.last:
-                self.end()
-
-    def deliver_direct(self, message: bytes) -> bool:
-        """Passes a message directly to the `for_each` callback, and returns whether the callback accepted it.
-
-        The message is exempt from flow control, so it is never queued. It is dropped if `for_each` is not running."""
-        if self._callback is None:
-            return False
+            return
         try:
-            self._callback(message)
+            self._callback(event.message)
         except Exception as error:  # noqa: BLE001  (re-raised by `for_each`)
             self._callback = None
             if self._waiter is not None and not self._waiter.done():
                 self._waiter.set_exception(error)
-            return False
-        return True
+            return
+        if event.held_bytes:
+            self._release_window(event)
+        if event.last:
+            self.end()
 
     def end(self) -> None:
         """Marks the end of the stream. Queued messages can still be read."""

@@ -18,8 +18,6 @@ LOG_FREE_SEGMENTS_MIN: Final = 4
 snapshots, that many are retained."""
 LOG_COALESCE_BYTES: Final = 128 * 1024
 """Entry payloads of at least this size are written by a separate system call. Smaller buffers are coalesced first."""
-LOG_PREPARED_WRITE_BYTES: Final = 120 * 1024
-"""Maximum size of a WAL write that the Raft driver prepares itself. Larger writes are left to the WAL writer thread."""
 LOG_ENTRY_CACHE_BYTES: Final = 64 * MIB
 """Total payload size of the most recent log entries that are cached in memory for followers with little lag."""
 LOG_EXTENT_BYTES: Final = 1 * MIB

@@ -62,9 +62,6 @@ class MemoryLog:
                 self._payload_bytes += sum(len(entry.data) for entry in write.entries)
             state.hard_state = write.hard_state or state.hard_state
 
-    def prepare_write(self, write: LogWrite) -> None:
-        """Returns None, because an in-memory log has no disk write to prepare."""
-
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         """Records the snapshot and discards the entries before `keep_from`. Ignores a snapshot older than the recorded
         one."""

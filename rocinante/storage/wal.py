@@ -10,17 +10,16 @@ sync. Segment space is preallocated, so the sync has nothing else to flush.
   pages clean (Rebello et al., USENIX ATC '20). For the same reason, startup rewrites the last frame unless the
   high-water mark shows that it was synced.
 
-Only the WAL writer thread writes. While that thread is idle, the Raft driver may call `prepare_write` on its behalf.
-Any thread may call `read`, `check_files`, `size_bytes` and `recyclable_bytes`."""
+Only the WAL writer thread writes. Any thread may call `read`, `check_files`, `size_bytes` and `recyclable_bytes`."""
 
 from __future__ import annotations
 
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from rocinante import limits
 from rocinante.errors import DataDirectoryError, StorageError
@@ -52,28 +51,6 @@ from rocinante.version import DATA_FORMAT
 
 _LOG = logging.getLogger(__name__)
 _FORMAT_VERSION_OFFSET: Final = 2
-
-
-class PreparedWalWrite(NamedTuple):
-    """An encoded WAL frame with an assigned file offset, for which only the disk I/O remains.
-
-    One thread prepares it, and another may execute it, possibly in C without the GIL
-    (`server/node/persistence/wal_writer.py`)."""
-
-    file: SegmentFile
-    offset: int
-    buffers: Sequence[bytes]
-    """Buffers that make up the encoded frame (wal_format.py)."""
-    mark: WalHighWaterMark
-    sequence: int
-    on_failure: Callable[[OSError], StorageError]
-    """Callback for a failed write. It marks the log as failed and returns the error to raise."""
-
-    def execute(self) -> None:
-        """Writes and syncs the frame, then records its sequence number as durable. Raises OSError."""
-        self.file.write(self.buffers, self.offset)
-        self.file.sync()
-        self.mark.advance(self.sequence)
 
 
 class WalSnapshotCatalog(Protocol):
@@ -252,42 +229,12 @@ class SegmentLog:
         self._append_or_fail(state._replace(first=max(state.first, keep_from), snapshot=snapshot), ())
         self._snapshots.recorded_index = snapshot.index
 
-    def prepare_write(self, write: LogWrite) -> PreparedWalWrite | None:
-        """Prepares a small append-only write to the active segment. Returns None for any other write, which must use
-        `persist`."""
-        state = self._check_writable()
-        file = self._file
-        entries = tuple(write.entries)
-        if file is None or write.snapshot is not None or self._needs_segment_cleanup:
-            return None
-        if not entries or entries[0].index != state.last + 1 or any(entry.kind is EntryKind.RULES for entry in entries):
-            return None
-        size = wal_format.get_frame_size(self._encoded_meta, entries)
-        if size > constants.LOG_PREPARED_WRITE_BYTES or self._write_offset + size > min(
-            file.size_bytes, self._segment_bytes
-        ):
-            return None
-        if self._needs_zero_fill(size):
-            return None
-        _, last = _validate_write_range(write, state.first, state.last)
-        self._segments[-1].last = last
-        hard_state = write.hard_state or state.hard_state
-        return self._prepare_frame(
-            file,
-            WalState(state.format, state.oldest_segment, state.first, last, hard_state, state.snapshot),
-            entries,
-            size,
-        )
-
-    def _mark_failed(self, error: OSError) -> StorageError:
-        self._failure = format_os_error(error)
-        return StorageError(f"cannot write to the log in {self._path}: {self._failure}")
-
     def _append_or_fail(self, state: WalState, entries: Sequence[RaftEntry]) -> None:
         try:
             self._append_frame(state, entries)
         except OSError as error:
-            raise self._mark_failed(error) from error
+            self._failure = format_os_error(error)
+            raise StorageError(f"cannot write to the log in {self._path}: {self._failure}") from error
 
     def _append_frame(self, state: WalState, entries: Sequence[RaftEntry]) -> None:
         """Appends one frame to the log and syncs it. Raises OSError."""
@@ -302,20 +249,27 @@ class SegmentLog:
         freed = []
         while len(segments) > 1 and segments[0].last < state.first:
             freed.append(segments.popleft())
-        state = state._replace(oldest_segment=segments[0].header.number)
-        if self._write_offset + size > file.size_bytes:
-            self._try_preallocate(file, self._write_offset + size)
-        if self._needs_zero_fill(size):
-            self._zero_fill(file, self._write_offset + size)
+        if state.oldest_segment != segments[0].header.number:
+            state = state._replace(oldest_segment=segments[0].header.number)
+        offset, end = self._write_offset, self._write_offset + size
+        sequence = self._sequence + 1
+        if end > file.size_bytes:
+            self._try_preallocate(file, end)
+        if size <= constants.LOG_SMALL_WRITE_BYTES and end > self._zero_filled_end:
+            self._zero_fill(file, end)
         self._extents.discard_before(state.first)
-        self._prepare_frame(file, state, tuple(entries), size).execute()
+        self._extents.add_write(segments[-1], sequence, (offset, end), (state.last - len(entries) + 1, state.last))
+        self._write_offset = end
+        self._state, self._sequence = state, sequence
+        file.write(
+            wal_format.encode_frame(segments[-1].header.salt, sequence, state, self._encoded_meta, entries), offset
+        )
+        file.sync()
+        self._mark.advance(sequence)
         if freed:
             self._recycle_segments(freed)
         else:
             self._delete_surplus_segment()
-
-    def _needs_zero_fill(self, size: int) -> bool:
-        return size <= constants.LOG_SMALL_WRITE_BYTES and self._write_offset + size > self._zero_filled_end
 
     def _zero_fill(self, file: SegmentFile, start: int) -> None:
         """Zero-fills the region after a small frame, to be synced together with the frame. Subsequent small frames then
@@ -323,27 +277,6 @@ class SegmentLog:
         self._zero_filled_end = min(start + constants.LOG_ZERO_FILL_BYTES, file.size_bytes)
         if self._zero_filled_end > start:
             file.write([bytes(self._zero_filled_end - start)], start)
-
-    def _prepare_frame(
-        self, file: SegmentFile, state: WalState, entries: tuple[RaftEntry, ...], size: int
-    ) -> PreparedWalWrite:
-        """Encodes a frame, assigns it the next offset and advances the log state as if it were written. A failure of
-        that write therefore fails the log."""
-        segment = self._segments[-1]
-        sequence = self._sequence + 1
-        offset = self._write_offset
-        buffers = wal_format.encode_frame(segment.header.salt, sequence, state, self._encoded_meta, entries)
-        self._extents.add_write(segment, sequence, (offset, offset + size), (state.last - len(entries) + 1, state.last))
-        self._write_offset += size
-        self._state, self._sequence = state, sequence
-        return PreparedWalWrite(file, offset, buffers, self._mark, sequence, self._mark_failed)
-
-    @property
-    def _needs_segment_cleanup(self) -> bool:
-        """Whether the next write must also recycle or delete segment files."""
-        segments = self._segments
-        is_first_free = len(segments) > 1 and self._state is not None and segments[0].last < self._state.first
-        return is_first_free or bool(self._surplus_segments) or len(self._free_segments) > self._free_segments_max
 
     def _start_segment(self) -> None:
         """Switches to a new or recycled segment, and syncs its header before any frame is written. Raises OSError."""

@@ -135,14 +135,8 @@ class WalHighWaterMark:
 
     def advance(self, sequence: int) -> None:
         """Records that the write with this sequence number is durable."""
-        offset, slot = self.encode_slot(sequence)
-        os.pwrite(self.descriptor, slot, offset)
-
-    def encode_slot(self, sequence: int) -> tuple[int, bytes]:
-        """Returns the file offset and the checksummed record that store a sequence number. Writes alternate between two
-        slots."""
         body = _BODY.pack(_MAGIC, sequence)
-        return SLOT_BYTES * (sequence & 1), body + _CRC.pack(crc32(body))
+        os.pwrite(self.descriptor, body + _CRC.pack(crc32(body)), SLOT_BYTES * (sequence & 1))
 
     def read(self) -> int:
         """Returns the highest acknowledged sequence number in the file. Raises CorruptionError if both slots are

@@ -30,7 +30,6 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from rocinante import native
 from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import constants
 from rocinante.storage.record_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity
@@ -103,11 +102,9 @@ def get_frame_size(meta: bytes, entries: Sequence[RaftEntry]) -> int:
     return fixed + _ENTRY.size * len(entries) + sum([len(entry.data) for entry in entries])
 
 
-def encode_frame(salt: int, sequence: int, state: WalState, meta: bytes, entries: tuple[RaftEntry, ...]) -> list[bytes]:
+def encode_frame(salt: int, sequence: int, state: WalState, meta: bytes, entries: Sequence[RaftEntry]) -> list[bytes]:
     """Encodes a frame as a list of buffers, to avoid copying large payloads. `meta` is the encoded snapshot metadata of
     `state`."""
-    if (encoded := native.compiled.encode_frame(salt, sequence, state, meta, entries)) is not None:
-        return [encoded]
     head = [
         _STATE.pack(state.format, state.oldest_segment, state.first, state.last, *state.hard_state, len(meta)),
         meta,

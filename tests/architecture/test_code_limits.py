@@ -63,7 +63,7 @@ BROAD_EXCEPTS: dict[str, str] = {
     "WatchBroadcast._try_send": "work for one view: logged, and its watches end",
     "rocinante/server/api/grpc/watch/broadcast.py: "
     "WatchBroadcast._send_to_members": "work for one watch: logged, and it ends",
-    "rocinante/net/transport.py: ReceivedMessageQueue.deliver_direct": "re-raised in the waiting task",
+    "rocinante/net/transport.py: ReceivedMessageQueue.put": "re-raised in the waiting task",
     "rocinante/server/api/grpc/server.py: GrpcServer._serve": "thread entry point: passed to the caller of `start`",
 }
 

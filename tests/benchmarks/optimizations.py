@@ -20,20 +20,14 @@ from statistics import median
 from types import SimpleNamespace
 from typing import Any, Final
 
-from rocinante.net.client import OutgoingCall
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.replication import ReplicationTracker
-from rocinante.server.node.consensus.driver import RaftDriver
 from rocinante.server.node.persistence import apply
-from rocinante.server.node.persistence.wal_writer import WalWriteHandoff
 from tests.benchmarks.keys import KEY, PUT_METHOD, run_h2load
 from tests.support.cluster import Cluster
 
 OPTIMIZATIONS: Final = (
     "quorum-first",
-    "direct-frames",
-    "wal-writer-acks",
-    "native-wal-write",
     "apply-yield",
 )
 LOADS: Final = (("leader", 1, 50), ("follower", 1, 50), ("leader", 10, 300))
@@ -51,10 +45,6 @@ def install_switches(switch_path: str) -> None:
         setattr(owner, name, lambda *args: (replacement if switch[0] & bit else original)(*args))
 
     replace("quorum-first", ReplicationTracker, "_select_deferred_peers", lambda _: ())
-    replace("direct-frames", OutgoingCall, "try_send_direct_frame", lambda *_: False)
-    replace("direct-frames", OutgoingCall, "make_direct_frame_sender", lambda *_: None)
-    replace("wal-writer-acks", RaftDriver, "_prepare_ack", lambda *_: None)
-    replace("native-wal-write", WalWriteHandoff, "claim", lambda _: None)
     apply.os = SimpleNamespace(**vars(os))
     replace("apply-yield", apply.os, "sched_yield", lambda: None)
 

@@ -44,7 +44,7 @@ from rocinante.flows.session import SESSION_ZONE, StatusKind, status_flow
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backends import BackendState
 from rocinante.identity import split_endpoint
-from rocinante.net.http2_extension_frames import HEADER_BYTES
+from rocinante.net.http2_frames import HEADER_BYTES
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
 from rocinante.version import __version__

@@ -1,4 +1,4 @@
-"""Python fallback for the frames of a gRPC stream that bypasses the HTTP/2 library (`net/bypass.py`)."""
+"""Python fallback for the frames of a gRPC stream that bypasses the HTTP/2 library."""
 
 from __future__ import annotations
 

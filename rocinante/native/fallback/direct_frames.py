@@ -1,4 +1,4 @@
-"""Python fallback for the direct frames of `net/http2_extension_frames.py`."""
+"""Python fallback for the direct frames."""
 
 from __future__ import annotations
 

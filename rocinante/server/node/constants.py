@@ -131,8 +131,7 @@ HEARTBEAT_SKIP_THRESHOLD: Final = 8
 """An idle leader skips every second heartbeat if the election timeout spans at least this many heartbeat intervals."""
 DEFERRED_APPEND_BYTES_MAX: Final = 15 * KIB
 """Maximum backlog for which replication to a follower may be deferred. The leader sends new entries immediately only to
-enough followers for a quorum. The others receive them in one message at the next tick. Up to this size, that message is
-a direct frame for every version (net/http2_extension_frames.py)."""
+enough followers for a quorum. The others receive them in one message at the next tick."""
 APPLY_INLINE_BYTES: Final = 16 * KIB
 """The driver applies batches up to this size itself when the apply thread is idle, which saves two thread switches."""
 APPLY_INLINE_VALUES_BYTES: Final = 128 * KIB

@@ -11,7 +11,6 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from rocinante.error_fragments import PEER_REJECTS
@@ -68,10 +67,7 @@ class PeerChannel:
         self.kind = kind
         self.peer = peer
         self.outbox = outbox
-        self._sent_batches = self._bytes = 0
-        self._prepared_batches = self._prepared_bytes = 0
-        """Counters for the messages that another thread sends through `prepare_send`. They are separate because two
-        threads must not increment the same counter."""
+        self.sent_batches = self.sent_bytes = 0
         self.connect_count = 0
         self.hello = hello
         self._policy_store = policy_store or TokenStore()
@@ -82,7 +78,7 @@ class PeerChannel:
         self._on_not_member = on_not_member
         self._rejected = False
         self._call: OutgoingCall | None = None
-        """The open stream, or None. Small messages are written to it directly and bypass the outbox."""
+        """The open stream, or None."""
         self._call_soon: Callable[[Callable[[], None]], None]
         """Schedules a callback within the current iteration of the event loop."""
         self._flush_scheduled = False
@@ -100,16 +96,6 @@ class PeerChannel:
         self._address_check: asyncio.Future[None] | None = None
         self._logged_errors: set[str] = set()
         self._task: asyncio.Task[None] | None = None
-
-    @property
-    def sent_batches(self) -> int:
-        """The number of batches sent."""
-        return self._sent_batches + self._prepared_batches
-
-    @property
-    def sent_bytes(self) -> int:
-        """The total size of all batches sent."""
-        return self._bytes + self._prepared_bytes
 
     def start(self) -> None:
         """Starts the connection task. Must be called on the event loop's thread."""
@@ -254,41 +240,12 @@ class PeerChannel:
         logger.info("%s channel to %s (%s): connected", self.kind, self.peer.name, self.peer.endpoint)
 
     def send(self, message: EncodedMessage) -> bool:
-        """Sends or queues a message, and returns False if it was dropped.
-
-        A small message is sent immediately if the outbox is empty. Other messages are queued, and `_flush_outbox` sends
-        all those from the current loop iteration together."""
-        call = self._call
-        if (
-            call is not None
-            and len(message.parts) == 1
-            and not self.outbox.items
-            and call.try_send_direct_frame(message.parts[0])
-        ):
-            self._sent_batches += 1
-            self._bytes += message.size
-            return True
+        """Queues a message, and returns False if it was dropped. All messages of one loop iteration share a batch."""
         is_queued = self.outbox.put(message)
         if is_queued and not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self._flush_outbox)
         return is_queued
-
-    def prepare_send(self, message: EncodedMessage) -> Callable[[], bool] | None:
-        """Returns a callback that sends `message` from another thread, or None if the message must go through `send`.
-
-        All such callbacks must be called from the same thread. Each returns whether it sent its message."""
-        if self._call is None or len(message.parts) > 1:
-            return None
-        send = self._call.make_direct_frame_sender(message.parts[0])
-        return None if send is None else partial(self._send_prepared_message, send, message.size)
-
-    def _send_prepared_message(self, send: Callable[[], bool], size: int) -> bool:
-        if not send():
-            return False
-        self._prepared_batches += 1
-        self._prepared_bytes += size
-        return True
 
     def _flush_outbox(self, _capacity_future: object = None) -> None:
         """Sends all queued messages as soon as flow control allows."""
@@ -300,8 +257,8 @@ class PeerChannel:
                 return
             chunks = encode_batch(self.outbox.take(constants.PEER_BATCH_BYTES_MAX))
             self._call.write_nowait(*chunks)
-            self._sent_batches += 1
-            self._bytes += sum(map(len, chunks))
+            self.sent_batches += 1
+            self.sent_bytes += sum(map(len, chunks))
 
 
 class PeerOutbox:

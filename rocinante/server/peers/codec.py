@@ -1,9 +1,7 @@
 """Encodes and decodes Raft messages in the wire format of `proto/rocinante/v1/peer.proto`.
 
-Entry data is encoded once, when it is proposed, and is transmitted unchanged. The C extension (`native/messages.c`)
-handles the common messages if it is available. All other messages go through protobuf, including invalid ones, for
-which `decode_message` raises `MalformedPeerMessage` and names the invalid field. The core therefore sees only
-well-formed messages.
+Entry data is encoded once, when it is proposed, and is transmitted unchanged. `decode_message` raises
+`MalformedPeerMessage` and names the invalid field, so the core sees only well-formed messages.
 
 Entries can be several megabytes in size. Their data is never stored in a protobuf object, which would copy it three
 times per peer. Instead, `encode_message` and `encode_batch` return the bytes in chunks."""
@@ -13,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from rocinante import native
 from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.limits import KIB
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -26,14 +23,6 @@ _ENTRIES_TAG, _DATA_TAG = encode_tag(pb.RaftMessage, "entries"), encode_tag(pb.L
 _FORWARD_TAG, _COMMANDS_TAG = encode_tag(pb.PeerMessage, "forward"), encode_tag(pb.Forward, "commands")
 _NUMBER_TAG: Final = encode_varint(pb.Forward.NUMBER_FIELD_NUMBER << 3)
 _ZERO_COPY_BYTES_MIN: Final = 16 * KIB
-_NATIVE_DECODER_TYPES: Final = (
-    Message,
-    RaftEntry,
-    tuple({kind.value: kind for kind in MessageType if kind is not MessageType.SNAPSHOT}.get(n) for n in range(16)),
-    (EntryKind.NORMAL, None, EntryKind.RULES),
-)
-"""The types from which `native.compiled.decode_batch` builds messages. Snapshots and membership changes map to None, so
-that they go through protobuf and their content is validated."""
 
 
 class MalformedPeerMessage(ValueError):
@@ -49,25 +38,6 @@ class EncodedMessage(NamedTuple):
 
 
 def encode_message(message: Message) -> EncodedMessage:
-    encoded = native.compiled.encode_message(
-        message.type,
-        message.to,
-        message.sender,
-        message.term,
-        message.log_index,
-        message.log_term,
-        message.entries,
-        message.commit,
-        message.reject,
-        message.hint_index,
-        message.hint_term,
-        message.context,
-        message.force,
-    )
-    return _encode_in_chunks(message) if encoded is None else EncodedMessage((encoded,), len(encoded))
-
-
-def _encode_in_chunks(message: Message) -> EncodedMessage:
     header = pb.RaftMessage(
         type=int(message.type),
         to=message.to,
@@ -127,14 +97,6 @@ def encode_batch(messages: Iterable[EncodedMessage]) -> list[bytes]:
                 chunks += (b"".join(small_parts), part)
                 small_parts = []
     return [*chunks, b"".join(small_parts)]
-
-
-def decode_batch(batch: bytes) -> list[Message] | None:
-    """Decodes a `PeerBatch` on the fast path, if it contains only common Raft messages.
-
-    Returns None for any other batch, or if a message is invalid. The caller must then parse the batch with protobuf and
-    use `decode_message`, which reports the error."""
-    return native.compiled.decode_batch(batch, _NATIVE_DECODER_TYPES)
 
 
 def decode_message(frame: pb.RaftMessage) -> Message:

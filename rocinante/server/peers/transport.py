@@ -200,14 +200,6 @@ class PeerTransport:
         self.dropped_messages += 1
         return False
 
-    def prepare_send(self, message: Message) -> Callable[[], bool] | None:
-        """Returns a callback that sends an append response from another thread, or None if the message must go through
-        `send`.
-
-        The callback returns whether it sent the message."""
-        link = self._connections.get(message.to)
-        return None if link is None else link.append.prepare_send(encode_message(message))
-
     def send_frame(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool:
         """Sends a peer message that does not come from the Raft core, such as a forwarded request, a read index or node
         information. Returns False if it was dropped."""

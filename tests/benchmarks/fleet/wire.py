@@ -12,7 +12,7 @@ from h2.connection import H2Connection
 
 from rocinante.identity import split_endpoint
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
-from rocinante.net.http2_extension_frames import HEADER_BYTES, PREFACE, SETTING_ID
+from rocinante.net.http2_frames import HEADER_BYTES, NODE_SETTING_ID, PREFACE
 from rocinante.net.metadata import ENCODINGS, encode_timeout
 from rocinante.version import __version__
 from tests.benchmarks.fleet.tls import TlsSession
@@ -110,7 +110,7 @@ class GrpcConnection(RawConnection):
             _SETTINGS,
             0,
             0,
-            struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, SETTING_ID, 0),
+            struct.pack(">HIHI", _INITIAL_WINDOW_SETTING, STREAM_WINDOW_BYTES, NODE_SETTING_ID, 0),
         )
         self._send_frame(_WINDOW_UPDATE, 0, 0, CONNECTION_WINDOW_BYTES.to_bytes(4))
 

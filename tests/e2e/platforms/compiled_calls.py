@@ -25,11 +25,9 @@ import numpy as np
 from rocinante import native
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.batch import payload, split_payload
-from rocinante.net.http2_extension_frames import FRAME_TYPE
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from rocinante.raft.types import EntryKind, MessageType, RaftEntry
-from rocinante.server.peers.codec import _NATIVE_DECODER_TYPES
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
 from rocinante.state.command import CommandKind, CommandOutcome, LogCommand, encode_framed_command
 from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.storage.leveldb import _resolve_symbol
@@ -118,7 +116,7 @@ def call_write_stream_functions() -> None:
         assert record_call(EXTENSION, "parse_flow_request", request)
     assert record_call(EXTENSION, "parse_flow_request", b"") is None
     record_call(EXTENSION, "wrap_flow_response", 1, 0x12, b"response", b"suffix")
-    frames = b"".join(len(item).to_bytes(3) + bytes([FRAME_TYPE, 0, 0, 0, 0, 1]) + item for item in requests)
+    frames = b"".join(len(item).to_bytes(3) + bytes([0xF7, 0, 0, 0, 0, 1]) + item for item in requests)
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1024) == [(1, request) for request in requests]
     assert record_call(EXTENSION, "decode_direct_frames", frames, 1) is None
 
@@ -170,7 +168,12 @@ def call_log_functions() -> None:
         message = record_call(
             EXTENSION, "encode_message", MessageType.APPEND, 2, 1, 1, 0, 0, entries, 0, False, 0, 0, 0, False
         )
-        record_call(EXTENSION, "decode_batch", message or b"\xff", _NATIVE_DECODER_TYPES)
+        record_call(
+            EXTENSION,
+            "decode_batch",
+            message or b"\xff",
+            (Message, RaftEntry, (None, *MessageType), (EntryKind.NORMAL,)),
+        )
 
     put = rpc_pb2.PutRequest(key=b"key", value=b"value")
     compare = rpc_pb2.Compare(key=b"key", target=rpc_pb2.Compare.MOD, mod_revision=2)

@@ -26,7 +26,6 @@ SELECTED_TESTS: Final = (
     "test_leveldb.py",
     "test_migration.py",
     "test_wheel.py",
-    "test_wal_writer.py",
     "test_etcdctl.py",
     "test_certificate.py",
     "test_playbooks_pass_syntax_check",

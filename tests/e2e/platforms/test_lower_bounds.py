@@ -24,7 +24,7 @@ PYTEST_ARGS: Final = ("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovide
 """httpx pulls in the newest anyio, whose pytest plugin may not support the oldest pytest."""
 TESTS_BY_LIBRARY: Final = {
     "grpcio-protobuf": ("tests/integration/grpc/test_server.py", "-k", "health_watch or reflection or oversized"),
-    "h2-hyperframe": ("tests/unit/net/test_calls.py", "tests/unit/net/test_direct_frames.py", "-k", "not ngh2"),
+    "h2-hyperframe": ("tests/unit/net/test_calls.py", "tests/unit/net/test_http2_frames.py", "-k", "not ngh2"),
     "bottle-waitress": (
         "tests/integration/rest/test_kv.py",
         "tests/integration/rest/test_etcd_gateway.py",

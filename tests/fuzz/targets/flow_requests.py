@@ -12,8 +12,6 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, check_key, decode_batch, encode_batch
 from rocinante.flows.key import unmap_key
 from rocinante.formats import flow_messages
-from rocinante.native import fallback
-from rocinante.net.http2_extension_frames import encode_frame
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_results import _expand_message
 from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS
@@ -69,16 +67,6 @@ def check_flow_results(data: bytes) -> None:
             assert actual == pb.UpdateFlowsResponse.FromString(_expand_message(response))
 
 
-def check_direct_frames(data: bytes) -> None:
-    frames = native.compiled.decode_direct_frames(data, 200)
-    assert frames == fallback.decode_direct_frames(data, 200)
-    assert frames is None or b"".join(encode_frame(*frame) for frame in frames) == data
-
-
-def frame_seeds() -> list[bytes]:
-    return [encode_frame(1, b"") + encode_frame(2**31 - 1, request) for request in request_seeds()]
-
-
 def request_seeds() -> list[bytes]:
     """Returns one usual request for each lane, in order, and then the same with objects."""
     flows = [FlowTuple.from_text("tcp", f"{host}:1", f"{host}:2") for host in ("192.0.2.1", "[2001:db8::1]")]
@@ -105,5 +93,4 @@ def response_seeds() -> list[bytes]:
 TARGETS: Final = [
     FuzzTarget("flow_results", check_flow_results, response_seeds, 1024),
     FuzzTarget("flow_request", check_flow_request, request_seeds, 1024),
-    FuzzTarget("direct_frames", check_direct_frames, frame_seeds, 1024),
 ]

@@ -12,12 +12,11 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import FatalInconsistency, MembershipConfig
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
 from rocinante.server.peers import MalformedPeerMessage
-from rocinante.server.peers.codec import decode_batch, decode_message, encode_batch, encode_config, encode_message
+from rocinante.server.peers.codec import decode_message, encode_batch, encode_config, encode_message
 from rocinante.state.snapshot.format import SnapshotError
 from tests.fuzz.manual_node import ManualNode, StreamRejected
 from tests.fuzz.samples import NODE, PEER, THIRD, make_hello, peer_messages, sample_machine
@@ -63,22 +62,12 @@ def exchange_seeds() -> list[bytes]:
 
 
 def fuzz_message(data: bytes) -> None:
-    """Checks that a message that the codec accepts survives a round trip, and that the C decoder agrees with
-    protobuf."""
-    native_result = decode_batch(
-        b"\x12"
-        + encode_varint(1 + len(encode_varint(len(data))) + len(data))
-        + b"\x0a"
-        + encode_varint(len(data))
-        + data
-    )
+    """Checks that a message that the codec accepts survives a round trip."""
     try:
         frame = pb.RaftMessage.FromString(data)
         message = decode_message(frame)
     except (DecodeError, MalformedPeerMessage):
-        assert native_result is None
         return
-    assert native_result in (None, [message])
     reencoded = b"".join(encode_batch([encode_message(message)]))
     (sent,) = pb.PeerBatch.FromString(reencoded).messages
     assert decode_message(sent.raft) == message

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import json
 import random
@@ -18,8 +17,6 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.dial import dial
-from rocinante.net.http2_extension_frames import ALLOWED_METADATA
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.grpc.flow_writes.sources import WriteStream
@@ -28,7 +25,7 @@ from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
-from tests.integration.grpc.write_stream import WRITE, RawWriteStream, as_objects, claim, make_flow, release, summarize
+from tests.integration.grpc.write_stream import RawWriteStream, as_objects, claim, make_flow, release, summarize
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
 from tests.support.native_backends import require_c_extension
@@ -206,25 +203,6 @@ def test_flooding_client_that_never_reads_is_stopped_alone(server, grpc_client):
     assert len(served.queue) <= limits.FLOW_STREAM_REQUESTS_MAX
     assert len(served._unsent) <= 1
     assert list(map(summarize, flooder.finish())) == [300] + [0] * 1999
-
-
-@pytest.mark.parametrize("lean", [True], indirect=True)
-def test_client_that_offers_direct_frames_gets_standard_ones(server, grpc_client):
-    other = RawWriteStream(grpc_client)
-
-    async def exchange():
-        connection = await dial(f"127.0.0.1:{server.port}")
-        call = connection.call(WRITE, [ALLOWED_METADATA])
-        try:
-            async with asyncio.timeout(30):
-                for request in [claim(A), release(A)] * 20:
-                    call.write_nowait(other.wrap(request).SerializeToString())
-                    assert summarize(pb.WriteFlowsResponse.FromString(await call.read())) == 1
-        finally:
-            connection.abort()
-
-    asyncio.run(exchange())
-    assert other.exchange(claim(B)) == [1]
 
 
 @pytest.mark.slow

@@ -194,23 +194,6 @@ def test_peer_exit_is_not_reported_if_address_belongs_to_another_node(status: Gr
     assert exited == expected
 
 
-@pytest.mark.parametrize("succeeds", [True, False], ids=["", "connection busy"])
-def test_sends_from_other_threads_are_counted(succeeds: bool) -> None:
-    outbox = PeerOutbox(messages_max=16, bytes_max=limits.MIB)
-    channel: Any = PeerChannel(
-        "append", ClusterMember(2, "node2", HOST, 1, 0), pb.Hello(), outbox, on_change=lambda: None
-    )
-    message = EncodedMessage((b"answer",), 6)
-    assert channel.prepare_send(message) is None
-    channel._call = SimpleNamespace(make_direct_frame_sender=lambda _message: lambda: succeeds)
-    send = channel.prepare_send(message)
-    assert (channel.sent_batches, channel.sent_bytes) == (0, 0)
-    assert send() is succeeds
-    assert (channel.sent_batches, channel.sent_bytes) == ((1, 6) if succeeds else (0, 0))
-    channel._call.make_direct_frame_sender = lambda _message: None
-    assert channel.prepare_send(message) is None
-
-
 def test_messages_wait_for_send_capacity() -> None:
     async def scenario() -> None:
         loop, sent = asyncio.get_running_loop(), list[bytes]()

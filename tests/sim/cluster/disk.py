@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Final
 from rocinante.errors import StorageError
 from rocinante.raft.types import HardState, RaftEntry, Ready, SnapshotMeta
 from rocinante.runtime_env import RuntimeEnv
-from rocinante.server.node.persistence.wal_writer import WalWriteHandoff, WalWriter
+from rocinante.server.node.persistence.wal_writer import WalWriter
 from rocinante.storage import wal_format
 from rocinante.storage.directory import classify_startup_error
 from rocinante.storage.engine import LogStore, MemorySnapshotStore, NodeStorage, SnapshotStore
 from rocinante.storage.leveldb import KeyStoreManager
 from rocinante.storage.record_format import CorruptionError
-from rocinante.storage.types import LogWrite, NodeIdentity
-from rocinante.storage.wal import PreparedWalWrite, SegmentLog
+from rocinante.storage.types import NodeIdentity
+from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES, WalState
 from rocinante.storage.wal_replay import WalReplayResult, replay_wal
 from tests.sim.scheduler import ScheduledHost, Scheduler, current_host
@@ -139,21 +139,9 @@ class SimWal(SegmentLog):
     """The real WAL, extended to report each synced write to `WalFiles`."""
 
     entry_cache_bytes = SEGMENT_BYTES // 2
-    _prepared_entries: Sequence[RaftEntry] = ()
 
     def _append_frame(self, state: WalState, entries: Sequence[RaftEntry]) -> None:
         super()._append_frame(state, entries)
-        self._report_durable(entries)
-
-    def prepare_write(self, write: LogWrite) -> PreparedWalWrite | None:
-        self._prepared_entries = write.entries
-        return super().prepare_write(write)
-
-    def on_prepared_write_done(self) -> None:
-        """Reports that the most recently prepared write is durable."""
-        self._report_durable(self._prepared_entries)
-
-    def _report_durable(self, entries: Sequence[RaftEntry]) -> None:
         files = self._directory
         assert isinstance(files, WalFiles)
         assert self._state is not None
@@ -295,36 +283,6 @@ class SimStorage(NodeStorage):
         return
 
 
-class SimWriteHandoff(WalWriteHandoff):
-    """A simulated write handoff. The driver prepares a write whenever nothing else is queued, and the disk executes it
-    one event later."""
-
-    def __init__(self, log: LogStore) -> None:
-        self._log = log
-        self.write: PreparedWalWrite | None = None
-
-    def wake(self) -> None:
-        return
-
-    def claim(self) -> SimWriteHandoff | None:
-        return self if self.write is None else None
-
-    def release(self) -> None:
-        return
-
-    def submit(self, write: PreparedWalWrite) -> None:
-        self.write = write
-
-    def wait(self) -> float | None:
-        write, self.write = self.write, None
-        if write is None:
-            return None
-        write.execute()
-        if isinstance(self._log, SimWal):
-            self._log.on_prepared_write_done()
-        return 0.0
-
-
 HUNG_DISK_POLL_INTERVAL_S: Final = 0.1
 
 
@@ -333,8 +291,7 @@ class SimWalWriter(WalWriter):
     acknowledged."""
 
     def __init__(self, log: LogStore, env: RuntimeEnv) -> None:
-        self._sim_handoff = SimWriteHandoff(log)
-        super().__init__(log, env, self._sim_handoff)
+        super().__init__(log, env)
         self.host: Host = current_host()
         self._is_iteration_scheduled = False
 
@@ -352,8 +309,6 @@ class SimWalWriter(WalWriter):
         if ready.entries:
             self.host.oracle.log_matching.check_appended_entries(self.host, ready.entries)
         super().put(ready)
-        if self._submitted_write is not None:
-            self.host.scheduler.count("writes prepared by the driver")
         self._schedule_iteration()
         if self.host.crash_in_write:
             self.host.crash_in_write = False
@@ -381,21 +336,19 @@ class SimWalWriter(WalWriter):
             return
         self._is_iteration_scheduled = False
         try:
-            if self._submitted_write is not None:
-                self._wait_for_work()
-            if self._queue:
+            if self.queue_length:
                 self._process_queue()
         except StorageError as error:
             self.host.on_disk_failure(error)
             return
-        if self._queue:
+        if self.queue_length:
             self._schedule_iteration()
 
     def crash(self) -> None:
         """Simulates a power loss: a random prefix of the queued writes becomes durable without being acknowledged, and
         the next write is torn."""
         self.on_written = lambda _readys: None
-        queued = len(self._queue) + (self._submitted_write is not None)
+        queued = self.queue_length
         completed = self.host.scheduler.random.randint(0, queued)
         if queued > completed:
             self.host.scheduler.count("writes torn by a crash")
@@ -409,11 +362,7 @@ class SimWalWriter(WalWriter):
             return  # the WAL had already failed, or the power is now off
 
     def _execute_next_write(self) -> None:
-        if self._submitted_write is not None:
-            self._submitted_write = None
-            self._sim_handoff.wait()
-            return
-        item = self._queue.popleft()
+        item = self._queue.get_nowait()
         if isinstance(item, Ready):
             self._write_batch([item])
         elif item is not None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
@@ -19,7 +18,7 @@ from rocinante.raft.types import Message
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.peers import PeerTransport
 from rocinante.server.peers import constants as peers_constants
-from rocinante.server.peers.codec import EncodedMessage, MalformedPeerMessage, decode_batch
+from rocinante.server.peers.codec import EncodedMessage, MalformedPeerMessage
 from rocinante.storage.types import SnapshotFile, SnapshotReader
 from tests.sim.scheduler import Scheduler, current_host
 
@@ -128,9 +127,7 @@ class Network:
                 return
             receiver = target.node.replica.receiver
             try:
-                decoded = decode_batch(raw)
-                if decoded is None or not receiver.receive_decoded(sender, decoded):
-                    receiver.receive_messages(sender, pb.PeerBatch.FromString(raw).messages)
+                receiver.receive_messages(sender, pb.PeerBatch.FromString(raw).messages)
             except MalformedPeerMessage as error:
                 raise AssertionError(f"a node sent a malformed message: {error}") from error
 
@@ -231,10 +228,6 @@ class SimTransport(PeerTransport):
     def send(self, message: Message) -> bool:
         self.host.oracle.on_message_sent(self.host, message)
         return super().send(message)
-
-    def prepare_send(self, message: Message) -> Callable[[], bool] | None:
-        """Lets the WAL writer send the response to the leader, on nodes with an odd ID."""
-        return partial(self.send, message) if self.host.id % 2 else None
 
     def send_snapshot(
         self, to: int, term: int, snapshot: SnapshotFile, store: SnapshotReader, on_done: Callable[[bool], None]

@@ -20,12 +20,9 @@ from tests.support.tools import ROOT
 TESTS: Final = (
     "tests/unit/native/test_batches.py",
     "tests/unit/native/test_checksum_module.py",
-    "tests/unit/native/test_wal_writer.py",
     "tests/unit/native/test_flow_objects.py",
     "tests/unit/native/test_flow_requests.py",
     "tests/unit/native/test_flow_rounds.py",
-    "tests/unit/native/test_data_frames.py",
-    "tests/unit/net/test_bypass.py",
     "tests/unit/native/test_index.py",
     "tests/unit/agents/haproxy",
     "tests/unit/flows/test_columnar.py",

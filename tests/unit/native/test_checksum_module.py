@@ -1,5 +1,4 @@
-"""Compares functions of `native.compiled` with reference implementations: key search, single flow keys and
-WAL frames."""
+"""Compares functions of `native.compiled` with reference implementations: key search and single flow keys."""
 
 from __future__ import annotations
 
@@ -15,10 +14,7 @@ from rocinante.client.flow_messages import pack_flow_key
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowTuple
 from rocinante.flows.key import fast_ipv4_key
-from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
-from rocinante.storage import wal_format
-from rocinante.storage.wal_format import WalState
-from tests.support.native_backends import compare_backends, use_backend
+from tests.support.native_backends import compare_backends
 
 pytestmark = pytest.mark.usefixtures("each_backend")
 
@@ -98,29 +94,3 @@ def test_backends_agree_on_wrongly_typed_flows(invalid: Any) -> None:
 def test_flow_key_returns_none_for_other_types() -> None:
     for invalid in ((), (1, 2, 3), (0, 6, 1, 2, 3, 4), [*WEB], None):
         assert native.compiled.flow_key(invalid) is None  # type: ignore[arg-type]
-
-
-numbers = st.integers(0, 2**64 - 1)
-entries = st.lists(
-    st.builds(RaftEntry, numbers, numbers, st.sampled_from(EntryKind), st.binary(max_size=300)), max_size=5
-).map(tuple)
-states = st.builds(
-    WalState, st.integers(0, 2**32 - 1), numbers, numbers, numbers, st.builds(HardState, numbers, numbers, numbers)
-)
-
-
-@given(numbers, numbers, states, st.binary(max_size=100), entries)
-def test_wal_frame_matches_fallback(
-    use: int, sequence: int, state: WalState, meta: bytes, frame_entries: tuple[RaftEntry, ...]
-) -> None:
-    actual = wal_format.encode_frame(use, sequence, state, meta, frame_entries)
-    with use_backend("fallback"):
-        expected = wal_format.encode_frame(use, sequence, state, meta, frame_entries)
-    assert b"".join(actual) == b"".join(expected)
-    assert len(actual[0]) == wal_format.get_frame_size(meta, frame_entries)
-
-
-def test_large_frame_falls_back_to_python() -> None:
-    entry = RaftEntry(1, 1, EntryKind.NORMAL, bytes(128 * 1024))
-    state = WalState(4, snapshot=SnapshotMeta())
-    assert native.compiled.encode_frame(1, 1, state, b"", (entry,)) is None

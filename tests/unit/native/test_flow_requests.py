@@ -8,10 +8,8 @@ from rocinante import native
 from rocinante.native import fallback
 from rocinante.pb.v1 import flow_pb2 as pb
 from tests.fuzz.targets.flow_requests import (
-    check_direct_frames,
     check_flow_request,
     check_flow_results,
-    frame_seeds,
     request_seeds,
     response_seeds,
 )
@@ -47,15 +45,6 @@ def test_results_agree_with_python_for_truncated_and_corrupt_responses():
         check_flow_results(response[:offset])
         for byte in (0, 1, 3, 0x80, 0xFF):
             check_flow_results(response[:offset] + bytes((byte,)) + response[offset + 1 :])
-
-
-def test_direct_frames_agree_with_fallback_when_truncated_or_corrupt():
-    assert native.compiled.decode_direct_frames(frame_seeds()[0], 200) == [(1, b""), (2**31 - 1, request_seeds()[0])]
-    for data in frame_seeds():
-        for offset in range(len(data) + 1):
-            check_direct_frames(data[:offset])
-            for byte in (0, 1, 0xFF):
-                check_direct_frames(data[:offset] + bytes((byte,)) + data[offset + 1 :])
 
 
 @pytest.mark.parametrize("module", [native.compiled, fallback], ids=["selected", "fallback"])

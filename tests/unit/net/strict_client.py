@@ -41,23 +41,20 @@ class MemoryTransport:
 class StrictClient:
     """The server responds to `/echo` at once, and to the requests of `/write` when the test calls `respond`."""
 
-    def __init__(self, *headers: tuple[str, str]) -> None:
+    def __init__(self) -> None:
         self.h2 = H2Connection()
         self.h2.initiate_connection()
         self.transport = MemoryTransport()
         server = AsyncGrpcServer(self._accept)
         self.protocol = GrpcServerProtocol(server, ProtocolDetector(server), has_http1=False)
         self.protocol.connection_made(self.transport)  # type: ignore[arg-type]
-        self.unsent = b""
         self.messages: defaultdict[int, list[bytes]] = defaultdict(list)
-        self.events: list[events.Event] = []
-        """All events except those for data."""
         self.requests: list[bytes] = []
         """The requests to which the server has responded."""
         self._readers: defaultdict[int, MessageReader] = defaultdict(lambda: MessageReader(limits.MIB))
         self.ready: list[WriteSource] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.stream = self.start_call("/write", ("grpc-encoding", "deflate"), *headers)
+        self.stream = self.start_call("/write")
 
     def _accept(self, call: IncomingCall) -> None:
         async def serve(requests: RequestStream) -> None:
@@ -71,10 +68,10 @@ class StrictClient:
             self._tasks.append(asyncio.create_task(serve(call.requests)))
             call.on_disconnect = self._tasks[-1].cancel
 
-    def start_call(self, path: str, *headers: tuple[str, str]) -> int:
+    def start_call(self, path: str) -> int:
         stream = self.h2.get_next_available_stream_id()
         pseudo_headers = [(":method", "POST"), (":scheme", "http"), (":authority", "node"), (":path", path)]
-        self.h2.send_headers(stream, [*pseudo_headers, ("content-type", "application/grpc"), *headers])
+        self.h2.send_headers(stream, [*pseudo_headers, ("content-type", "application/grpc")])
         return stream
 
     def respond(self) -> None:
@@ -91,11 +88,9 @@ class StrictClient:
     def responses(self) -> list[bytes]:
         return [WriteFlowsResponse.FromString(message).update.applied for message in self.messages[self.stream]]
 
-    def deliver(self, size: int | None = None) -> None:
-        """Passes the client's output, or its first bytes, to the server in one read."""
-        self.unsent += self.h2.data_to_send()
-        if data := self.unsent[:size]:
-            self.unsent = self.unsent[len(data) :]
+    def deliver(self) -> None:
+        """Passes the client's output to the server in one read."""
+        if data := self.h2.data_to_send():
             self.protocol.handle_data(memoryview(data))
 
     def receive(self) -> None:
@@ -103,8 +98,6 @@ class StrictClient:
         for event in self.h2.receive_data(data):
             if isinstance(event, events.DataReceived):
                 self.messages[event.stream_id] += self._readers[event.stream_id].feed(event.data)
-            else:
-                self.events.append(event)
 
     async def exchange(self) -> None:
         """Makes one round trip, without `respond`."""
@@ -112,6 +105,3 @@ class StrictClient:
         for _ in range(4):
             await asyncio.sleep(0)
         self.receive()
-
-    def list_events(self, kind: type[events.Event]) -> list[Any]:
-        return [event for event in self.events if isinstance(event, kind)]

@@ -9,7 +9,8 @@ import pytest
 
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.connection import CallStarted
-from rocinante.net.http2_extension_frames import PREFACE, FatalConnectionError
+from rocinante.net.http2 import FatalConnectionError
+from rocinante.net.http2_frames import PREFACE
 from rocinante.net.http2_ngh2 import _decode_huffman
 from rocinante.net.server_connection import ServerConnection
 

@@ -173,9 +173,6 @@ class MemoryHighWaterMark(WalHighWaterMark):
     def __init__(self) -> None:
         self.descriptor, self.sequence = -1, 0
 
-    def encode_slot(self, sequence: int) -> tuple[int, bytes]:
-        return 0, sequence.to_bytes(8, "big")
-
     def advance(self, sequence: int) -> None:
         self.sequence = sequence
 

@@ -10,7 +10,8 @@ import pytest
 from rocinante import limits
 from rocinante.errors import StorageError
 from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
-from rocinante.storage import LoadedLog, LogWrite, NodeStorage, open_disk_engine, open_memory_engine
+from rocinante.storage import LoadedLog, LogWrite, NodeStorage, constants, open_disk_engine, open_memory_engine
+from rocinante.storage.wal import SegmentLog
 from tests.unit.storage.helpers import (
     NODE_IDENTITY,
     append_entries,
@@ -250,3 +251,18 @@ def test_storage_reports_sizes_and_free_space(engine: NodeStorage) -> None:
     assert engine.snapshots.size_bytes() >= 5000
     free = engine.disk_free_bytes()
     assert free is None if engine.name == "memory" else free is not None and free > 0
+
+
+def test_zero_fill_precedes_small_writes_and_overwrites_no_frame(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, _ = open_and_load(tmp_path / "data")
+    sizes = [*[10_000] * 40, constants.LOG_SMALL_WRITE_BYTES + 1, constants.LOG_ZERO_FILL_BYTES, *[10_000] * 10]
+    written = [RaftEntry(index, 1, EntryKind.NORMAL, bytes([index]) * size) for index, size in enumerate(sizes, 1)]
+    filled_at, zero_fill = [], SegmentLog._zero_fill
+    monkeypatch.setattr(SegmentLog, "_zero_fill", lambda *args: (filled_at.append(entry.index), zero_fill(*args)))
+    for entry in written:
+        engine.log.persist([LogWrite(HardState(1, 0, 0), (entry,))])
+    engine.close()
+    assert filled_at == [1, 27, 43]  # the first write of each 256 KiB, and the write after the large ones
+    assert list(reload_log(tmp_path / "data").entries) == written

@@ -317,18 +317,13 @@ class RaftDriver:
             self._pending_restores[ready.number] = ready.snapshot
             self.log_tail.clear()
         if ready.must_persist or (ready.messages_after_persist and self._pending_acks.inflight_count):
-            self._pending_acks.add_inflight()
+            self._pending_acks.inflight_count += 1
             self._wal_writer.put(ready)
-            if ready.messages_after_persist and ready.snapshot is None:
-                self._pending_acks.prepare_acks(ready, self._prepare_ack)
         elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
             self._send_after_persist(ready)
             self._report_persisted(ready.number)
         if ready.entries:
             self.log_tail.add(ready.entries)
-
-    def _prepare_ack(self, message: Message) -> Callable[[], bool] | None:
-        return self._transport.prepare_send(message) if message.type is MessageType.APPEND_RESPONSE else None
 
     def _send_raft_message(self, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
@@ -368,7 +363,7 @@ class RaftDriver:
             self._call_threadsafe(self._wake_after_write)
 
     def _wake_after_write(self) -> None:
-        if self._pending_acks.has_completed_writes:  # otherwise an earlier iteration has handled the writes
+        if self._pending_acks.completed:  # otherwise an earlier iteration has handled the writes
             self._run_now(self._iterate)
 
     def _process_completed_writes(self) -> None:
@@ -413,9 +408,7 @@ class RaftDriver:
         self._ingress.settled_index = core.role_state.deferrable_ack_index if is_leader else 0
         # A client may be waiting for entries that lack only the local disk write.
         waits_for_disk = core.commit_waits_for_disk or core.log.persisted < core.log.commit
-        if self._pending_acks.set_wakeup_conditions(
-            on_unsent=not is_leader, on_any_write=is_wal_queue_full or waits_for_disk
-        ):
+        if self._pending_acks.set_wakeup(not is_leader or is_wal_queue_full or waits_for_disk):
             self._run_soon(self._iterate)
         is_idle = self._is_idle
         self._ingress.all_caught_up = is_idle and core.role_state.all_caught_up

@@ -39,7 +39,7 @@ from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.peers import MalformedPeerMessage, PeerTransport, decode_message
 from rocinante.server.peers import constants as peers_constants
 from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
-from rocinante.server.peers.codec import decode_batch, decode_config
+from rocinante.server.peers.codec import decode_config
 from rocinante.server.peers.transport import INSTALL_SNAPSHOT_METHOD
 from rocinante.state import command
 from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
@@ -192,16 +192,12 @@ class PeerService:
 
         def handle_batch(raw: bytes) -> None:
             nonlocal sender
-            if sender and (decoded := decode_batch(raw)) is not None and self.receive_decoded(sender, decoded):
-                return
             batch = pb.PeerBatch.FromString(raw)
             if not sender:
                 if not batch.HasField("hello"):
                     raise MalformedPeerMessage("hello: missing in the first batch")
                 self._check_hello(batch.hello)
                 sender = batch.hello.sender
-                if isinstance(requests, RequestStream):
-                    requests.allow_direct_frames()
             self._check_member(sender)
             self.receive_messages(sender, batch.messages)
 
@@ -238,19 +234,6 @@ class PeerService:
             self._ingress.put_messages(raft_messages, frames)
         elif not self._history.has_diverged(sender):
             self._ingress.put_messages([], [(sender, frame) for _, frame in frames if frame.HasField("info")])
-
-    def receive_decoded(self, sender: int, messages: list[Message]) -> bool:
-        """Queues already decoded Raft messages for the driver.
-
-        Returns False if the sender is not in the local configuration, or not known to have this node's history. Its
-        messages must then go through `receive_messages`."""
-        if not self._membership.is_known(sender) or not self._history.admits(sender):
-            return False
-        self._transport.record_contact(sender)
-        for message in messages:
-            _check_sender(message, sender)
-        self._ingress.put_messages(messages, [])
-        return True
 
     # --- snapshots
 

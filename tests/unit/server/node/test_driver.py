@@ -1,4 +1,4 @@
-"""Tests which work the Raft driver does itself or delegates to the WAL writer, and which events wake it."""
+"""Tests which work the Raft driver does itself, and which events wake it."""
 
 from __future__ import annotations
 
@@ -22,31 +22,19 @@ from tests.fuzz.samples import PEER, THIRD, raft_message
 
 
 class AckRecorder:
-    """A fake connection to the leader. It records which thread sent each acknowledgment, and checks that the WAL writer
-    acknowledges only durable entries."""
+    """A fake connection to the leader, which checks that only durable entries are acknowledged."""
 
-    def __init__(self, node: ManualNode, *, can_send: bool = True) -> None:
-        self.sent_by_wal_writer: list[int] = []
-        self.sent_by_driver: list[int] = []
+    def __init__(self, node: ManualNode) -> None:
+        self.sent: list[int] = []
         self.wakeups = 0
         self._node = node
-        self._can_send = can_send
-        node.node.replica.transport.prepare_send = self._prepare  # type: ignore[method-assign]
         node.node.replica.transport.send = self._send  # type: ignore[method-assign]
         node.node.replica.driver._call_threadsafe = self._wake  # type: ignore[assignment, method-assign]
 
-    def _prepare(self, message: Message) -> Callable[[], bool]:
-        def send() -> bool:
-            assert self._node.node.engine.log.load().entries[-1].index >= message.log_index
-            if self._can_send:
-                self.sent_by_wal_writer.append(message.log_index)
-            return self._can_send
-
-        return send
-
     def _send(self, message: Message) -> bool:
         if message.type is MessageType.APPEND_RESPONSE:
-            self.sent_by_driver.append(message.log_index)
+            assert self._node.node.engine.log.load().entries[-1].index >= message.log_index
+            self.sent.append(message.log_index)
         return True
 
     def _wake(self, *_: object) -> None:
@@ -58,17 +46,14 @@ def append_message(index: int) -> pb.PeerMessage:
     return raft_message(MessageType.APPEND, log_index=index - 1, log_term=2, entries=entries, commit=2)
 
 
-@pytest.mark.parametrize("can_send", [True, False], ids=["", "connection busy"])
-def test_wal_writer_sends_append_acks(can_send: bool) -> None:
+def test_follower_acknowledges_each_append_after_its_write() -> None:
     with ManualNode.follower() as node:
-        acks = AckRecorder(node, can_send=can_send)
+        acks = AckRecorder(node)
         for index in (4, 5, 6):
             node.feed(append_message(index))
-        sent = [4, 5, 6]
-        assert (acks.sent_by_wal_writer, acks.sent_by_driver) == ((sent, []) if can_send else ([], sent))
-        assert acks.wakeups == (0 if can_send else 3)
+        assert acks.sent == [4, 5, 6]
+        assert acks.wakeups == 3
         assert node.core.log.persisted == 6
-        assert not node.node.replica.driver._pending_acks._prepared
 
 
 def test_slow_wal_write_wakes_driver_for_waiting_client() -> None:
@@ -83,7 +68,6 @@ def test_slow_wal_write_wakes_driver_for_waiting_client() -> None:
         assert (node.core.log.commit, node.core.log.persisted) == (4, 3)
         acks.wakeups = 0
         replica.wal_writer._process_queue()
-        assert acks.sent_by_wal_writer == [4]
         assert acks.wakeups == 1
         applied = replica.applied.wait(4, 1e12)
         replica.driver._run_iteration()
@@ -98,7 +82,6 @@ def test_candidate_is_woken_when_own_vote_persists() -> None:
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
         assert node.core.role is RaftRole.CANDIDATE
         assert acks.wakeups
-        assert not acks.sent_by_wal_writer
 
 
 def test_redundant_append_ack_does_not_wake_leader() -> None:

@@ -12,10 +12,9 @@ from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple
 
 from rocinante import limits, native
-from rocinante.net.bypass import FRAME_BYTES_MAX
 from rocinante.net.codes import GrpcStatus
+from rocinante.net.http2_frames import FRAME_BYTES_MAX
 from rocinante.net.metadata import Metadata, reason_from_metadata
-from rocinante.net.server_call import RequestStream
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
 from rocinante.server.api.grpc.flow_writes.messages import RESPONSE_TAGS, wrap_error
@@ -89,7 +88,6 @@ class WriteStream(WriteSource):
         "_is_busy",
         "_is_half_closed",
         "_now_s",
-        "_requests",
         "_schedule",
         "_unsent",
         "_wake",
@@ -102,8 +100,6 @@ class WriteStream(WriteSource):
         super().__init__(call)
         self._schedule = schedule
         self._now_s = now_s
-        self._requests: RequestStream | None = None
-        """The requests, while the built-in transport receives them."""
         self.responses: list[bytes] = []
         """The responses since the last `flush`, which share one socket write."""
         self._is_busy = False
@@ -131,7 +127,6 @@ class WriteStream(WriteSource):
             receiver.result()
         finally:
             receiver.cancel()
-            self._requests = None
             self.queue.clear()
 
     def _on_received_all(self, receiver: asyncio.Future[None]) -> None:
@@ -141,8 +136,6 @@ class WriteStream(WriteSource):
         self._wake.set()
 
     async def _receive(self, messages: AsyncIterator[bytes]) -> None:
-        if isinstance(messages, RequestStream):
-            self._requests = messages
         self.call.send_initial_metadata()
         self._has_space = has_space = asyncio.Event()
         queue = self.queue
@@ -160,19 +153,6 @@ class WriteStream(WriteSource):
             self._schedule(self)
         self.queue.append((parsed, message, self._now_s()))
 
-    def _enqueue_bypassed(self, messages: list[bytes]) -> None:
-        """Takes small requests from the transport, which observes the credit that `_try_send` has given it."""
-        if self._requests is None:
-            return
-        queue = self.queue
-        parse = native.compiled.parse_flow_request
-        now_s = self._now_s()
-        for message in messages:
-            queue.append((parse(message), message, now_s))
-        if not (self._is_busy or self._unsent):
-            self._is_busy = True
-            self._schedule(self)
-
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
         message = native.compiled.wrap_flow_response(seq, RESPONSE_TAGS[path], response, trailer.leader_field)
         self.responses.append(message)
@@ -183,20 +163,11 @@ class WriteStream(WriteSource):
         )
 
     def flush(self) -> None:
-        responses = self.responses
-        if responses and (self._unsent or not self._try_send(responses)):
-            for message in responses:
-                if self._unsent or not self.call.try_write(message):
-                    self._unsent.append(message)
-                    self._wake.set()
-        responses.clear()
-
-    def _try_send(self, responses: list[bytes]) -> bool:
-        """Writes the responses past the HTTP/2 library, if possible. Returns whether it did."""
-        if (requests := self._requests) is None:
-            return False
-        credit = limits.FLOW_STREAM_REQUESTS_MAX - len(self.queue) - 1  # `_receive` is waiting for one more
-        return requests.protocol.try_send_bypassing(requests, self._enqueue_bypassed, responses, credit)
+        for message in self.responses:
+            if self._unsent or not self.call.try_write(message):
+                self._unsent.append(message)
+                self._wake.set()
+        self.responses.clear()
 
     def resume(self) -> None:
         self.flush()
