@@ -35,7 +35,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -88,12 +88,11 @@ package: setup ## Build the Debian package into dist/ (ARGS="--version 0.11.1")
 	@$(BOOTSTRAP) compiler
 	@$(PY) packaging/deb/build.py $(ARGS)
 
-bench: setup-dev ## Run the key-value benchmarks against etcd and redis-py
+bench: setup-dev ## Run the key-value benchmarks against etcd
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.keys $(ARGS)
 ifeq ($(ARGS),)
 	$(PY) -m tests.benchmarks.keys --operations txn --watch
-	$(PY) -m tests.benchmarks.clients
 endif
 
 clean: ## Remove build output, caches and the data of `make run`
@@ -306,6 +305,9 @@ lower-bounds: setup-dev .deps/python-3.11/bin/python ## Test with the oldest sup
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_lower_bounds.py $(ARGS)
 
 ##@ Benchmarks
+
+bench-features: setup-dev ## Time every feature through each interface, against the previous release (10 minutes; ARGS="^keys")
+	$(PY) -m tests.benchmarks.features $(ARGS)
 
 bench-flows: setup-dev ## Compare flow write throughput with Redis and etcd (6 minutes; ARGS="--rounds 5")
 	@$(BOOTSTRAP) apt-test

@@ -18,6 +18,8 @@ acknowledged.
 from __future__ import annotations
 
 import asyncio
+import os
+import ssl
 import sys
 import tempfile
 import time
@@ -28,12 +30,15 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import numpy as np
 import uvloop
 from numpy.typing import NDArray
 
-from rocinante.client import Client, FlowSelection
+from rocinante.client import FlowSelection
+from rocinante.net.tls import CA_CERT_ENV_VAR, TlsFiles
+from rocinante.net.tokens import TOKEN_ENV_VAR
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.constants import BENCH_ZONE
@@ -42,11 +47,10 @@ from rocinante.tools.bench.load import CallStats, iter_call_numbers, open_channe
 from rocinante.tools.bench.payloads import HEADER_BYTES, BatchEncoding, BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import MeasuredInterval
 from rocinante.tools.bench.worker_pool import wait_until
-from tests.benchmarks.command_line import create_parser
+from tests.benchmarks.command_line import add_baseline_option, add_tls_option, create_parser
 from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved, summarize_run
-from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
+from tests.benchmarks.systems import TOKEN, EtcdCluster, RedisCluster, RocinanteCluster, create_tls_files
 from tests.support.ports import HOST
-from tests.support.rpc import RawRpcClient
 
 KEY_PLACEHOLDER: Final = b"K" * 16
 VALUE_PLACEHOLDER: Final = b"V" * 74
@@ -139,7 +143,10 @@ class WriteTarget(ABC):
 
     async def connect(self) -> Any:
         """Opens a connection to the leader. The returned object has a `close` method."""
-        return (await open_channels([self.system.endpoint("leader")], TIMEOUT_S))[0]
+        rpc = self.system.rpc
+        environment = {CA_CERT_ENV_VAR: str(rpc.authority or ""), TOKEN_ENV_VAR: TOKEN if rpc.metadata else ""}
+        with patch.dict(os.environ, environment):
+            return (await open_channels([self.system.endpoint("leader")], TIMEOUT_S))[0]
 
     @abstractmethod
     def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
@@ -177,17 +184,12 @@ class RocinanteTarget(WriteTarget):
         return [int(self.system.status(node)["flows"]) for node in self.system.list_running()]
 
     def clear(self) -> None:
-        with Client(self.system.endpoints(), timeout_s=TIMEOUT_S) as client:
-            client.flows.delete_where(FlowSelection(zone=BENCH_ZONE))
+        self.system.client.flows.delete_where(FlowSelection(zone=BENCH_ZONE), timeout_s=TIMEOUT_S)
         self.system.wait_until_applied()
 
 
 class EtcdTarget(WriteTarget):
     """Writes flow records to etcd, splitting each batch into concurrent transactions of at most 128 puts."""
-
-    def __init__(self, system: EtcdCluster) -> None:
-        super().__init__(system)
-        self._rpc = RawRpcClient()
 
     def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         puts_per_txn = -(-batch // -(-batch // TXN_PUTS_MAX))
@@ -208,16 +210,16 @@ class EtcdTarget(WriteTarget):
     def record_counts(self) -> list[int]:
         all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
         return [
-            self._rpc.call(endpoint, "/etcdserverpb.KV/Range", all_keys, rpc_pb2.RangeResponse, TIMEOUT_S).count
+            self.system.rpc.call(endpoint, "/etcdserverpb.KV/Range", all_keys, rpc_pb2.RangeResponse, TIMEOUT_S).count
             for endpoint in self.system.endpoints()
         ]
 
     def clear(self) -> None:
         leader, all_keys = self.system.endpoint("leader"), rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
         method = "/etcdserverpb.KV/DeleteRange"
-        response = self._rpc.call(leader, method, all_keys, rpc_pb2.DeleteRangeResponse, TIMEOUT_S)
+        response = self.system.rpc.call(leader, method, all_keys, rpc_pb2.DeleteRangeResponse, TIMEOUT_S)
         compaction = rpc_pb2.CompactionRequest(revision=response.header.revision)
-        self._rpc.call(leader, "/etcdserverpb.KV/Compact", compaction, rpc_pb2.CompactionResponse, TIMEOUT_S)
+        self.system.rpc.call(leader, "/etcdserverpb.KV/Compact", compaction, rpc_pb2.CompactionResponse, TIMEOUT_S)
 
 
 class _RedisPipeline:
@@ -239,7 +241,9 @@ class RedisTarget(WriteTarget):
         return b"+OK\r\n"
 
     async def connect(self) -> Any:
-        return _RedisPipeline(*await asyncio.open_connection(HOST, self.system.ports[0], limit=_REDIS_BUFFER_BYTES))
+        context = self.system.tls and ssl.create_default_context(cafile=self.system.tls.authority)
+        port = (self.system.tls_ports or self.system.ports)[0]
+        return _RedisPipeline(*await asyncio.open_connection(HOST, port, ssl=context, limit=_REDIS_BUFFER_BYTES))
 
     def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         fill_rows = template_filler(
@@ -349,13 +353,18 @@ def find_best_setting(
 
 
 def start_target(
-    name: str, directory: Path, stack: ExitStack, encoding: BatchEncoding, tree: Path | None = None
+    name: str,
+    directory: Path,
+    stack: ExitStack,
+    encoding: BatchEncoding,
+    tls: TlsFiles | None,
+    tree: Path | None = None,
 ) -> WriteTarget:
     if name == "redis":
-        return RedisTarget(stack.enter_context(RedisCluster(directory)))
+        return RedisTarget(stack.enter_context(RedisCluster(directory, tls=tls)))
     if name == "etcd":
-        return EtcdTarget(stack.enter_context(EtcdCluster(directory)))
-    return RocinanteTarget(stack.enter_context(RocinanteCluster(directory, name=name, tree=tree)), encoding)
+        return EtcdTarget(stack.enter_context(EtcdCluster(directory, tls=tls)))
+    return RocinanteTarget(stack.enter_context(RocinanteCluster(directory, name=name, tree=tree, tls=tls)), encoding)
 
 
 def main() -> int:
@@ -366,7 +375,8 @@ def main() -> int:
     parser.add_argument("--scenarios", nargs="+", choices=["best", *FIXED_SETTINGS], default=["best", *FIXED_SETTINGS])
     parser.add_argument("--encoding", choices=list(BatchEncoding), type=BatchEncoding, default=BatchEncoding.PACKED,
                         help="encoding of the batches sent to Rocinante")  # fmt: skip
-    parser.add_argument("--baseline", type=Path, help="another built source tree to include in the comparison")
+    add_baseline_option(parser)
+    add_tls_option(parser)
     options = parser.parse_args()
     if options.seconds <= 0 or options.rounds < 1 or options.warm_up < 0:
         parser.error("--seconds must be positive, --rounds must be at least 1, and --warm-up must not be negative")
@@ -374,9 +384,12 @@ def main() -> int:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-compare-")))
         names = [name for name in CANDIDATE_SETTINGS if name in options.systems]
-        targets = [start_target(name, directory / name, stack, options.encoding) for name in names]
+        tls = create_tls_files(directory) if options.tls else None
+        targets = [start_target(name, directory / name, stack, options.encoding, tls) for name in names]
         if options.baseline:
-            targets.insert(0, start_target(BASELINE, directory / BASELINE, stack, options.encoding, options.baseline))
+            targets.insert(
+                0, start_target(BASELINE, directory / BASELINE, stack, options.encoding, tls, options.baseline)
+            )
         for name in options.scenarios:
             scenario = WriteWorkload(name, {}, options.seconds, options.warm_up)
             chosen = {

@@ -117,17 +117,17 @@ def format_elections(document: BenchmarkOutput) -> str:
 GOALS: Final = (
     GoalRow(
         "rate", "new flows/s at the best batch size", "1,500,000; 12 × Redis, 50 × etcd",
-        "compare --scenarios best --rounds 5 --json -", format_rate),
+        "compare --tls --scenarios best --rounds 5 --json -", format_rate),
     GoalRow(
         "writer", "new flows/s from one writer, batches of 1,000", "6 × Redis",
-        "compare --scenarios writer --systems rocinante redis --json -", format_writer),
+        "compare --tls --scenarios writer --systems rocinante redis --json -", format_writer),
     GoalRow(
         "latency", "batch latency at half the single-writer rate (p50, p99)", "10 ms, 50 ms",
         f"bench flows --batch 1000 --rate {HALF} --seconds 30 --warm-up 5",
         "{stages[0][latency][p50_ms]:.1f} ms, {stages[0][latency][p99_ms]:.1f} ms"),
     GoalRow(
         "single", "write latency of a single flow (p50)", "no slower than an etcd put",
-        "compare --scenarios single --systems rocinante etcd --json -", format_single),
+        "compare --tls --scenarios single --systems rocinante etcd --json -", format_single),
     GoalRow(
         "cost", "CPU time per million updates, with 10,000 to 10,000,000 flows in the table", "equal within 20 %",
         # Use a fixed rate. In a closed loop the rate varies, and so does the number of batches that share costs.
@@ -137,7 +137,7 @@ GOALS: Final = (
         "bench restart --flows 5000000 --rounds 1", "{memory_bytes_per_flow:.0f} bytes"),
     GoalRow(
         "table", "flow table memory per flow", "110 bytes",
-        "flow_table memory --flows 10000000", "{measured[table_bytes_per_flow]:.1f} bytes"),
+        "flow_table --flows 10000000", "{measured[table_bytes_per_flow]:.1f} bytes"),
     GoalRow(
         "stall", "maximum write latency during a snapshot of 5,000,000 flows", "50 ms",
         "bench snapshot --flows 5000000 --rounds 12", format_stall),

@@ -1,4 +1,4 @@
-"""Compares key-value performance with Debian's etcd or other source trees: `python -m tests.benchmarks.keys [--help]`.
+"""Compares key-value performance with Debian's etcd or a baseline: `python -m tests.benchmarks.keys [--help]`.
 
 Measures puts, gets and transactions on three-node clusters. A transaction updates a key as Kubernetes does: it puts the
 key if the comparison succeeds, and reads it otherwise. `lease` is the same transaction with a lease, as Kubernetes uses
@@ -21,23 +21,21 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 from typing import Final
 
-import grpc
 from google.protobuf.message import Message
 
 from rocinante.config import StorageEngine
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
 from rocinante.tools.bench.load import CallStats
 from rocinante.tools.bench.worker_pool import merge_results, split_evenly, wait_until
-from tests.benchmarks.command_line import comma_separated, create_parser
+from tests.benchmarks.command_line import add_baseline_option, add_tls_option, comma_separated, create_parser
 from tests.benchmarks.comparison import RunMetrics, report_results, run_interleaved, summarize_run
-from tests.benchmarks.systems import EtcdCluster, RocinanteCluster
+from tests.benchmarks.systems import EtcdCluster, RocinanteCluster, create_tls_files
 from tests.support.rpc import RawRpcClient
 from tests.support.transports import TRANSPORTS
 
@@ -55,14 +53,17 @@ DEFAULT_TARGETS: Final = {
 }
 """Default target nodes by operation. Each Kubernetes API server uses its own node."""
 TIMEOUT_S: Final = 120.0
+System = EtcdCluster | RocinanteCluster
 REQUEST_COUNT_RANGE: Final = range(100, 200_000)
 WARM_UP_REQUESTS: Final = 100
 """Base number of warm-up requests; more are added per in-flight call. The warm-up rate determines the size of a
 round."""
 
 
-def run_h2load(endpoint: str, method: str, request: Message, count: int, in_flight: int) -> tuple[CallStats, int]:
-    """Sends `count` calls with h2load, `in_flight` at a time.
+def run_h2load(
+    endpoint: str, method: str, request: Message, count: int, in_flight: int, rpc: RawRpcClient
+) -> tuple[CallStats, int]:
+    """Sends `count` calls with h2load, `in_flight` at a time, with the TLS setting and token of `rpc`.
 
     Returns their timings (first request byte to last response byte) and the total size of the responses. Raises
     `SystemExit` if a call gets no successful response."""
@@ -72,7 +73,8 @@ def run_h2load(endpoint: str, method: str, request: Message, count: int, in_flig
         data.write_bytes(struct.pack(">BI", 0, len(body)) + body)  # gRPC's Length-Prefixed-Message
         command = ["h2load", "-t", "1", "-c", "1", "-m", str(in_flight), "-n", str(count), "-d", str(data)]
         command += ["-H", "te: trailers", "-H", "content-type: application/grpc"]
-        command += [f"--log-file={log}", f"http://{endpoint}{method}"]
+        command += [f"--header={name}: {value}" for name, value in rpc.metadata]
+        command += [f"--log-file={log}", f"{'https' if rpc.authority else 'http'}://{endpoint}{method}"]
         process = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         # One line per request: start time (µs since the epoch), HTTP status, response time (µs).
         rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()] if log.exists() else []
@@ -91,7 +93,7 @@ def run_h2load(endpoint: str, method: str, request: Message, count: int, in_flig
 
 
 def run_h2load_across(
-    endpoints: Sequence[str], method: str, request: Message, count: int, in_flight: int
+    rpc: RawRpcClient, endpoints: Sequence[str], method: str, request: Message, count: int, in_flight: int
 ) -> tuple[CallStats, int]:
     """Runs h2load with the calls split evenly across `endpoints`, and merges the results.
 
@@ -101,7 +103,7 @@ def run_h2load_across(
 
     def load_node(node: int) -> tuple[CallStats, int]:
         shares = split_evenly(count, node, nodes), max(1, split_evenly(in_flight, node, nodes))
-        return run_h2load(endpoints[node], method, request, *shares)
+        return run_h2load(endpoints[node], method, request, *shares, rpc)
 
     with ThreadPoolExecutor(concurrency) as pool:
         results = list(pool.map(load_node, range(nodes)))
@@ -122,16 +124,15 @@ def build_update_txn(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
 
 
 @contextmanager
-def watch_all_keys(endpoint: str) -> Iterator[Callable[[], int]]:
+def watch_all_keys(rpc: RawRpcClient, endpoint: str) -> Iterator[Callable[[], int]]:
     """Watches all keys on one node, and yields a function that returns the number of events received so far."""
     request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0"))
     counts: list[int] = []
-    options = [("grpc.max_receive_message_length", -1)]
-    with grpc.insecure_channel(endpoint, options) as channel, ThreadPoolExecutor(1) as reader:
+    with rpc.open_channel(endpoint) as channel, ThreadPoolExecutor(1) as reader:
         watch = channel.stream_stream(
             WATCH_METHOD, rpc_pb2.WatchRequest.SerializeToString, rpc_pb2.WatchResponse.FromString
         )
-        responses = watch(iter([request]))
+        responses = watch(iter([request]), metadata=rpc.metadata)
         if not next(responses).created:
             raise SystemExit(f"{endpoint} rejected the watch")
         reader.submit(counts.extend, (len(response.events) for response in responses))
@@ -152,14 +153,13 @@ class KeyWorkload:
     seconds: float
     value: bytes
     is_watched: bool = False
-    rpc: RawRpcClient = field(default_factory=RawRpcClient, compare=False)
 
     @property
     def name(self) -> str:
         target = "all nodes" if self.target == "all" else f"the {self.target}"
         return f"{self.operation} to {target}, {self.in_flight} in flight{', watched' * self.is_watched}"
 
-    def run_once(self, system: BenchmarkCluster) -> RunMetrics:
+    def run_once(self, system: System) -> RunMetrics:
         """Runs the workload for about `seconds`, and repeats it if the leader has changed.
 
         Raises `SystemExit` if calls were rejected or puts were lost."""
@@ -167,14 +167,14 @@ class KeyWorkload:
         metrics = self._measure(system)
         return metrics if system.wait_for_leader() == leader else self.run_once(system)
 
-    def _measure(self, system: BenchmarkCluster) -> RunMetrics:
+    def _measure(self, system: System) -> RunMetrics:
         put = rpc_pb2.PutRequest(key=KEY, value=self.value)
         if not self._key_versions(system)[0]:
-            self.rpc.call(system.endpoint("leader"), PUT_METHOD, put, rpc_pb2.PutResponse)
+            system.rpc.call(system.endpoint("leader"), PUT_METHOD, put, rpc_pb2.PutResponse)
         lease = 0
         if self.operation == "lease":
             grant = rpc_pb2.LeaseGrantRequest(TTL=LEASE_S)
-            lease = self.rpc.call(system.endpoint("leader"), LEASE_GRANT_METHOD, grant, rpc_pb2.LeaseGrantResponse).ID
+            lease = system.rpc.call(system.endpoint("leader"), LEASE_GRANT_METHOD, grant, rpc_pb2.LeaseGrantResponse).ID
         method, request = {"put": (PUT_METHOD, put), "get": (RANGE_METHOD, rpc_pb2.RangeRequest(key=KEY))}.get(
             self.operation, (TXN_METHOD, build_update_txn(self.value, lease))
         )
@@ -182,15 +182,15 @@ class KeyWorkload:
         wait_until(lambda: len(set(self._key_versions(system))) == 1, f"all nodes of {system.name} have the last put")
         initial_version = self._key_versions(system)[0]
         warm_up = WARM_UP_REQUESTS + 20 * self.in_flight
-        with watch_all_keys(system.endpoint("follower")) if self.is_watched else nullcontext() as events:
-            warm_up_calls, _ = run_h2load_across(endpoints, method, request, warm_up, self.in_flight)
+        with watch_all_keys(system.rpc, system.endpoint("follower")) if self.is_watched else nullcontext() as events:
+            warm_up_calls, _ = run_h2load_across(system.rpc, endpoints, method, request, warm_up, self.in_flight)
             count = min(
                 max(int(warm_up_calls.per_second * self.seconds), REQUEST_COUNT_RANGE.start, self.in_flight),
                 REQUEST_COUNT_RANGE.stop,
             )
             written = 0 if self.operation == "get" else warm_up + count
             cpu_s = system.total_cpu_s()
-            calls, size = run_h2load_across(endpoints, method, request, count, self.in_flight)
+            calls, size = run_h2load_across(system.rpc, endpoints, method, request, count, self.in_flight)
             wait_until(
                 lambda: events is None or events() == written,
                 f"the watch on {system.name} has received {written} events",
@@ -208,32 +208,25 @@ class KeyWorkload:
             )
         return summarize_run(calls, cpu_s)
 
-    def _key_versions(self, system: BenchmarkCluster) -> Sequence[int]:
+    def _key_versions(self, system: System) -> Sequence[int]:
         """Returns the version of the key, which is its number of puts, on each node."""
         request = rpc_pb2.RangeRequest(key=KEY, serializable=True)
         kvs_by_node = [
-            self.rpc.call(endpoint, RANGE_METHOD, request, rpc_pb2.RangeResponse).kvs for endpoint in system.endpoints()
+            system.rpc.call(endpoint, RANGE_METHOD, request, rpc_pb2.RangeResponse).kvs
+            for endpoint in system.endpoints()
         ]
         return [kvs[0].version if kvs else 0 for kvs in kvs_by_node]
 
 
 def main() -> int:
     parser = create_parser(__doc__, 3)
-    parser.add_argument(
-        "--in-flight",
-        type=comma_separated(int),
-        default=[1, 10, 100],
-        help="numbers of concurrent calls (default: 1,10,100)",
-    )
+    parser.add_argument("--in-flight", type=comma_separated(int), default="1,10,100", help="default: %(default)s")
     parser.add_argument("--operations", type=comma_separated(), default=list(DEFAULT_TARGETS), help="put,get,txn,lease")
-    parser.add_argument(
-        "--targets",
-        type=comma_separated(),
-        help="leader,follower,all (default: leader,follower for put and get, otherwise all)",
-    )
+    parser.add_argument("--targets", type=comma_separated(), help="leader,follower,all (default: by operation)")
     parser.add_argument("--watch", action="store_true", help="watch all keys during the benchmark")
-    parser.add_argument("--systems", type=comma_separated(), default=["etcd", "rocinante"],
-                        help="etcd, rocinante, or NAME=DIRECTORY for another built clone")  # fmt: skip
+    parser.add_argument("--systems", type=comma_separated(), default=["etcd", "rocinante"], help="etcd,rocinante")
+    add_baseline_option(parser)
+    add_tls_option(parser)
     parser.add_argument("--transports", type=comma_separated(), help="run Rocinante on each of ngh2,h2,grpcio")
     parser.add_argument("--seconds", type=float, default=3.0, help="approximate duration of each run (default: 3)")
     parser.add_argument("--value-bytes", type=int, help="value size (default: 100 for put and get, otherwise 1500)")
@@ -243,7 +236,7 @@ def main() -> int:
     parser.add_argument("--dir", type=Path, help="parent of the temporary data directory, which is removed afterwards")
     options = parser.parse_args()
     allowed_values = {"operations": set(DEFAULT_TARGETS), "targets": {"leader", "follower", "all"}}
-    allowed_values["transports"] = set(TRANSPORTS)
+    allowed_values |= {"transports": set(TRANSPORTS), "systems": {"etcd", "rocinante"}}
     for option, allowed in allowed_values.items():
         if unknown := set(getattr(options, option) or ()) - allowed:
             parser.error(f"--{option}: {', '.join(sorted(unknown))} is not one of {', '.join(sorted(allowed))}")
@@ -260,28 +253,17 @@ def main() -> int:
     ]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keys-", dir=options.dir)))
-        systems = [
-            stack.enter_context(_create_system(spec, directory, options.storage, transport))
-            for spec in options.systems
-            for transport in (options.transports if options.transports and spec != "etcd" else [None])
-        ]
+        tls = create_tls_files(directory) if options.tls else None
+        systems: list[System] = [EtcdCluster(directory / "etcd", tls=tls)] if "etcd" in options.systems else []
+        trees = {"baseline": options.baseline} if options.baseline else {}
+        trees |= {"rocinante": None} if "rocinante" in options.systems else {}
+        for (label, tree), transport in product(trees.items(), options.transports or [None]):
+            name, engine = f"{label}-{transport}" if transport else label, StorageEngine(options.storage)
+            systems.append(RocinanteCluster(directory / name, 3, name, tree, transport, tls, storage=engine))
+        for system in systems:
+            stack.enter_context(system)
         report_results(options, run_interleaved(systems, workloads, options.rounds), value_bytes=value_bytes)
     return 0
-
-
-def _create_system(spec: str, directory: Path, engine: str, transport: str | None) -> BenchmarkCluster:
-    """Creates the system described by `spec`, one element of `--systems`."""
-    name, _, tree = spec.partition("=")
-    if name == "etcd":
-        return EtcdCluster(directory / name)
-    name = f"{name}-{transport}" if transport else name
-    return RocinanteCluster(
-        directory / name,
-        name=name,
-        tree=Path(tree) if tree else None,
-        transport=transport,
-        storage=StorageEngine(engine),
-    )
 
 
 if __name__ == "__main__":

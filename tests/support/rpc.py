@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TypeVar
 
 import grpc
@@ -24,9 +25,12 @@ _CHANNEL_OPTIONS = [
 
 
 class RawRpcClient:
-    """A gRPC client that opens one channel per endpoint on first use. Call `close` when done."""
+    """A gRPC client that opens one channel per endpoint on first use. It uses TLS if it has a CA certificate.
+    Call `close` when done."""
 
-    def __init__(self) -> None:
+    def __init__(self, authority: Path | None = None, token: str = "") -> None:
+        self.authority = authority
+        self.metadata = (("authorization", f"Bearer {token}"),) if token else ()
         self._channels: dict[str, grpc.Channel] = {}
         self._retired_channels: list[grpc.Channel] = []
 
@@ -36,12 +40,19 @@ class RawRpcClient:
         """Calls `/package.Service/Method` at `IP:PORT`. Raises `grpc.RpcError` on failure."""
         channel = self._channels.get(endpoint)
         if channel is None:
-            channel = self._channels[endpoint] = grpc.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
+            channel = self._channels[endpoint] = self.open_channel(endpoint)
         stub = channel.unary_unary(
             method, request_serializer=type(request).SerializeToString, response_deserializer=response.FromString
         )
-        result: Response = stub(request, timeout=timeout_s, wait_for_ready=False)
+        result: Response = stub(request, timeout=timeout_s, wait_for_ready=False, metadata=self.metadata)
         return result
+
+    def open_channel(self, endpoint: str) -> grpc.Channel:
+        """Returns a new channel, which the caller must close."""
+        if self.authority is None:
+            return grpc.insecure_channel(endpoint, _CHANNEL_OPTIONS)
+        credentials = grpc.ssl_channel_credentials(self.authority.read_bytes())
+        return grpc.secure_channel(endpoint, credentials, _CHANNEL_OPTIONS)
 
     def reset_channel(self, endpoint: str) -> None:
         """Makes the next call to `endpoint` open a new channel, because a new process is listening there.

@@ -1,4 +1,4 @@
-"""Measures a fleet of load balancers on Rocinante, Redis and etcd: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
+"""Measures a fleet of load balancers on Rocinante and on Redis: `python -m tests.benchmarks.fleet [SCENARIO ...]`.
 
 `latency` stands for these scenarios, which measure claims and CPU time at a fixed load. Every flow is released.
 
@@ -15,7 +15,7 @@
     bystander           bytes and CPU of a real balancer without a mirror, per foreign claim and release
     mirror-bytes        bytes and CPU of a real mirror, per IPv4 flow
     session-bytes       the same per session
-    lone-claim          the latency of one claim at a time, with the real client; compared with --baseline
+    lone-claim          the latency of one claim at a time, with the real client
 
 `rates` stands for these searches for the highest rate that holds for 30 s. The default is `latency costs rates`.
 
@@ -25,7 +25,6 @@
 The others run only if they are named:
 
     mirror, no-mirror   the highest rates without releases
-    tls                 `mirror-release` with TLS
     filter, filters     `mirror` with one common filter, or with 20 different ones
     mirror-cpu          CPU per flow in the fleet of `mirror-release`
     no-mirror-cpu       the same for `no-mirror-release`
@@ -36,8 +35,9 @@ The others run only if they are named:
     idle                node CPU for 1,000 idle mirroring balancers
     start               200 balancers start together with 1,000,000 flows, during claims
 
---systems replaces the systems of a scenario. Each is compared with the first. A system is `etcd`, `redis`, `redis+tls`,
+--systems replaces the systems of a scenario. Each is compared with the first. A system is `redis`, `redis+tls`,
 `redis+merge` (with merged events for mirrors) or `rocinante`, whose balancers send what the Python client sends.
+--baseline adds another version of the first `rocinante` as the first system, and --tls adds `+tls` to all.
 `rocinante` takes these suffixes:
 
     +unary              one call per request
@@ -50,26 +50,31 @@ The others run only if they are named:
 
 docs/internals/benchmarks.md describes the method. Examples:
 
-    release-cpu --systems rocinante@../old,rocinante --runs 1               before and after a change
+    release-cpu --baseline main --runs 1                                          before and after a change
     release-cpu --systems rocinante --rate 0 --runs 1 --rounds 1 --seconds 20     one long turn, for a profiler"""
 
 from __future__ import annotations
 
 import argparse
-import os
+import re
 import resource
 import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from rocinante import native
 from rocinante.errors import RocinanteError
 from rocinante.tools.bench.stats import describe_host
 from rocinante.version import __version__
-from tests.benchmarks.command_line import comma_separated, create_parser, is_json_only, write_json
+from tests.benchmarks.command_line import (
+    add_baseline_option,
+    add_tls_option,
+    comma_separated,
+    create_parser,
+    is_json_only,
+    write_json,
+)
 from tests.benchmarks.fleet.balancers import FleetShape, Watches
 from tests.benchmarks.fleet.costs import CLOSED_LOOP, Bystander, CostPlan, LoneClaims, compare_costs, start_balancers
 from tests.benchmarks.fleet.generator import BALANCERS_MAX, FleetFailure
@@ -155,7 +160,6 @@ SCENARIOS: Final[dict[str, CostScenario | RunScenario]] = {
     **_RATES,
     "mirror": RunScenario("redis+merge,rocinante", measure_rate, FleetShape(200)),
     "no-mirror": RunScenario("redis,rocinante", measure_rate, FleetShape(1_000, Watches.REASSIGNMENTS)),
-    "tls": RunScenario("rocinante,rocinante+tls", measure_rate, _MIRROR_RELEASE),
     "filter": RunScenario("rocinante", measure_rate, FleetShape(200, filters=1)),
     "filters": RunScenario("rocinante", measure_rate, FleetShape(200, filters=20)),
     "mirror-cpu": CostScenario("redis+merge,rocinante", _plan_cpu(_MIRROR_RELEASE, _FIXED_RATE)),
@@ -175,8 +179,11 @@ def select_setups(name: str, options: argparse.Namespace) -> list[Setup]:
     """Returns the systems for a scenario. Raises ValueError if it cannot run on one of them."""
     scenario = SCENARIOS[name]
     names = options.systems or scenario.systems.split(",")
-    if name == "lone-claim" and options.baseline:
-        names = [f"rocinante@{options.baseline}", *names]
+    if options.tls:
+        names = [re.sub(r"^\w+", r"\g<0>+tls", name) if "+tls" not in name else name for name in names]
+    if options.baseline:
+        measured = next((name for name in names if name.startswith("rocinante")), "rocinante")
+        names = [f"{measured}@{options.baseline}", *names]
     setups = parse_setups(names)
     if isinstance(scenario, CostScenario):
         shape, is_generic = scenario.plan.shape, scenario.plan.start_workload is start_balancers
@@ -189,7 +196,6 @@ def select_setups(name: str, options: argparse.Namespace) -> list[Setup]:
     for setup in setups:
         if (
             (setup.product != "rocinante" and (not is_generic or shape.filters or shape.has_sessions))
-            or (setup.product == "etcd" and shape.has_releases)
             or ("grpcio" in setup.options and not allows_grpcio)
             or ("scoped" in setup.options and not shape.has_sessions)
             or ("flows" in setup.options and shape.filters)
@@ -205,7 +211,8 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=3, help="number of runs (default: %(default)s)")
     parser.add_argument("--rounds", type=int, help="rounds in a run of a cost scenario (default: 5; 1 for bytes)")
     parser.add_argument("--systems", type=comma_separated(), help="default: those of each scenario")
-    parser.add_argument("--baseline", type=Path, metavar="TREE", help="the source tree that lone-claim compares with")
+    add_baseline_option(parser)
+    add_tls_option(parser)
     parser.add_argument("--balancers", type=int, help="size of the fleet")
     parser.add_argument("--rate", type=int, help="only this many new flows per second; 0: one in flight per balancer")
     parser.add_argument(
@@ -233,8 +240,6 @@ def parse_options() -> argparse.Namespace:
         parser.error("--rate must not be negative")
     if options.balancers is not None and not REAL_AFFINITIES < options.balancers <= BALANCERS_MAX:
         parser.error(f"--balancers must be from {REAL_AFFINITIES + 1} to {BALANCERS_MAX}")
-    if options.baseline and "lone-claim" not in options.scenarios:
-        parser.error("--baseline applies only to lone-claim; use --systems rocinante@TREE,rocinante")
     try:
         options.setups = {name: select_setups(name, options) for name in options.scenarios}
     except ValueError as error:
@@ -309,7 +314,6 @@ def run_scenarios(options: argparse.Namespace, results: dict[str, Comparison]) -
 
 def main() -> None:
     options = parse_options()
-    os.environ.setdefault(native.ENV_VAR, "yes")  # a node with a stale C extension would be much slower
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     results: dict[str, Comparison] = {}

@@ -29,7 +29,7 @@ _SAMPLE_EVERY: Final = 11
 class Watches(Enum):
     ALL_FLOWS = auto()
     REASSIGNMENTS = auto()
-    """`affinity(mirror=False)`. etcd and Redis have no equivalent, and run without watches."""
+    """`affinity(mirror=False)`. Redis has no equivalent, and runs without watches."""
     NONE = auto()
 
 

@@ -222,11 +222,11 @@ static uint8_t *write_data_frames(uint8_t *end, uint32_t stream, Bytes body, boo
 }
 
 /* Starts a gRPC call and returns its stream. A request is smaller than the initial flow control window. */
-static uint32_t send_call(Fleet *fleet, Connection *connection, Bytes headers, Bytes body, bool is_last) {
+static uint32_t send_call(Fleet *fleet, Connection *connection, Bytes headers, Bytes body) {
     uint32_t stream = connection->next_stream;
     connection->next_stream += 2;
     uint8_t *end = write_frame(fleet->output, HEADERS, END_HEADERS, stream, headers.data, headers.size);
-    end = write_data_frames(end, stream, body, is_last);
+    end = write_data_frames(end, stream, body, true);
     send_bytes(fleet, connection, fleet->output, end - fleet->output);
     return stream;
 }
@@ -259,7 +259,7 @@ static const uint8_t *find_placeholder(const uint8_t *at, Bytes template, uint32
     return memmem(at, template.data + template.size - at, &bytes, sizeof bytes);
 }
 
-/* Writes the template for the flows in flight. It lists their placeholders in order, for etcd several times. */
+/* Writes the template for the flows in flight. It lists their placeholders in order. */
 static uint8_t *fill_template(Fleet *fleet, uint8_t *start, const Bytes *templates, const Queue *queue, int port) {
     Bytes template = templates[queue->in_flight];
     uint32_t clients[BATCH_FLOWS_MAX];
@@ -325,7 +325,7 @@ static void send_unary_request(Fleet *fleet, Connection *balancer) {
         end = write_literal_header(end, "rocinante-ack", balancer->sequence);
     }
     balancer->has_response = false;
-    balancer->stream = send_call(fleet, balancer, (Bytes){headers, end - headers}, body, true);
+    balancer->stream = send_call(fleet, balancer, (Bytes){headers, end - headers}, body);
 }
 
 /* Sends a balancer's queued releases and claims, unless it has a batch in flight. */
@@ -379,7 +379,7 @@ static void run_timers(Fleet *fleet) {
             timer->due_s += timer->interval_s * (1 + floor((fleet->now_s - timer->due_s) / timer->interval_s));
             if (!timer->connection->open_calls) { /* the client's threads also wait for their response */
                 timer->connection->open_calls++;
-                send_call(fleet, timer->connection, timer->headers, timer->body, true);
+                send_call(fleet, timer->connection, timer->headers, timer->body);
             }
         }
         fleet->next_timer_s = MIN(fleet->next_timer_s, timer->due_s);
@@ -564,7 +564,7 @@ static void reload_watch(Fleet *fleet, Connection *watch) {
     watch->message_offset = 0;
     fleet->counters->loaded--;
     fleet->counters->reloads++;
-    watch->stream = send_call(fleet, watch, watch->watch_headers, watch->watch_body, true);
+    watch->stream = send_call(fleet, watch, watch->watch_headers, watch->watch_body);
 }
 
 static void receive_frame(Fleet *fleet, Connection *connection, const uint8_t *frame, size_t size) {
@@ -676,15 +676,15 @@ void fleet_add_balancer(Fleet *fleet, Connection *connection, Bytes release_head
     fleet->balancers[fleet->balancer_count++] = connection;
 }
 
-void fleet_start_watch(Fleet *fleet, Connection *connection, Bytes headers, Bytes body, bool is_last,
-                       bool awaits_snapshot, bool is_sampled) {
+void fleet_start_watch(Fleet *fleet, Connection *connection, Bytes headers, Bytes body, bool awaits_snapshot,
+                       bool is_sampled) {
     connection->is_watch = true;
     connection->watch_headers = headers;
     connection->watch_body = body;
     connection->awaits_snapshot = awaits_snapshot;
     connection->is_sampled = is_sampled;
     if (is_sampled && !(connection->seen = calloc(FLOWS_MAX / NBBY, 1))) return fail(fleet, "out of memory");
-    if (fleet->protocol != REDIS) connection->stream = send_call(fleet, connection, headers, body, is_last);
+    if (fleet->protocol != REDIS) connection->stream = send_call(fleet, connection, headers, body);
     else send_bytes(fleet, connection, body.data, body.size);
 }
 

@@ -187,7 +187,7 @@ class LoadGenerator:
         headers = self._share(request.headers)
         body = self._share(request.body)
         self._library.fleet_start_watch(
-            self._fleet, self._adopt(connection), headers, body, request.is_last, awaits_snapshot, is_sampled
+            self._fleet, self._adopt(connection), headers, body, awaits_snapshot, is_sampled
         )
 
     def allow_reloads(self) -> None:

@@ -8,12 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.benchmarks.fleet.targets import EtcdTarget, MergingRedisTarget, RedisTarget, RocinanteTarget, Target
+from tests.benchmarks.fleet.targets import MergingRedisTarget, RedisTarget, RocinanteTarget, Target
 
 _OPTIONS: Final = {
     "rocinante": ("unary", "grpcio", "flows", "tls", "scoped", "audit"),
     "redis": ("tls", "merge"),
-    "etcd": (),
 }
 
 
@@ -28,12 +27,9 @@ class Setup(NamedTuple):
         target: Target
         if self.product == "rocinante":
             target = RocinanteTarget(stack, directory, self.tree, self.options)
-        elif "merge" in self.options:
-            target = MergingRedisTarget(stack, directory)
-        elif self.product == "redis":
-            target = RedisTarget(stack, directory, has_tls="tls" in self.options)
         else:
-            target = EtcdTarget(stack, directory)
+            kind = MergingRedisTarget if "merge" in self.options else RedisTarget
+            target = kind(stack, directory, has_tls="tls" in self.options)
         followers = [pid for pid in target.system.pids() if pid != target.leader_pid]
         print(f"    {self.name}: leader {target.leader_pid} followers", *followers, file=sys.stderr, flush=True)
         return target
@@ -59,8 +55,8 @@ def _parse_setup(name: str) -> Setup:
         raise ValueError(f"{name}: `unary` and `grpcio` exclude each other")
     if "scoped" in options and "tls" not in options:
         raise ValueError(f"{name}: `scoped` needs `tls`")
-    if "tls" in options and (plain := {"grpcio", "merge"} & set(options)):
-        raise ValueError(f"{name}: `{min(plain)}` runs only in plaintext")
+    if {"tls", "grpcio"} <= set(options):
+        raise ValueError(f"{name}: `grpcio` runs only in plaintext")
     if tree and (product != "rocinante" or not Path(tree, "rocinante", "version.py").exists()):
         raise ValueError(f"{name}: {tree} is not a source tree of {product}")
     return Setup(name, product, frozenset(options), Path(tree) if tree else None)

@@ -1,4 +1,4 @@
-"""What a balancer sends to Rocinante, etcd and Redis. Where a baseline has several ways, it gets the cheapest."""
+"""What a balancer sends to Rocinante and to Redis. Where Redis has several ways, it gets the cheapest."""
 
 from __future__ import annotations
 
@@ -20,13 +20,12 @@ from rocinante.client.streams import RESUMABLE_METADATA
 from rocinante.flows import FlowRecord, encode_batch, service_address
 from rocinante.flows.batch import HEADER_BYTES, build_batch, encode_record
 from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.constants import WATCH_SENDS_PER_S, WATCH_UNPACED_SENDS
 from rocinante.tools.bench.clusters import BenchmarkCluster
 from rocinante.version import __version__
 from tests.benchmarks.fleet.flows import SERVICE_ADDRESS, SESSION_SERVICE, make_flow, make_placeholder
-from tests.benchmarks.fleet.generator import BATCH_FLOWS_MAX, BalancerConnection, FleetFailure, LoadGenerator, Templates
+from tests.benchmarks.fleet.generator import BalancerConnection, FleetFailure, LoadGenerator, Templates
 from tests.benchmarks.fleet.wire import (
     TIMEOUT_S,
     TTL_MS,
@@ -37,10 +36,16 @@ from tests.benchmarks.fleet.wire import (
     encode_command,
     frame_message,
 )
-from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
-from tests.benchmarks.tls_auth import FLOWS_TOKEN, SERVICE_TOKEN, TOKEN, SecuredCluster
+from tests.benchmarks.systems import (
+    FLOWS_TOKEN,
+    SERVICE_TOKEN,
+    TOKEN,
+    RedisCluster,
+    RocinanteCluster,
+    create_tls_files,
+)
 from tests.support.balancers import make_report
-from tests.support.ca import CertificateAuthority
+from tests.support.ports import HOST
 from tests.support.seeds import SEED
 
 _ROW: Final = encode_batch([make_placeholder()])[0][HEADER_BYTES:]
@@ -112,14 +117,11 @@ class RocinanteTarget(Target):
         self.protocol = Protocol.UNARY if "unary" in options else Protocol.DATA_FRAMES
         self._audit_file = directory / "audit.log"
         auth = {"auditFile": str(self._audit_file)} if "audit" in options else {}
-        self._watch_token = self._write_token = ""
-        self.client_options: dict[str, Any] = {}
-        if "tls" in options:
-            self.system = SecuredCluster(directory, tree, _SCOPED_SERVICES if "scoped" in options else (), **auth)
-            self._watch_token, self._write_token = TOKEN, SERVICE_TOKEN if "scoped" in options else FLOWS_TOKEN
-            self.client_options = {"cacert": self.system.ca_path, "token": TOKEN}
-        else:
-            self.system = RocinanteCluster(directory, tree=tree, auth=auth)
+        tls = create_tls_files(directory) if "tls" in options else None
+        services = _SCOPED_SERVICES if "scoped" in options else ()
+        self.system = RocinanteCluster(directory, tree=tree, tls=tls, services=services, auth=auth)
+        self.client_options = self.system.client_options
+        self._watch_token, self._write_token = (TOKEN, SERVICE_TOKEN if services else FLOWS_TOKEN) if tls else ("", "")
         stack.enter_context(self.system)
         leader = self.system.wait_for_leader()
         self.followers = self.system.endpoints()
@@ -226,58 +228,6 @@ class RocinanteTarget(Target):
                     raise FleetFailure("the audit log lacks the claims")
 
 
-class EtcdTarget(Target):
-    """A batch is one transaction that puts all keys if none exists, and otherwise reads them. Keys have no lease."""
-
-    protocol = Protocol.UNARY
-
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
-        self.system = stack.enter_context(EtcdCluster(directory, 3, f"--max-txn-ops={BATCH_FLOWS_MAX}"))
-        self.followers = list(self.system.endpoints())
-        leader = self.system.wait_for_leader()
-        self.leader = self.followers.pop(leader)
-        self.leader_pid = self.system.pids()[leader]
-
-    def get_templates(self, *, has_mirrors: bool, has_sessions: bool) -> Templates:
-        return Templates(None, self._encode_claims)
-
-    def _encode_claims(self, count: int) -> bytes:
-        request = rpc_pb2.TxnRequest()
-        for _ in range(count):
-            request.compare.add(key=_KEY, version=0)
-            request.success.add(request_put=rpc_pb2.PutRequest(key=_KEY, value=_VALUE))
-            request.failure.add(request_range=rpc_pb2.RangeRequest(key=_KEY))
-        return frame_message(request)
-
-    def connect_balancers(self, count: int) -> list[BalancerConnection]:
-        balancers: list[BalancerConnection] = []
-        for _ in range(count):
-            connection = GrpcConnection(self.leader)
-            connection.start_call("/etcdserverpb.Maintenance/Status", rpc_pb2.StatusRequest())  # fills the HPACK table
-            connection.finish_call()
-            headers = connection.encode_headers("/etcdserverpb.KV/Txn", timeout_s=_REQUEST_TIMEOUT_S)
-            balancers.append(BalancerConnection(connection, claim_headers=headers))
-        return balancers
-
-    def connect_watch(
-        self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
-    ) -> tuple[RawConnection, Request]:
-        assert (port, is_mirror) == (None, True)
-        connection = GrpcConnection(endpoint)
-        request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\1"))
-        return connection, Request(
-            frame_message(request), connection.encode_headers("/etcdserverpb.Watch/Watch"), is_last=False
-        )
-
-    def count_flows(self) -> int:
-        connection = GrpcConnection(self.leader)
-        with connection.socket:
-            connection.start_call(
-                "/etcdserverpb.KV/Range", rpc_pb2.RangeRequest(key=b"\0", range_end=b"\1", count_only=True)
-            )
-            return rpc_pb2.RangeResponse.FromString(connection.finish_call()).count
-
-
 class RedisTarget(Target):
     """A batch is one pipeline: one `DEL` of the released flows, `SET NX GET` for each new one, one `PUBLISH` of both if
     there are mirrors, and `WAIT` for the replica."""
@@ -286,9 +236,8 @@ class RedisTarget(Target):
     protocol = Protocol.REDIS
 
     def __init__(self, stack: ExitStack, directory: Path, *, has_tls: bool = False) -> None:
-        directory.mkdir(exist_ok=True)
         self._has_tls = has_tls
-        tls = CertificateAuthority(directory).files() if has_tls else None
+        tls = create_tls_files(directory) if has_tls else None
         self.system = stack.enter_context(RedisCluster(directory, nodes=2, tls=tls))
         self.system.disable_log_rewrites()
         self.leader, *self.followers = self.system.endpoints()
@@ -319,10 +268,11 @@ class RedisTarget(Target):
 class MergingRedisTarget(RedisTarget):
     """A relay on the replica merges the publications, with the pause of a follower that serves 100 mirrors."""
 
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
-        super().__init__(stack, directory)
+    def __init__(self, stack: ExitStack, directory: Path, *, has_tls: bool = False) -> None:
+        super().__init__(stack, directory, has_tls=has_tls)
+        replica = f"{HOST}:{self.system.ports[1]}"  # in plaintext, because a follower merges within its process
         pause_s = (100 - WATCH_UNPACED_SENDS) / WATCH_SENDS_PER_S
-        command = [sys.executable, str(Path(__file__).with_name("redis_relay.py")), self.followers[0], str(pause_s)]
+        command = [sys.executable, str(Path(__file__).with_name("redis_relay.py")), replica, str(pause_s)]
         self._relay = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(self._relay.kill)
         if self._relay.stdout is None or not self._relay.stdout.readline():
@@ -334,4 +284,4 @@ class MergingRedisTarget(RedisTarget):
     def connect_watch(
         self, endpoint: str, port: int | None, session: int, *, is_mirror: bool
     ) -> tuple[RawConnection, Request]:
-        return RawConnection(endpoint), Request(encode_command(b"SUBSCRIBE", b"merge"))
+        return RawConnection(endpoint, has_tls=self._has_tls), Request(encode_command(b"SUBSCRIBE", b"merge"))

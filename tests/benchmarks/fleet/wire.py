@@ -63,8 +63,6 @@ class Protocol(Enum):
 class Request(NamedTuple):
     body: bytes
     headers: bytes = b""
-    is_last: bool = True
-    """Whether the request stream ends with this message."""
 
 
 class RawConnection:

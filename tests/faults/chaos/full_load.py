@@ -25,6 +25,7 @@ from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
 from tests.benchmarks.keys import KEY, run_h2load_across
 from tests.integration.node.helpers import send_rest
 from tests.support.cluster import Cluster
+from tests.support.rpc import RawRpcClient
 
 IN_FLIGHT: Final = 100
 CALLS_PER_RUN: Final = 10_000
@@ -36,7 +37,7 @@ def load_keys(cluster: Cluster, method: str, request: Message, until_s: float) -
     """Sends `request` repeatedly until `until_s` and returns the number of calls."""
     calls = 0
     while time.monotonic() < until_s:
-        run_h2load_across(cluster.endpoints(), method, request, CALLS_PER_RUN, IN_FLIGHT)
+        run_h2load_across(RawRpcClient(), cluster.endpoints(), method, request, CALLS_PER_RUN, IN_FLIGHT)
         calls += CALLS_PER_RUN
     return calls
 

@@ -13,33 +13,29 @@ from tests.support.tools import ROOT
 
 SHORT_RUNS = (
     "backends --rounds=1 --agents=12 --backends=10 --changes=1 --seconds=1",
+    "before_after --rounds=1 --baseline=. restart --flows=2000 --rounds=1",
     "claims --rounds=1 --seconds=0.2",
-    "clients --rounds=1 --calls=20",
+    "compare --rounds=1 --seconds=0.2 --warm-up=0.1 --scenarios=writer --tls --baseline=.",
     "connections --rounds=1 --connections=200 --seconds=1 --cpu-seconds=1",
-    "flow_objects --rounds=1 --flows=2000",
-    "flow_requests --rounds=1 --writers=4 --repeats=2",
-    "flow_table memory --rows=2000",
+    "flow_table --flows=2000",
     "idle_agent --runs=1",
     "ipvs --entries=2000",
     "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=put,get,txn,lease --watch",
+    "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=txn --watch --tls --baseline=.",
     "large_flows expiry --flows=20000 --rate=2000",
     "large_flows search --flows=20000 --searches=2",
     "large_keys --rounds=1 --keys=2000 --seconds=0.2 --deleted=200 --revisions=200",
     "link_verification --flows=2000 --verify-seconds=2",
-    "optimizations --rounds=2",
     "session_stores --rounds=1 --seconds=1 --sessions=100 --restart-sessions=100",
     "silent_fleet --rounds=1 --hosts=5 --services=2",
     "sniffer 2000 100",
-    "startup --runs=1",
-    "storage",
-    "tls_auth --rounds=1 --seconds=0.3",
 )
 SHORT_RUNS_AS_ROOT = (
     "gateway_outages --rounds=1 --flows=200",
     "gateway_overload --load=table --entries=500 --seconds=1",
 )
 COVERED_BY_OTHER_TESTS = {
-    "compare": "test_smoke.py",
+    "features": "test_features.py",
     "fleet": "test_fleet.py",
     "gateway": "test_gateways.py",
     "gateway_scans": "test_gateways.py",

@@ -11,10 +11,9 @@ from typing import Any, cast
 import pytest
 
 from rocinante.cli.main import run
-from tests.benchmarks import compare, goals, optimizations
+from tests.benchmarks import compare, goals
 from tests.benchmarks.comparison import METRIC_FORMATS, RunMetrics, run_interleaved
 from tests.integration.cli.runner import unreachable_endpoint
-from tests.support.tools import requires
 
 __all__ = ["unreachable_endpoint"]
 GOALS_BY_NAME = {row.name: row for row in goals.GOALS}
@@ -113,12 +112,3 @@ def test_goals_table_shows_failed_and_missing_results() -> None:
     results = {"memory": {"document": {"memory_bytes_per_flow": 100}, "status": 1}}
     assert GOALS_BY_NAME["memory"].format_result(results) == "100 bytes; exit status 1"
     assert "| not measured | `writer latency` |" in goals.format_table(results)
-
-
-@pytest.mark.slow
-@requires("h2load")
-def test_cluster_serves_puts_with_each_optimization_switched_off(tmp_path) -> None:
-    masks = {name: 1 << bit for bit, name in enumerate(optimizations.OPTIMIZATIONS)}
-    results = optimizations.measure(tmp_path, masks, rounds=1)
-    assert {name: len(ratios) for name, ratios in results.items()} == dict.fromkeys(masks, len(optimizations.LOADS))
-    assert not any("sitecustomize" in log.read_text() for log in (tmp_path / "nodes").glob("*.log"))

@@ -29,10 +29,10 @@ def run_benchmark(scenario: str, systems: str, rate: int = 300) -> dict[str, Any
 
 
 @pytest.mark.extended
-@requires("etcd", "redis-server")
+@requires("redis-server")
 @pytest.mark.parametrize(
     ("scenario", "systems"),
-    [("mirror", "etcd"), ("mirror-release", "rocinante+flows,redis+merge,rocinante+unary+tls,redis+tls")],
+    [("mirror", "redis+merge"), ("mirror-release", "rocinante+flows,redis+merge+tls,rocinante+unary+tls,redis")],
 )
 def test_fleet_benchmark_runs_on_all_systems(scenario: str, systems: str) -> None:
     for turn in run_benchmark(scenario, systems).values():

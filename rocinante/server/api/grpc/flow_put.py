@@ -4,8 +4,6 @@ Such a call needs no coroutine, because it waits only for its command. The field
 all requests of a writer, and are parsed once. Each call keeps its own command and client session, so retries and quotas
 work as for any other; the state machine combines the commands (`state/flow_write_runs.py`).
 
-The general handler needs 1.1 to 1.2 times the CPU time (`tests/benchmarks/flow_requests.py`).
-
 A call that is invalid, forbidden or audited is left to `GrpcRouter` before anything has happened."""
 
 from __future__ import annotations
