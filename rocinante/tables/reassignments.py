@@ -31,7 +31,6 @@ from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
 from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, iter_batch_keys
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.record_copies import read_deadline_ms
 from rocinante.tables.rows import OVERFLOW, get_slot_deadlines
 
 _BACKEND_FLAGS: Final = HAS_BACKEND | BACKEND_V4
@@ -92,16 +91,12 @@ def mask_different_backends(first: RawArray, second: RawArray) -> Mask:
     return differs
 
 
-def _changes_assignment(old: bytes, new: bytes) -> bool:
-    is_shortened = read_deadline_ms(new) < read_deadline_ms(old) and unpack_backend(old) is not None
-    return is_shortened or not have_same_backend(old, new)
-
-
-def _mask_changed_assignments(old: RawArray, new: RawArray) -> Mask:
-    """Compares fixed-width values, as the vectorized form of `_changes_assignment`."""
+def _mask_shortened(old: RawArray, new: RawArray) -> Mask:
+    """Returns a mask of the flows with a backend whose deadline becomes earlier. It reads only the fields that all
+    layouts share, so the slots of variable-length values suffice."""
     is_shortened: Mask = get_slot_deadlines(new) < get_slot_deadlines(old)
     is_shortened &= view_value_fields(old)["flags"] & HAS_BACKEND != 0
-    return is_shortened | mask_different_backends(old, new)
+    return is_shortened
 
 
 def _identify_backend(value: bytes) -> tuple[bytes, int, bytes]:
@@ -120,7 +115,8 @@ def _iter_candidates(tables: FlowTables, batch: ParsedFlowBatch) -> Iterator[Raw
             positions, rows = find_live_rows(store, keys)
             if rows.size and batch.pairs is None:
                 _, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
-                differs = _mask_changed_assignments(store.slots.take(rows), slots.take(positions))
+                old, new = store.slots.take(rows), slots.take(positions)
+                differs = _mask_shortened(old, new) | mask_different_backends(old, new)
                 positions = positions[differs | (store.states[rows] == OVERFLOW)]
             is_candidate[positions] = True
         yield keys[is_candidate]
@@ -132,11 +128,12 @@ def _iter_moved_flows(keys: RawArray, before: BulkFlowLookup, after: BulkFlowLoo
     new_statuses, new_slots = after.get_statuses_and_values()
     is_live = (old_statuses != 0) & (new_statuses != 0)
     is_variable = (old_statuses | new_statuses) >= VARIABLE_RECORD_FLAG
-    is_moved = is_live & ~is_variable & _mask_changed_assignments(old_slots, new_slots)
+    is_shortened = _mask_shortened(old_slots, new_slots)
+    is_moved = is_live & ~is_variable & (is_shortened | mask_different_backends(old_slots, new_slots))
     yield from zip(keys[is_moved].tolist(), new_slots[is_moved].tolist(), strict=True)
     for position in np.flatnonzero(is_live & is_variable).tolist():
         value = after.get_value(position)
-        if _changes_assignment(before.get_value(position), value):
+        if is_shortened[position] or not have_same_backend(before.get_value(position), value):
             yield keys[position].tobytes(), value
 
 

@@ -19,7 +19,7 @@ from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.packed_entries import PackedEntries
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables.batch import DELETED_LENGTH
-from rocinante.stick_tables.packed_bytes import PackedBytes, estimate_data_bytes, gather_bytes, key_width
+from rocinante.stick_tables.packed_bytes import PackedBytes, estimate_data_bytes, key_width
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import FREE, OVERFLOW, RawArray, RowChunk, RowStore, find_last_occurrences
 
@@ -41,8 +41,6 @@ _INITIAL_CAPACITY_ROWS: Final = 4_096
 _GROWN_CAPACITY_ROWS: Final = 2_097_152
 """Minimum capacity of a store that has outgrown its first arrays. Unused capacity takes only address space."""
 _COPY_ROWS: Final = 65_536
-_BULK_KEYS_MIN: Final = 32
-"""Number of keys from which one lookup of all is faster than a lookup of each."""
 
 
 class PaddedEntries(NamedTuple):
@@ -88,28 +86,10 @@ class ReplicaEntryStore(Mapping[bytes, ReplicaEntry]):
 
     def get_many(self, keys: Collection[bytes]) -> dict[bytes, ReplicaEntry]:
         """Returns the entries of those keys that exist, in the order of `keys`."""
-        if len(keys) < _BULK_KEYS_MIN:
-            return {
-                key: self._decode_slot(self._rows.get_value(row)) for key in keys if (row := self._find_row(key)) >= 0
-            }
         rows = self.find_rows(keys)
         if not (rows := rows[rows >= 0]).size:
             return {}
-        columns = self.get_written_ms(rows), self.get_column("change", rows), self.get_column("author", rows)
-        written_ms, changes, authors = (column.tolist() for column in columns)
-        entries = zip(self._get_data(rows), written_ms, changes, authors, strict=True)
-        return dict(zip(self.get_keys(rows), entries, strict=True))
-
-    def _get_data(self, rows: I64) -> list[bytes | None]:
-        """Returns the data in each row, or None for a cleared entry."""
-        lengths = self.get_column("length", rows).astype(np.uint16)
-        is_not_in_slot = lengths > self._data_bytes_max  # oversized or cleared
-        lengths[is_not_in_slot] = 0
-        joined = gather_bytes(self.get_column("data", rows), lengths)
-        data = list[bytes | None](PackedBytes.from_column(lengths, joined))
-        for index in np.flatnonzero(is_not_in_slot).tolist():
-            data[index] = self._decode_slot(self._rows.get_value(int(rows[index])))[0]
-        return data
+        return dict(zip(self.get_keys(rows), map(self._decode_slot, self._rows.get_values(rows)), strict=True))
 
     def _decode_slot(self, slot: bytes) -> ReplicaEntry:
         deadline_ms, change, author, length = _HEADER.unpack_from(slot)

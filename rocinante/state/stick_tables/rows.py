@@ -64,65 +64,34 @@ class StickTableRows(RowStore):
     def write(self, entries: StickEntryColumns, now_ms: int, stamps: U64) -> None:
         """Writes entries that have already been validated. If a key occurs more than once, the last entry wins. A
         cleared entry becomes a tombstone (a `SUPERSEDED` row)."""
-        lengths, deadlines_ms = entries.get_data_lengths(), compute_deadlines(self.table, entries, now_ms)
-        data_bytes_max = self.slot_bytes - SLOT_HEADER_BYTES
-        if entries.size == 1 and entries.stamps is None and lengths[0] <= data_bytes_max:
-            slot = _encode_value(deadlines_ms, stamps, 0, memoryview(entries.data)).ljust(self.slot_bytes, b"\0")
-            end_ms = int.from_bytes(slot[:_WORD_BYTES])
-            self.put_one(bytes(entries.keys).ljust(self.key_bytes, b"\0"), slot, end_ms)
-            return
-        keys = pad_keys(self.table, entries)
-        is_cleared = entries.data_bytes == DELETED_LENGTH if entries.stamps is not None else None
-        if is_cleared is None or not is_cleared.any():
-            if int(lengths.max()) <= data_bytes_max:
-                self.put(keys, self._encode_slots(lengths, entries.data, deadlines_ms, stamps))
-            else:
-                self._write_individually(find_last_occurrences(keys), keys, lengths, entries.data, deadlines_ms, stamps)
-            return
-        deadlines_ms = np.where(is_cleared, np.uint64(now_ms + tombstone_retention_ms(self.table)), deadlines_ms)
-        last = find_last_occurrences(keys)
-        if len(last) == len(keys) and int(lengths.max()) <= data_bytes_max:
-            self.put(keys, self._encode_slots(lengths, entries.data, deadlines_ms, stamps))
-        else:
-            self._write_individually(last, keys, lengths, entries.data, deadlines_ms, stamps)
-        cleared_indexes = last[is_cleared[last]]
-        self.mark_superseded(self.find(keys[cleared_indexes]), stamps[cleared_indexes])
-
-    def _write_individually(
-        self, last: I64, keys: RawArray, lengths: I64, flat: bytes | memoryview, deadlines_ms: U64, stamps: U64
-    ) -> None:
-        """Writes the entries at the indexes `last`. This is the slow path for batches with oversized data or duplicate
-        keys."""
-        starts = np.cumsum(lengths) - lengths
-        data, data_bytes_max = memoryview(flat), self.slot_bytes - SLOT_HEADER_BYTES
-        parts = [data[starts[n] : starts[n] + lengths[n]] for n in last.tolist()]
-        fits_slot = lengths[last] <= data_bytes_max
-        fitting_indexes = last[fits_slot]
-        if fitting_indexes.size:
-            fitting = b"".join(part for part, fits in zip(parts, fits_slot.tolist(), strict=True) if fits)
-            self.put(
-                keys[fitting_indexes],
-                self._encode_slots(
-                    lengths[fitting_indexes], fitting, deadlines_ms[fitting_indexes], stamps[fitting_indexes]
-                ),
-            )
-        oversized = np.flatnonzero(~fits_slot).tolist()
-        if oversized:
-            self.put_overflow(
-                {
-                    keys[last[n]].tobytes(): _encode_value(deadlines_ms, stamps, int(last[n]), parts[n])
-                    for n in oversized
-                }
-            )
-
-    def _encode_slots(self, lengths: I64, data: bytes | memoryview, deadlines_ms: U64, stamps: U64) -> RawArray:
-        slots = np.zeros((len(lengths), self.slot_bytes), np.uint8)
-        header = slots.reshape(-1).view(_slot_dtype(self.slot_bytes))
-        header["deadline_ms"] = _encode_deadlines(deadlines_ms)
+        keys, lengths = pad_keys(self.table, entries), entries.get_data_lengths()
+        deadlines_ms = compute_deadlines(self.table, entries, now_ms)
+        is_cleared = entries.data_bytes == DELETED_LENGTH
+        if has_cleared := entries.stamps is not None and is_cleared.any():
+            deadlines_ms[is_cleared] = now_ms + tombstone_retention_ms(self.table)
+        slots = np.zeros(entries.size, self.slots.dtype)
+        header = slots.view(_slot_dtype(self.slot_bytes))
+        header["deadline_ms"] = np.where(deadlines_ms == NEVER, np.uint64(0), deadlines_ms)
         header["stamp"] = stamps
         header["length"] = lengths
-        scatter_bytes(slots[:, SLOT_HEADER_BYTES:], lengths, data)
-        return slots.reshape(-1).view(self.slots.dtype)
+        slot_data = slots.view(np.uint8).reshape(entries.size, -1)[:, SLOT_HEADER_BYTES:]
+        fits = lengths <= slot_data.shape[1]
+        if not has_cleared and fits.all():
+            scatter_bytes(slot_data, lengths, entries.data)
+            self.put(keys, slots)
+            return
+        # The order of these writes determines the row numbers, which are replicated state.
+        data, starts = np.frombuffer(entries.data, np.uint8), np.cumsum(lengths) - lengths
+        scatter_bytes(slot_data, lengths * fits, data[np.repeat(fits, lengths)].data)
+        last = find_last_occurrences(keys)
+        if (fitting := last[fits[last]]).size:
+            self.put(keys[fitting], slots[fitting])
+        if oversized := last[~fits[last]].tolist():
+            values = [bytes(slots[n])[:SLOT_HEADER_BYTES] + bytes(data[starts[n] :][: lengths[n]]) for n in oversized]
+            self.put_overflow(dict(zip(keys[oversized].tolist(), values, strict=True)))
+        if has_cleared:
+            cleared = last[is_cleared[last]]
+            self.mark_superseded(self.find(keys[cleared]), stamps[cleared])
 
     # --- reads
 
@@ -267,16 +236,6 @@ def compute_deadlines(table: StickTable, entries: StickEntryColumns, now_ms: int
         ttl_ms = np.minimum(ttl_ms, np.uint64(table.expire_ms))
     deadlines_ms = np.maximum(ttl_ms + np.uint64(now_ms), np.uint64(1))  # 0 would mean no deadline
     return deadlines_ms if table.expire_ms else np.where(entries.ttl_ms == USE_TABLE_TTL, NEVER, deadlines_ms)
-
-
-def _encode_deadlines(deadlines_ms: U64) -> U64:
-    return np.where(deadlines_ms == NEVER, np.uint64(0), deadlines_ms)
-
-
-def _encode_value(deadlines_ms: U64, stamps: U64, index: int, data: memoryview) -> bytes:
-    end = int(deadlines_ms[index])
-    fixed = (0 if end == int(NEVER) else end).to_bytes(8) + int(stamps[index]).to_bytes(8)
-    return fixed + len(data).to_bytes(2) + bytes(data)
 
 
 US_PER_MS: Final = 1000
