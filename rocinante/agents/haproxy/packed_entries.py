@@ -7,9 +7,23 @@ from __future__ import annotations
 
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from functools import cached_property
+from typing import NamedTuple
 
 from rocinante.agents.haproxy import constants
 from rocinante.stick_tables.packed_bytes import PackedBytes
+
+
+class DecodedUpdates(NamedTuple):
+    """Consecutive updates of one table. A key may occur more than once."""
+
+    stop: int
+    """Offset after the last update."""
+    last_id: int
+    first_explicit_id: int | None
+    keys: PackedBytes
+    data: PackedBytes
+    ttls_ms: dict[bytes, int]
+    """Maps a key to its TTL, if its last update has one."""
 
 
 class PackedEntries(Mapping[bytes, bytes]):

@@ -7,14 +7,14 @@ varints, of which one may be the length of a server field that follows it (`entr
 
 from __future__ import annotations
 
-from array import array
+import struct
 from collections.abc import Mapping
-from typing import NamedTuple
 
 import cython
 
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import StickEntryFormat
+from rocinante.agents.haproxy.packed_entries import DecodedUpdates
 from rocinante.stick_tables.packed_bytes import PackedBytes
 
 if cython.compiled:
@@ -38,19 +38,6 @@ _CLEARED_LENGTH = cython.declare(cython.const[cython.int], 0xFFFF)
 _U32_MAX = cython.declare(cython.const[cython.ulonglong], 0xFFFF_FFFF)
 
 
-class DecodedUpdates(NamedTuple):
-    """Consecutive updates of one table. A key may occur more than once."""
-
-    stop: int
-    """Offset after the last update."""
-    last_id: int
-    first_explicit_id: int | None
-    keys: PackedBytes
-    data: PackedBytes
-    ttls_ms: dict[bytes, int]
-    """Maps a key to its TTL, if its last update has one."""
-
-
 @cython.final
 @cython.cclass
 class _Reader:
@@ -66,6 +53,8 @@ class _Reader:
         self.at, self.stop = 0, len(source)
 
     @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1, check=True)
     def skip(self, size: cython.ulonglong) -> cython.longlong:
         """Consumes `size` bytes and returns their offset."""
         if size > cython.cast(cython.ulonglong, self.stop - self.at):
@@ -74,6 +63,8 @@ class _Reader:
         return self.at - size
 
     @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1, check=True)
     def read_integer(self, size: cython.int) -> cython.ulonglong:
         number: cython.ulonglong = 0
         start = self.skip(size)
@@ -82,6 +73,8 @@ class _Reader:
         return number
 
     @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1, check=True)
     def read_varint(self) -> cython.ulonglong:
         number = self.read_integer(1)
         if number < _SINGLE_BYTE_LIMIT:
@@ -108,6 +101,8 @@ class _Writer:
         self.view, self.size = memoryview(self.buffer), 0
 
     @cython.cfunc
+    @cython.inline
+    @cython.exceptval(-1, check=True)
     def extend(self, size: cython.longlong) -> cython.longlong:
         """Appends space for `size` bytes and returns its offset."""
         self.size += size
@@ -117,6 +112,7 @@ class _Writer:
         return self.size - size
 
     @cython.cfunc
+    @cython.inline
     def write_integer(self, number: cython.ulonglong, size: cython.int) -> None:
         """Appends the lowest `size` bytes of the number."""
         start = self.extend(size)
@@ -134,6 +130,7 @@ class _Writer:
         self.write_integer(number, 1)
 
     @cython.cfunc
+    @cython.inline
     def write_range(self, view: Bytes, start: cython.longlong, stop: cython.longlong) -> None:
         shift = self.extend(stop - start) - start
         for i in range(start, stop):
@@ -146,7 +143,7 @@ class _Writer:
             self.view[start + i] = data[i]
 
     def pack(self, lengths: list[int]) -> PackedBytes:
-        return PackedBytes(array("H", lengths), bytes(self.buffer[: self.size]))
+        return PackedBytes.from_column(struct.pack(f"{len(lengths)}H", *lengths), bytes(self.buffer[: self.size]))
 
 
 @cython.cfunc
@@ -172,6 +169,7 @@ def _copy_data(
 
 
 @cython.cfunc
+@cython.exceptval(-1, check=True)
 def _enter_update(reader: _Reader, offset: cython.longlong, frame_bytes_max: cython.ulonglong) -> cython.int:
     """Restricts the reader to the body of the frame at `offset` and returns its type. Returns 0 if the frame is
     incomplete, too large or not an update."""
@@ -246,6 +244,7 @@ def decode_updates(
 
 
 @cython.cfunc
+@cython.exceptval(-1, check=True)
 def _find_zero(view: Bytes, start: cython.longlong, stop: cython.longlong) -> cython.longlong:
     """Returns the offset of the first zero byte in the range, or `stop`."""
     while start < stop and view[start]:

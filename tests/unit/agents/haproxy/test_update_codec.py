@@ -8,9 +8,10 @@ from random import Random
 import pytest
 
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder
+from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, StickEntryFormat
+from rocinante.agents.haproxy.packed_entries import DecodedUpdates
 from rocinante.agents.haproxy.protocol import StickFrameType, encode_frame
-from rocinante.agents.haproxy.update_codec import DecodedUpdates, StickEntryFormat, decode_updates, encode_updates
+from rocinante.agents.haproxy.update_codec import decode_updates, encode_updates
 from rocinante.stick_tables import varint
 from tests.fuzz.targets import FuzzTarget, haproxy
 
@@ -59,6 +60,11 @@ def test_decoder_tracks_ids_and_ttls_of_mixed_updates() -> None:
     assert list(updates.keys) == [b"key1", b"key2", b"key3", b"key3"]
     assert list(updates.data) == [b"\1", b"\2", b"\3", b"\4"]
     assert updates.ttls_ms == {b"key2": 900}
+
+
+@pytest.mark.parametrize("number", [239, 240, 2**63, 2**64 - 1])
+def test_decoder_copies_number(number: int) -> None:
+    assert list(decode(untimed(b"key1" + varint(number))).data) == [varint(number)]
 
 
 def test_decoder_wraps_id_around() -> None:
