@@ -26,6 +26,8 @@ RESET_REPEATS_PER_S: Final = 2_500
 """Maximum rate of repetitions, each of four probes, so that a large cut does not delay replication."""
 RESET_BUFFER_BYTES: Final = 32 * MIB
 """Size of the send buffer for probes. Those for a dead host use it until the neighbor lookup fails."""
+EMPTY_SEGMENT_BYTES_MAX: Final = 120
+"""Size of a TCP packet above which it counts as data, even without the flag PSH."""
 STALL_S: Final = 30
 """Time for which a client must repeat a segment before the gateway may reset its connection."""
 STALL_SAMPLE_S: Final = 5

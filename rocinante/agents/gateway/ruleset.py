@@ -54,7 +54,6 @@ _CONNECTION_SETS: Final = {
     "closed": (constants.UNATTENDED_CLOSE_RETENTION_S, constants.UNATTENDED_CLOSES_MAX),
 }
 """The timeout and the size of each."""
-_EMPTY_SEGMENT_BYTES_MAX: Final = 120
 
 
 class _Family(NamedTuple):
@@ -202,7 +201,7 @@ def _build_selection_rules(plan: Plan) -> Iterable[str]:
             # A healthy client repeats its keepalives, so only a segment with data or a FIN counts.
             match = f"ct direction original ct reply {header} saddr {{ {hosts} }}"
             yield f"{match} tcp flags & (fin | psh) != 0 jump samples"
-            yield f"{match} meta l4proto tcp meta length > {_EMPTY_SEGMENT_BYTES_MAX} jump samples"
+            yield f"{match} meta l4proto tcp meta length > {constants.EMPTY_SEGMENT_BYTES_MAX} jump samples"
 
 
 def _build_stray_rules(frontends: Iterable[Frontend]) -> Iterable[str]:

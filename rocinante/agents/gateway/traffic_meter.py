@@ -24,6 +24,7 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.gateway.constants import EMPTY_SEGMENT_BYTES_MAX
 from rocinante.agents.gateway.entry_filter import make_filter
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.nftables_socket import NftablesSocket
@@ -40,7 +41,6 @@ _WINDOW_MS: Final = round(1000 * WINDOW_S)
 _PACE_MS: Final = 400
 _SEGMENT_MS: Final = 5_000
 """The pause between the data segments that are noted, and the time for which their retransmissions are recognized."""
-_EMPTY_SEGMENT_BYTES_MAX: Final = 120
 _HEADERS: Final = {4: "ip", 16: "ip6"}
 """By the size of an address."""
 
@@ -193,7 +193,7 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
                 f"{connection} != @marked_{suffix} update @first_{suffix} {{ {segment} }} "
                 f"add @marked_{suffix} {{ {connection} }}",
                 f"tcp flags & psh != 0 goto data_{suffix}",
-                f"meta l4proto tcp meta length > {_EMPTY_SEGMENT_BYTES_MAX} goto data_{suffix}",
+                f"meta l4proto tcp meta length > {EMPTY_SEGMENT_BYTES_MAX} goto data_{suffix}",
             )
             chains, dispatch = _build_service_chains(plan, samplings, direction, size)
             if direction is _RESPONSES and (
