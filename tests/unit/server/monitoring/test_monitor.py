@@ -12,8 +12,10 @@ from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import ClusterMonitor, constants
 from rocinante.server.monitoring.alert_catalog import create_alert
+from rocinante.server.monitoring.balancers import BalancerRegistry
 from rocinante.server.monitoring.event_log import EventBatch
 from rocinante.server.monitoring.health_reports import HealthReport, decode_report
+from tests.support.balancers import make_report
 from tests.support.local_node import LocalNode
 from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, FakeHost, make_peer
 
@@ -41,6 +43,21 @@ def test_link_downtime_survives_leader_change() -> None:
         node.links.link_views = (LinkView("dc2", "dc2", LinkState.LIVE, since_ms=14, out_state=LinkState.LIVE),)
         node.monitor.run_checks()
         assert node.monitor.links() == node.links.link_views
+
+
+def test_silent_balancer_raises_no_alert_while_its_host_is_evacuated(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalNode() as node:
+        skip_startup_grace(node)
+        clock, monitor = FakeClock(), node.monitor
+        node.balancers = BalancerRegistry(lambda: clock.now_s)
+        for number in (1, 2):
+            node.balancers.record_report(make_report(number))
+        clock.now_s += 45
+        monkeypatch.setattr(monitor.backends, "refresh", lambda: None)
+        monitor.backends.evacuated_hosts = {("lb1", "dc1"), ("lb2", "dc2")}
+        monitor.run_checks()
+        concerns = monitor.health_summary().concerns
+    assert [alert.text for alert in concerns] == ["balancer web on lb2 (pid 4002) stopped reporting"]
 
 
 def test_start_event_reports_unclean_shutdown(tmp_path: Path) -> None:
