@@ -158,6 +158,7 @@ def test_other_viewer_sees_results_and_verifications_on_any_screen(page: DemoPag
         for width, theme in ((1400, "dark"), (320, "light")):
             page.emulate_display(width, theme)
             assert page.run_script("return document.documentElement.scrollWidth <= innerWidth"), width
+            assert page.run_script("return document.querySelector('.host-name strong').getClientRects().length") == 1
             for script in (FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS):
                 assert page.run_script(script) == []
         page.click("[aria-label='Evacuate gateway1']")
