@@ -20,6 +20,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -42,6 +43,9 @@ _ROOT: Final = Path(__file__).resolve().parents[3]
 _PROGRAM_DIRECTORIES: Final = (_ROOT, Path(sys.prefix).resolve(), Path(sys.base_prefix).resolve())
 """What the agent's user must be able to read. Any of them can be in a home directory."""
 _COMMAND_TIMEOUT_S: Final = 300.0
+_REQUEST_INTERVAL_S: Final = 0.25
+_PAUSE_S_MAX: Final = 60.0
+"""Time for which a busy client waits for a response."""
 _HOST_ADDRESS: Final = "10.0.2.100"
 _STATE: Final = Path("/run/lab")
 _START_MARK: Final = "--- keepalived starts\n"
@@ -125,23 +129,38 @@ def _render_service(service: Service) -> str:
     )
 
 
-def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool) -> str:
-    text = read_example("director/keepalived.conf")
+def _replace_all(text: str, replacements: dict[str, str]) -> str:
+    for old, new in replacements.items():
+        assert old in text, old
+        text = text.replace(old, new)
+    return text
+
+
+def _adapt_keepalived_example(name: str) -> str:
     addresses6 = f"{VIP6}/64 dev wan0\n2001:db8:1::1/64 dev lan0"
-    for old, new in {
-        "priority 110": f"priority {120 - 10 * number}",
-        "/run/rocinante-ipvs/control": str(control),
+    replacements = {
+        "priority 110": f"priority {120 - 10 * int(name[-1])}",
+        "/run/rocinante-ipvs/control": str(_STATE / name / "control"),
         # Track scripts use only static programs. Otherwise they can take all of the guest's CPU and starve the agents.
         "/usr/bin/curl": str(_HTTP_CHECK_PATH),
         "/usr/bin/sh": "/usr/bin/busybox sh",
-        "interval 1": "interval 4\ntimeout 60",  # processes start slowly in the guest
+        "interval 1": "interval 1\ntimeout 60",  # processes start slowly in the guest
         # In a busy guest, late advertisements would make a director without the table take over.
         "vrrp_version 3": "vrrp_version 3\nvrrp_rt_priority 1\nvrrp_rlimit_rttime 600000000",
-        "fall 3": "fall 2",
         "track_script": f"virtual_ipaddress_excluded {{\n{addresses6}\n}}\ntrack_script",
-    }.items():
-        assert old in text, old
-        text = text.replace(old, new)
+    }
+    return _replace_all(read_example("director/keepalived.conf"), replacements)
+
+
+def _render_vrrp_config(name: str) -> str:
+    """Only the first script, which times an evacuation, keeps its interval. The guest is too slow for all three."""
+    first, script, others = _adapt_keepalived_example(name).partition("vrrp_script must_keep_address")
+    others = _replace_all(others.partition("virtual_server")[0], {"interval 1": "interval 6", "fall 3": "fall 1"})
+    return first + script + others
+
+
+def _render_keepalived_config(name: str, *, swap_servers: bool) -> str:
+    text = _replace_all(_adapt_keepalived_example(name), {"interval 1": "interval 4", "fall 3": "fall 2"})  # saves CPU
     text += "".join(_render_service(service) for name, service in SERVICES.items() if name != "nat")
     text += _render_service(DISCARD)
     if swap_servers:
@@ -152,6 +171,7 @@ def _render_keepalived_config(number: int, control: Path, *, swap_servers: bool)
 def _run_cli(namespace: Path, arguments: list[str], log: Path, user: str) -> None:
     """Runs the `rocinante` command in a forked process."""
     traffic.enter_namespace(namespace)
+    traffic.set_own_host_name(log.parent.name)
     descriptor = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
@@ -231,13 +251,14 @@ class Lab:
         (_STATE / name / "new").write_text(text)
         return str((_STATE / name / "new").replace(_STATE / name / file_name))
 
-    def start_keepalived(self, name: str, *, swap_servers: bool = False, include: str = "") -> None:
+    def start_keepalived(self, name: str, *, swap_servers: bool = False, include: str = "", vrrp: bool = False) -> None:
         """Starts keepalived on a director. With `swap_servers`, its schedulers begin with the other server. `include`
-        is a file that replaces the whole configuration, including VRRP."""
-        host, number, directory = self._hosts[name], int(name[-1]), _STATE / name
-        config = _STATE / f"{name}.conf"
-        text = _render_keepalived_config(number, directory / "control", swap_servers=swap_servers)
-        config.write_text(f"include {include}\n" if include else text)
+        is a file that replaces the whole configuration. With `vrrp`, it replaces only the virtual servers."""
+        host, directory, config = self._hosts[name], _STATE / name, _STATE / f"{name}.conf"
+        if include:
+            config.write_text(f"{_render_vrrp_config(name) if vrrp else ''}include {include}\n")
+        else:
+            config.write_text(_render_keepalived_config(name, swap_servers=swap_servers))
         with (directory / "keepalived.log").open("a") as log:
             log.write(_START_MARK)
         pid_options = []
@@ -420,21 +441,22 @@ class Lab:
         return {name: self._connections[name].check() for name in names or self._connections}
 
     def keep_busy(self, *names: str) -> None:
-        """Sends requests on connections until `finish_busy`."""
+        """Sends requests on connections until `finish_busy`, at a rate that does not depend on the guest's speed."""
 
-        def run() -> dict[str, str]:
-            while set((results := self.check_connections(*names)).values()) == {"alive"} and not stopped.wait(0.05):
-                pass
-            return results
+        def run(connection: traffic.ClientConnection) -> str:
+            while (result := connection.check(_PAUSE_S_MAX)) == "alive":
+                if stopped.wait(-time.monotonic() % _REQUEST_INTERVAL_S):
+                    return connection.check(_PAUSE_S_MAX)
+            return result
 
-        stopped, executor = threading.Event(), ThreadPoolExecutor(1)
-        self._busy = stopped, executor.submit(run)
+        stopped, executor = threading.Event(), ThreadPoolExecutor(len(names))
+        self._busy = stopped, {name: executor.submit(run, self._connections[name]) for name in names}
         executor.shutdown(wait=False)
 
     def finish_busy(self) -> dict[str, str]:
-        """Returns the first results that were not all "alive", or else the last."""
+        """Returns each connection's first result that was not "alive", or else its last."""
         self._busy[0].set()
-        return self._busy[1].result()
+        return {name: future.result() for name, future in self._busy[1].items()}
 
     def check_templates(self) -> dict[str, str]:
         """Opens another connection to each persistent service, and returns whether it has the same server."""

@@ -231,23 +231,3 @@ def test_failed_check_moves_persistent_clients_and_ends_no_connection(
         wait_backend(directors, service, f"{host}:{port}", connections=0, safe_to_stop=True)
     assert set(lab.check_connections(*(name for name in held if "ipv6" not in name)).values()) == {"reset"}
     directors.client.backends.change_states(host, "enabled")
-
-
-def test_last_director_measures_its_traffic_and_stays_the_last_resort(
-    lab: GuestLab, datacenters: Datacenters, cli: RunCli, tmp_path: Path
-) -> None:
-    directors = Directors(lab, datacenters, "evacuation")
-    lab.boot_director(NAME, datacenters["dc1"].nodes[1].grpc)
-    start_director(directors, lab, cli, tmp_path)
-    lab.keep_busy(*lab.connect_clients("nat", OTHER_CLIENTS[:4], "busy"))
-
-    def move(action: str, *, force: bool = False) -> str:
-        """Repeats a move that ends because a busy host has paused the guest for longer than the move's lease."""
-        results = (directors.client.backends.move_traffic(action, "dc1", force=force).message for _ in range(5))
-        return next(text for text in results if not re.search("stopped reporting|did not take part", text))
-
-    assert "no other director" in move("evacuate")
-    assert "the clients' packets still reach" in move("evacuate", force=True)
-    assert lab.status(NAME)["balancer"]["evacuated"]
-    assert "packets per second continue" in move("return")
-    assert set(lab.finish_busy().values()) == {"alive"}

@@ -21,13 +21,21 @@ PROTOCOLS: Final = {
     "SCTP": (socket.SOCK_STREAM, socket.IPPROTO_SCTP),
 }
 _TIMEOUT_S: Final = 5.0
-_ATTEMPTS: Final = 4
+_RESPONSE_TIMEOUT_S: Final = 20.0
+_CLONE_NEWUTS: Final = 0x04000000
 
 
 def enter_namespace(path: str | os.PathLike[str]) -> None:
     with open(path) as file:  # noqa: PTH123
         if ctypes.CDLL(None).setns(file.fileno(), 0):
             raise OSError(f"cannot enter the network namespace {path}")
+
+
+def set_own_host_name(name: str) -> None:
+    """Changes the host name for the calling process only."""
+    if ctypes.CDLL(None).unshare(_CLONE_NEWUTS):
+        raise OSError("cannot create a UTS namespace")
+    socket.sethostname(name)
 
 
 @contextmanager
@@ -110,7 +118,7 @@ class ClientConnection:
     def __init__(self, host: NamespaceHost, protocol: str, source: str, address: str, port: int) -> None:
         self._is_udp = protocol == "UDP"
         self.socket = open_socket(host, protocol, address)
-        self.socket.settimeout(_TIMEOUT_S * _ATTEMPTS)
+        self.socket.settimeout(_RESPONSE_TIMEOUT_S)
         self.socket.bind((source, 0))
         self.socket.connect((address, port))
         self.socket.settimeout(_TIMEOUT_S)
@@ -120,8 +128,8 @@ class ClientConnection:
     def server(self) -> str:
         return self.first_response.split()[0]
 
-    def _request(self) -> str:
-        for attempt in range(_ATTEMPTS):
+    def _request(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> str:
+        for attempt in range(round(timeout_s / _TIMEOUT_S)):
             if self._is_udp or not attempt:
                 self.socket.send(b"?")
             with suppress(TimeoutError):
@@ -130,10 +138,10 @@ class ClientConnection:
                 return response.decode()
         raise TimeoutError
 
-    def check(self) -> str:
+    def check(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> str:
         """Sends a request, and returns "alive", "moved" if the response has changed, "reset" or "stalled"."""
         try:
-            return "alive" if self._request() == self.first_response else "moved"
+            return "alive" if self._request(timeout_s) == self.first_response else "moved"
         except TimeoutError:
             return "stalled"
         except OSError:
