@@ -26,8 +26,9 @@ _PREPARATION_S: Final = 10.0
 """Time that the balancers get to share their flows, become ready, and see traffic."""
 _MOVE_S: Final = 20.0
 """Time that the traffic gets to move while it keeps working. keepalived needs about 10 s for a director."""
-_RECOVERY_S: Final = 15.0
-"""Time that the traffic gets to resume after a failed move. It covers the pause between TCP's retransmissions."""
+_RECOVERY_S: Final = 30.0
+"""Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
+addresses back, TCP's next retransmission comes about 26 s after the failure."""
 
 _T = TypeVar("_T")
 _Steps = Generator[None, None, _T]
@@ -41,7 +42,6 @@ class _Result(NamedTuple):
     has_interrupted: bool = False
     services: Sequence[str] = ()
     """Those whose traffic has confirmed or refuted the move."""
-    obstacle: Obstacle | None = None
 
     def complete(self, move: TrafficMove) -> TrafficMove:
         fields = {name: getattr(self, name) for name in ("outcome", "message", "has_succeeded", "has_interrupted")}
@@ -243,7 +243,7 @@ class MoveRun:
             # If only one direction has moved, the first response of a new connection can arrive before its entry.
             is_half_moved = sum_place(measured.rounds[-1:]).active
             message = f"{undone}: {self._explain_remainder()}" if is_half_moved else message
-        return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures), obstacle=obstacle)
+        return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures))
 
     def _report_success(self, beginning: str, verified: Sequence[str]) -> _Result:
         measured = self._measured
@@ -256,6 +256,7 @@ class MoveRun:
         return _Result(MoveOutcome.MOVED, message, has_succeeded=True, services=verified)
 
     def _undo(self, result: _Result, state: str) -> _Steps[_Result]:
+        """Traffic that ends by itself looks like a fault. It refutes the move only if it resumes on the old path."""
         self._begin(MovePhase.SETTLING, result.message)
         while result.has_interrupted:
             yield
@@ -263,10 +264,11 @@ class MoveRun:
                 state += ", and the connections continue"
                 break
             if self._elapsed_s >= _RECOVERY_S:
-                state += ", but not all connections have resumed yet"
-                if result.obstacle is Obstacle.BEFORE_BALANCER:  # the move is not shown to be the cause
-                    state += ". They may have become idle by themselves"
-                    result = result._replace(services=())
+                state += (
+                    ", but not all connections have resumed. If the clients have become idle by themselves, repeat the "
+                    "command"
+                )
+                result = result._replace(services=())
                 break
         return result._replace(message=f"{result.message}\n{state}")
 

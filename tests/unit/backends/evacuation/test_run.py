@@ -86,6 +86,16 @@ def test_interruption_is_unsafe_until_a_drill_succeeds(sites):
     assert sites.find("dc1").outcome is FailoverOutcome.SAFE
 
 
+def test_traffic_that_resumes_as_late_as_on_a_director_refutes_the_move(sites):
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.connections = 0
+    sites.advance(26)
+    sites.connections = 100
+    assert sites.finish(run).message.endswith("and the connections continue")
+    assert sites.find("dc1").outcome is FailoverOutcome.UNSAFE
+
+
 def test_pause_of_two_seconds_is_no_failure(sites):
     sites.carriers[3] = drop_all
     run = sites.begin("evacuate", "dc1")
@@ -384,9 +394,24 @@ def test_measurement_of_another_sample_is_not_used(sites):
     assert sites.move("evacuate", "dc1").outcome is MoveOutcome.REFUSED
 
 
-def test_traffic_that_ends_by_itself_undoes_the_move_but_refutes_nothing(sites):
-    run = sites.begin("drill", "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    sites.connections = 10
-    assert sites.finish(run).message.endswith("They may have become idle by themselves")
-    assert sites.find("dc1").outcome is FailoverOutcome.SAFE
+@pytest.mark.parametrize("action", ["drill", "return"])
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        pytest.param(make_working(486), id="clients-finish"),
+        pytest.param(Traffic(480, 486, 480, 480, opened=470, established=470, variance=480), id="burst-ends"),
+        pytest.param(Traffic(6, 46, 6, 6), id="backends-stop-retransmitting"),
+    ],
+)
+def test_traffic_that_ends_by_itself_undoes_the_move_but_refutes_nothing(sites, action, earlier):
+    """Only the undo tells this from a fault, such as a firewall in front of the gateway that drops new connections."""
+    if action == "return":
+        sites.move("evacuate", "dc1")
+    before, sites.connections = sites.evacuated, 6
+    sites.carriers |= dict.fromkeys(sites.carriers, lambda count: Traffic(*(item * count / 6 for item in earlier)))
+    run = sites.begin(action, "dc1")
+    sites.advance_until(lambda: sites.evacuated != before)
+    sites.carriers |= dict.fromkeys(sites.carriers, make_working)
+    assert sites.finish(run).message.endswith("If the clients have become idle by themselves, repeat the command")
+    assert not any(item.has_interrupted for item in sites.check().services[0].verifications)
+    assert sites.move(action, "dc1").outcome is MoveOutcome.MOVED

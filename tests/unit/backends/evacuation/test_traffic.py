@@ -42,11 +42,22 @@ def test_loss_within_the_noise_is_not_conclusive():
     assert (comparison.obstacle, comparison.is_conclusive) == (None, False)
 
 
-def test_short_connections_do_not_hide_the_loss_of_lasting_ones():
-    short = Traffic(*[100] * 4, opened=100, established=100, variance=100)
+@pytest.mark.parametrize(
+    ("lasting", "stalled", "obstacle"),
+    [
+        pytest.param((0, 0, 0, 0), 0, Obstacle.BEFORE_BALANCER, id="stateful-firewall-hides-the-retransmissions"),
+        pytest.param((5, 0, 0, 0), 10, Obstacle.BEHIND_BALANCER, id="responses-lost"),
+        pytest.param((5, 5, 0, 0), 10, Obstacle.TOWARD_CLIENTS, id="both-ends-back-off"),
+        pytest.param((10, 10, 0, 10), 0, Obstacle.TOWARD_CLIENTS, id="no-third-transmission-to-clients-yet"),
+        pytest.param((10, 10, 10, 0), 0, Obstacle.TOWARD_CLIENTS, id="no-third-transmission-to-backends-yet"),
+    ],
+)
+def test_short_connections_do_not_hide_the_loss_of_lasting_ones(lasting, stalled, obstacle):
+    """The stalled connections alone would miss each of these faults, or name the wrong place."""
     before = average_traffic([Traffic(*[110] * 4, 100, 100, 0, 100, *[10] * 4)] * 2)
-    comparison = compare_traffic(before, short._replace(requests=105, lasting_requests=5), 110, 1)
-    assert (comparison.obstacle, comparison.continuing) == (Obstacle.BEHIND_BALANCER, 100)
+    after = Traffic(*(100 + count for count in lasting), 100, 100, 0, 100, *lasting, stalled=stalled)
+    comparison = compare_traffic(before, after, 110, 1)
+    assert (comparison.obstacle, comparison.continuing) == (obstacle, 100)
 
 
 def test_retransmissions_of_backends_do_not_show_that_requests_arrive():
