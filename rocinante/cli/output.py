@@ -108,20 +108,26 @@ def print_json(value: Any, *, line: bool = False) -> None:
 
 
 def print_json_list(items: Iterable[Any]) -> None:
-    """Prints a JSON or YAML list, streaming each item as it becomes available."""
+    """Prints a JSON or YAML list, streaming its items as they become available."""
     if _output_format is OutputFormat.YAML:
         is_empty = True
-        for item in items:
-            write_stdout(_encode_yaml([item]))
+        for batch in _iter_batches(items):
+            write_stdout(_encode_yaml(batch))
             is_empty = False
         if is_empty:
             write_stdout(_encode_yaml([]))
         return
-    separator = "[\n  "
-    for item in items:
-        write_stdout(separator + _encode_json(item, indent=2).replace("\n", "\n  "))
-        separator = ",\n  "
-    write_stdout("[]\n" if separator.startswith("[") else "\n]\n")
+    separator = "["
+    for batch in _iter_batches(items):
+        write_stdout(separator + _encode_json(batch, indent=2).removeprefix("[").removesuffix("\n]"))
+        separator = ","
+    write_stdout("[]\n" if separator == "[" else "\n]\n")
+
+
+def _iter_batches(items: Iterable[Any]) -> Iterator[list[Any]]:
+    source = iter(items)
+    while batch := list(islice(source, _ROWS_PER_BATCH)):
+        yield batch
 
 
 def _find_control_characters(text: str) -> set[str]:
@@ -147,6 +153,8 @@ def _encode_json(value: Any, *, indent: int | None) -> str:
     """Encodes a value as JSON, additionally escaping only the characters that a terminal would interpret or hide. A
     JSON parser restores them."""
     text = json.dumps(value, ensure_ascii=False, indent=indent)
+    if text.isascii() and "\x7f" not in text:  # JSON escapes all other ASCII control characters
+        return text
     if control_characters := _find_control_characters(text):
         text = text.translate({ord(c): json.dumps(c)[1:-1] if c != "\x7f" else "\\u007f" for c in control_characters})
     return text.encode("utf-8", "replace").decode()

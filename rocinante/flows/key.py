@@ -23,6 +23,7 @@ import ipaddress
 import re
 import struct
 from hashlib import blake2s
+from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from rocinante import native
@@ -297,14 +298,16 @@ def parse_address(text: str, field: str) -> bytes:
     unbracketed = text.strip()
     if unbracketed.startswith("[") and unbracketed.endswith("]") and ":" in unbracketed:
         unbracketed = unbracketed[1:-1]
+    is_ipv6 = ":" in unbracketed
+    address, _, scope_id = unbracketed.partition("%") if is_ipv6 else (unbracketed, "", "")
     try:
-        address = ipaddress.ip_address(unbracketed)
-    except ValueError as error:
+        packed = inet_pton(AF_INET6 if is_ipv6 else AF_INET, address if scope_id else unbracketed)
+    except (OSError, ValueError) as error:
         hint = f" ({BACKEND_NAME_HINT})" if field.endswith("backend") else ""
         raise FlowError(field, f"{text!r} is not an IP address{hint}") from error
-    if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
+    if scope_id:
         raise FlowError(field, f"{text!r} has an IPv6 scope ID, which is not allowed in a flow address")
-    return address.packed
+    return packed
 
 
 def parse_endpoint(text: str, field: str, protocol: int | None = None) -> tuple[bytes, int]:
@@ -362,9 +365,9 @@ def unmap_address(address: bytes) -> bytes:
 
 def format_address(address: bytes) -> str:
     """Formats a packed IP address of 4 or 16 bytes as a string."""
-    if len(address) == 16 and address.startswith(IPV4_MAPPED_PREFIX):
-        return f"::ffff:{ipaddress.IPv4Address(address[12:])}"
-    return str(ipaddress.ip_address(address))
+    if len(address) == 16 and not any(address[:12]):  # C libraries write ::102:304 as the obsolete ::1.2.3.4
+        return str(ipaddress.IPv6Address(address))
+    return inet_ntop(AF_INET if len(address) == 4 else AF_INET6, address)
 
 
 def format_endpoint(address: bytes, port: int | str) -> str:

@@ -41,10 +41,14 @@ from rocinante.identity import JSON_SAFE_INT_MAX, json_safe_int
 
 COUNTER_FIELDS: Final = ("packets_original", "bytes_original", "packets_reply", "bytes_reply")
 NUMERIC_FIELDS: Final = ("mark", "deadline_ms", "updated_ms", *COUNTER_FIELDS)
-FLAG_NAMES: Final = tuple(str(flag.name) for flag in FlowFlag if not flag & LAYOUT_FLAGS)
+_FLAG_BITS: Final = {str(flag.name): int(flag) for flag in FlowFlag if not flag & LAYOUT_FLAGS}
+FLAG_NAMES: Final = tuple(_FLAG_BITS)
+_STATES: Final = dict(TcpState.__members__)
+_STATE_NAMES: Final = {state: name for name, state in _STATES.items()}
 _DIGITS_MAX: Final = 20
 _ERROR_VALUE_CHARS_MAX: Final = 40
 _STRING_FIELDS: Final = ("backend_name", "application_data")
+_ENDPOINT_FIELDS: Final = frozenset({"address", "port"})
 _OUTPUT_ONLY_FIELDS: Final = frozenset({"id", "origin", "bytes_per_second", "packets_per_second"})
 _FIELDS: Final = frozenset(
     _OUTPUT_ONLY_FIELDS
@@ -55,17 +59,18 @@ _FIELDS: Final = frozenset(
 
 
 def record_to_json(record: FlowRecord, origin: str, identifier: str = "") -> dict[str, Any]:
-    original = record.original
+    original, flags = record.original, int(record.flags)
     value: dict[str, Any] = {
         "id": identifier or record.key.hex(),
         "origin": origin,
         "zone": original.zone,
         "protocol": PROTOCOL_NAMES.get(original.protocol, original.protocol),
         **_endpoints_to_json(original),
-        "tcp_state": TcpState(record.tcp_state).name,
-        "flags": [str(flag.name) for flag in FlowFlag if flag & record.flags and not flag & LAYOUT_FLAGS],
+        "tcp_state": _STATE_NAMES[record.tcp_state],
+        "flags": [name for name, bit in _FLAG_BITS.items() if flags & bit],
     }
-    value |= {name: getattr(record, name) for name in NUMERIC_FIELDS}
+    for name in NUMERIC_FIELDS:
+        value[name] = getattr(record, name)
     value["deadline_ms"] = json_safe_int(record.deadline_ms)  # 2^64 - 1 means no deadline
     if record.reply is not None:
         value["reply"] = _endpoints_to_json(record.reply)
@@ -93,16 +98,16 @@ def count_to_json(flows: int, tcp_state: int | None, backend: tuple[bytes, int] 
 def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
     """Parses a flow record from a JSON object. `updated_ms` defaults to `now_ms`. Raises InvalidArgument, naming
     `field_path` and the invalid field."""
-    if not isinstance(item, Mapping):
+    if not isinstance(item, dict):
         raise InvalidArgument(field_path, "must be an object")
-    unknown = [name for name in item if name not in _FIELDS]
-    if unknown:
-        raise InvalidArgument(f"{field_path}.{unknown[0]}", "is not a field of a flow")
+    if not item.keys() <= _FIELDS:
+        unknown = next(name for name in item if name not in _FIELDS)
+        raise InvalidArgument(f"{field_path}.{unknown}", "is not a field of a flow")
     item = _drop_nulls(item)
     try:
         original = _parse_flow_tuple(item, _parse_integer(item, "zone", 0), item.get("protocol"), "")
         reply = item.get("reply")
-        if reply is not None and not (isinstance(reply, Mapping) and set(reply) <= {"source", "destination"}):
+        if reply is not None and not (isinstance(reply, dict) and set(reply) <= {"source", "destination"}):
             raise FlowError("reply", "must be an object with source and destination")
         record = FlowRecord(
             original,
@@ -116,7 +121,7 @@ def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
             application_data=_decode_application_data(_parse_string(item, "application_data")),
             **{name: _parse_integer(item, name, now_ms if name == "updated_ms" else 0) for name in NUMERIC_FIELDS},
         ).plain()
-        record.check()
+        record.check_values()
         _check_field_sizes(record)
     except FlowError as error:
         # The model's `original` field has no counterpart in the JSON field names.
@@ -126,7 +131,7 @@ def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
 
 def _drop_nulls(item: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the fields of a JSON object that are not null, because null is treated as absent."""
-    return {name: value for name, value in item.items() if value is not None}
+    return {name: value for name, value in item.items() if value is not None} if None in item.values() else item
 
 
 def _check_field_sizes(record: FlowRecord) -> None:
@@ -154,9 +159,8 @@ def _parse_flow_tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix:
         if name not in item:
             raise FlowError(f"{prefix}{name}", "is missing")
     protocol_number = parse_protocol(protocol)
-    source, destination = (
-        _endpoint_from_json(item[name], f"{prefix}{name}", protocol_number) for name in ("source", "destination")
-    )
+    source = _endpoint_from_json(item["source"], f"{prefix}source", protocol_number)
+    destination = _endpoint_from_json(item["destination"], f"{prefix}destination", protocol_number)
     return FlowTuple(zone, protocol_number, *source, *destination).plain()
 
 
@@ -164,7 +168,7 @@ def _endpoint_from_json(value: Any, field: str, protocol: int | None = None) -> 
     """Parses an endpoint into (address, port). `protocol` is None for a backend, whose port is optional."""
     if isinstance(value, str):
         return parse_endpoint(value, field, protocol)
-    if not isinstance(value, Mapping) or not set(value) <= {"address", "port"}:
+    if not isinstance(value, dict) or not value.keys() <= _ENDPOINT_FIELDS:
         raise FlowError(field, 'must be like {"address": "192.0.2.1", "port": 443} or "192.0.2.1:443"')
     value = _drop_nulls(value)
     address = value.get("address")
@@ -177,13 +181,13 @@ def _endpoint_from_json(value: Any, field: str, protocol: int | None = None) -> 
 
 def _parse_integer(item: Mapping[str, Any], name: str, default: int, field: str = "") -> int:
     value = item.get(name, default)
+    if type(value) is int:
+        return value
     if isinstance(value, float) and value.is_integer() and abs(value) <= JSON_SAFE_INT_MAX:
         return int(value)  # some tools write 443.0 or "443"
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) <= _DIGITS_MAX:
         return int(value)
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise FlowError(field or name, f"must be an integer, not {json.dumps(value)[:_ERROR_VALUE_CHARS_MAX]}")
-    return value
+    raise FlowError(field or name, f"must be an integer, not {json.dumps(value)[:_ERROR_VALUE_CHARS_MAX]}")
 
 
 def _parse_string(item: Mapping[str, Any], field: str) -> str:
@@ -194,20 +198,20 @@ def _parse_string(item: Mapping[str, Any], field: str) -> str:
 
 
 def _parse_tcp_state(value: Any) -> TcpState:
-    if isinstance(value, str) and value.upper() in TcpState.__members__:
-        return TcpState[value.upper()]
-    raise FlowError("tcp_state", f"must be one of {', '.join(TcpState.__members__)}")
+    if isinstance(value, str) and value.upper() in _STATES:
+        return _STATES[value.upper()]
+    raise FlowError("tcp_state", f"must be one of {', '.join(_STATES)}")
 
 
 def _parse_flags(value: Any) -> FlowFlag:
     if not isinstance(value, list):
         raise FlowError("flags", "must be a list of names")
-    flags = FlowFlag(0)
+    flags = 0
     for name in value:
         if not isinstance(name, str) or name.upper() not in FLAG_NAMES:
             raise FlowError("flags", f"contains {str(name)[:40]!r}, which is not one of {', '.join(FLAG_NAMES)}")
-        flags |= FlowFlag[name.upper()]
-    return flags
+        flags |= _FLAG_BITS[name.upper()]
+    return FlowFlag(flags)
 
 
 def _decode_application_data(text: str) -> bytes:

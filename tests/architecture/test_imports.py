@@ -105,6 +105,7 @@ PURE_EXCEPTIONS = {
     ("rocinante.backends.pool", "logging"): "logs changes of health; it affects no result",
     ("rocinante.backends.settings", "pathlib"): "names the CA file; opens none",
     ("rocinante.flows.column_input", "socket"): "parses addresses; opens no socket",
+    ("rocinante.flows.key", "socket"): "parses and formats addresses; opens no socket",
     ("rocinante.state.kv.version_cache", "secrets"): "seeds a hash table; no replicated data depends on the seed",
     ("rocinante.state.machine", "threading"): "the lock that admits readers between entries; it affects no result",
     ("rocinante.tables.mmap_array", "secrets"): "seeds a hash table; no replicated data depends on the seed",

@@ -87,7 +87,7 @@ def test_two_wrapped_columns_fill_terminal_exactly(capfdbinary: BinaryCapture, m
     assert capfdbinary.readouterr().out.decode().splitlines()[1:] == [f"{'k' * 47}  {'v' * 47}"] * 2
 
 
-JSON_LISTS = [[], [1], [{"a": [1, {"b": "x\ny"}]}, "é鍵🐴"], [[], {}]]
+JSON_LISTS = [[], [1], [{"a": [1, {"b": "x\ny"}]}, "é鍵🐴"], [[], {}], [[number] for number in range(1_001)]]
 
 
 @pytest.mark.parametrize("values", JSON_LISTS)
@@ -102,6 +102,8 @@ def test_json_escapes_terminal_control_characters(capfdbinary: BinaryCapture) ->
     out = capfdbinary.readouterr().out.decode()
     assert out == '{"key": "a\\u009b31m\\u007f\\u202eb\\u2028\\udb40\\udc01é鍵"}\n'
     assert json.loads(out) == {"key": text}
+    print_json("\x7f")
+    assert capfdbinary.readouterr().out == b'"\\u007f"\n'
 
 
 def test_documents_are_printed_as_yaml(capfdbinary: BinaryCapture) -> None:

@@ -4,14 +4,34 @@ An endpoint that is ambiguous or lacks a port must be rejected with an error tha
 
 from __future__ import annotations
 
+import ipaddress
+
 import pytest
-from hypothesis import given
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowTuple, check_key, parse_endpoint, unpack_key
-from rocinante.flows.key import GROUP_ZONES, zone_for_group
+from rocinante.flows.key import GROUP_ZONES, format_address, parse_address, zone_for_group
 from rocinante.formats.flow_json import record_from_json
 from tests.unit.flows.strategies import flow_tuples
+
+
+@given(st.lists(st.sampled_from([b"\0\0", b"\0\1", b"\xff\xff", b"\x0a\xb0"]), min_size=8, max_size=8).map(b"".join))
+@example(bytes(12) + b"\1\2\3\4")
+@example(bytes(10) + b"\xff\xff\1\2\3\4")
+@example(b"\xc0\0\2\1")
+def test_address_is_formatted_canonically_and_parsed_back(packed: bytes) -> None:
+    address = ipaddress.ip_address(packed)
+    mapped = getattr(address, "ipv4_mapped", None)
+    assert format_address(packed) == (f"::ffff:{mapped}" if mapped else str(address))
+    assert parse_address(format_address(packed), "address") == packed
+
+
+@pytest.mark.parametrize("text", ["", "1.2.3", "01.2.3.4", "1.2.3.4%1", "1.2.3.4\0", "1::2::3", "::1%", "\ud800"])
+def test_invalid_address_is_rejected(text: str) -> None:
+    with pytest.raises(FlowError, match="is not an IP address"):
+        parse_address(text, "address")
 
 
 @given(flow_tuples())
