@@ -18,7 +18,6 @@ from numpy.typing import NDArray
 
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
 from rocinante.state.command import CommandOutcome, LogCommand, SessionCommand
-from rocinante.state.kv.single_key import SingleWrite
 from rocinante.state.kv.versions import Version, VersionChange
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | NDArray[Any]
@@ -436,26 +435,6 @@ class NativeWalWriter:
 
         Returns the duration of the write in seconds, or None if the thread was only woken. Raises OSError if the write
         failed."""
-
-# --- single-key writes
-
-def parse_write(kind: int, request: Buffer, /) -> SingleWrite | None:
-    """Parse the body of a command (`state/kv/single_key.py`).
-
-    Returns None if it is not a single-key write, is larger than old cluster versions allow, or has its fields out of
-    order. The Python fallback always returns None."""
-
-def parse_writes(entry: Buffer, /) -> tuple[list[tuple[int, int, int, int, list[SingleWrite]]], int]:
-    """Parse the single-key writes at the start of a log entry. Most entries contain nothing else.
-
-    Returns runs of writes with consecutive sequence numbers, and the offset at which the writes end. A run is (session,
-    first sequence number, common ack, offset of the first write, writes). The Python fallback parses no writes."""
-
-def count_writes(entry: Buffer, /) -> tuple[int, int]:
-    """Return the number of writes that `parse_writes` would parse, and the offset at which they end."""
-
-def encode_headers(revision: int, count: int, /) -> list[bytes]:
-    """Encode the header fields of `count` etcd responses, with only a revision, counting up from `revision`."""
 
 # --- on-disk keys
 

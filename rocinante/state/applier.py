@@ -10,10 +10,8 @@ import struct
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import repeat
-from typing import Final, TypeVar
-
-from google.protobuf.message import DecodeError, Message
+from itertools import groupby, repeat
+from typing import Final
 
 from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
@@ -47,7 +45,9 @@ from rocinante.state.flow_deletion_runs import DELETION_KINDS, evaluate_deletion
 from rocinante.state.flow_holders import record_holders
 from rocinante.state.flow_preconditions import apply_flow_put_if
 from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
-from rocinante.state.kv.single_key import SingleKeyBatch
+from rocinante.state.kv.mvcc import split_by_revision
+from rocinante.state.kv.validation import WRITE_REQUESTS, parse_request
+from rocinante.state.kv.write_batch import WriteBatch
 from rocinante.state.kv.writer import KvWriter, reject_oversized_response
 from rocinante.state.leases import decode_lease_grant, decode_lease_ids, decode_uptime
 from rocinante.state.replicated_keys.merge import KeyMerger
@@ -62,7 +62,6 @@ _SESSION_OPEN_KIND: Final = int(CommandKind.SESSION_OPEN)
 _SESSION_CLOSE_KIND: Final = int(CommandKind.SESSION_CLOSE)
 _TIMESTAMP_LAYOUT: Final = struct.Struct(">Q")
 _EVENTS_OVERHEAD_BYTES: Final = 200
-_M = TypeVar("_M", bound=Message)
 
 
 class CommandApplier:
@@ -73,8 +72,8 @@ class CommandApplier:
         preparation without modifying the state, so that readers can run concurrently."""
         self._state, self._unlocked = state, unlocked
         self._set_version_flags()
-        self._writer = KvWriter(state.store, state.cluster_version, unlocked, state.leases.check_exists)
-        self._single_writes = SingleKeyBatch(state.store, state.leases.check_exists)
+        self._key_batch = WriteBatch(state.store, self._record_kv_run)
+        self._writer = KvWriter(self._key_batch, unlocked, state.leases.check_exists)
         self._kv_runs: list[KvRevisionRange] = []
         self._flow_changes: list[FlowChangeEvent] = []
         self._stick_changes: list[StickTableChange] = []
@@ -84,9 +83,7 @@ class CommandApplier:
         self.flow_records = 0
         """Total number of flow records applied. Used for metrics only, and not replicated."""
         self._handlers: dict[int, Callable[[memoryview], CommandValue | bytes]] = {
-            CommandKind.KV_PUT: self._make_kv_handler(rpc_pb2.PutRequest, self._writer.put),
-            CommandKind.KV_DELETE: self._make_kv_handler(rpc_pb2.DeleteRangeRequest, self._writer.delete),
-            CommandKind.KV_TXN: self._make_kv_handler(rpc_pb2.TxnRequest, self._writer.txn),
+            **{kind: partial(self._apply_key_write, kind) for kind in WRITE_REQUESTS},
             CommandKind.KV_COMPACT: self._apply_kv_compact,
             CommandKind.FLOW_PUT: self._apply_flow_put,
             CommandKind.FLOW_DELETE: self._make_flow_handler(FlowTables.delete),
@@ -132,6 +129,7 @@ class CommandApplier:
         self._state.sticks.cluster_version = lambda: rules
         self._state.store.on_lease_changes = lambda _leased: None
         self._state.store.on_deleted = lambda _revision, _changes, _is_last: None
+        self._key_batch.on_commit = lambda _run: None
         self._handlers = {}
 
     def _set_version_flags(self) -> None:
@@ -155,7 +153,6 @@ class CommandApplier:
         previous_time_ms = self._state.now_ms
         outcomes = self._execute_entry(data)
         self._advance_log_epochs(index, term, data, 0 if self._state.now_ms == previous_time_ms else self._state.now_ms)
-        self._flush_single_writes()
         importing.finish_completed_sweeps(self._state.tables)
         for change in self._flow_changes:
             if change.kind is not FlowChangeKind.EXPIRE:
@@ -188,27 +185,19 @@ class CommandApplier:
 
     def _execute_entry(self, data: bytes) -> list[CommandOutcome]:
         """Executes the commands of a log entry in order, and returns their outcomes."""
-        runs, offset = ([], 0) if self._state.alarms else native.compiled.parse_writes(data)
         try:
             # Parse all frames before executing the first command, so that a truncated entry changes nothing.
-            commands = native.compiled.unframe_commands(data, offset, LogCommand) or list(unpack_commands(data, offset))
+            commands = native.compiled.unframe_commands(data, 0, LogCommand) or list(unpack_commands(data))
         except CommandError as error:
             return [CommandOutcome(0, 0, InvalidArgument("entry", str(error)))]
         outcomes: list[CommandOutcome] = []
-        sessions = self._state.sessions
-        for session, seq, ack, run_offset, writes in runs:
-            if not sessions.are_commands_new(session, seq, ack):
-                commands = list(unpack_commands(data, run_offset))
-                break
-            results = self._single_writes.evaluate_writes(writes)
-            sessions.cache_outcomes(session, seq, ack, self._state.session_clock_ms, results)
-            seqs = range(seq, seq + len(results))
-            outcomes += map(new_tuple, repeat(CommandOutcome), zip(repeat(session), seqs, results))
         position = 0
         while position < len(commands):
             command = commands[position]
             executed = []
-            if command.kind in RUN_KINDS:
+            if command.kind in WRITE_REQUESTS and not self._state.alarms:
+                executed = self._execute_key_write_run(commands, position)
+            elif command.kind in RUN_KINDS:
                 executed = self._execute_flow_write_run(commands, position)
             elif command.kind in DELETION_KINDS and position + 1 < len(commands):
                 executed = self._execute_flow_deletion_run(commands, position)
@@ -220,6 +209,31 @@ class CommandApplier:
 
     def _execute_alone(self, command: LogCommand) -> CommandOutcome:
         return CommandOutcome(command.session, command.seq, self._execute_in_session(command))
+
+    def _execute_key_write_run(self, commands: list[LogCommand], first: int) -> list[CommandOutcome]:
+        """Executes the consecutive key writes that start at `first` as one batch, and returns their outcomes."""
+        end = first + 1
+        while end < len(commands) and commands[end].kind in WRITE_REQUESTS:
+            end += 1
+        state, run = self._state, commands[first:end]
+        writes = self._writer.prepare([(command.kind, command.body) for command in run], state.cluster_version)
+        outcomes: list[CommandOutcome] = []
+        # A node numbers the requests of its clients consecutively, so they can share the session's bookkeeping.
+        groups = groupby([(session, seq - offset, ack) for offset, (_, session, seq, ack, _) in enumerate(run)])
+        for (session, _, ack), members in groups:
+            group = slice(len(outcomes), len(outcomes) + len(list(members)))
+            seq = run[group.start].seq
+            if not state.sessions.are_commands_new(session, seq, ack):
+                outcomes += map(self._execute_alone, run[group])
+                continue
+            results = list(map(self._writer.execute, writes[group]))
+            encoded = [result if isinstance(result, bytes) else encode_outcome(result) for result in results]
+            state.sessions.cache_outcomes(session, seq, ack, state.session_clock_ms, encoded)
+            outcomes += map(
+                new_tuple, repeat(CommandOutcome), zip(repeat(session), range(seq, seq + len(results)), results)
+            )
+        self._writer.commit()
+        return outcomes
 
     def _execute_flow_deletion_run(self, commands: list[LogCommand], first: int) -> list[CommandOutcome]:
         """Executes the run of deletions that starts at `first` (`flow_deletion_runs.py`), if there is one."""
@@ -252,7 +266,6 @@ class CommandApplier:
         if len(outcomes) < len(members):
             run = evaluate_run(state.tables, commands, first, first + len(outcomes), state.now_ms)
         if run is not None:
-            self._flush_single_writes()
             count, changes = run.write(state.tables)
             self.flow_records += count
             self._record_flow_changes(changes)
@@ -267,7 +280,7 @@ class CommandApplier:
             recovery.end_log_epoch(self._state, index - 1)
         if version > self._state.cluster_version.number:
             current, previous = get_cluster_version(version), self._state.cluster_version
-            self._state.cluster_version = self._writer.cluster_version = current
+            self._state.cluster_version = current
             self._set_version_flags()
             if current.expires_by_uptime and not previous.expires_by_uptime:
                 self._state.uptime_ms = self._state.now_ms  # preserves the idle time of sessions
@@ -317,10 +330,6 @@ class CommandApplier:
         support its kind."""
         if self._state.alarms:
             etcd_alarms.check_command_allowed(self._state.alarms, kind, body)
-        if (write := native.compiled.parse_write(kind, body)) is not None:
-            return self._single_writes.evaluate_writes([write])[0]
-        if kind != CommandKind.AS_OF:  # AS_OF only wraps another command
-            self._flush_single_writes()
         handler = self._handlers.get(kind)
         if handler is None or self._state.cluster_version.number < COMMAND_MIN_VERSIONS[kind]:
             raise InvalidArgument("kind", f"{kind} is not a command that this version knows")
@@ -328,48 +337,36 @@ class CommandApplier:
 
     # --- Command handlers. Each one either applies its command completely, or raises and changes nothing.
 
-    def _flush_single_writes(self) -> None:
-        """Commits the single-key writes of the current entry that have been evaluated but not yet stored."""
-        if (kv_run := self._single_writes.commit()) is None:
-            return
-        state = self._state
-        self._kv_runs.append(kv_run)
-        self._event_bytes += state.store.committed_bytes
-        if state.replicated_keys.prefixes:
-            for change in state.store.committed:
-                state.replicated_keys.record_local_writes([change], state.now_ms)
+    def _apply_key_write(self, kind: int, body: memoryview) -> bytes:
+        (write,) = self._writer.prepare([(kind, body)], self._state.cluster_version)
+        outcome = self._writer.execute(write)
+        self._writer.commit()
+        if isinstance(outcome, RocinanteError):
+            raise outcome
+        return outcome
 
     def _record_kv_changes(self, changes: KvRevisionChanges | None, *, is_expiry: bool = False) -> None:
         if changes is not None:
-            state = self._state
-            self._kv_runs.append(KvRevisionRange.from_revisions([changes]))
-            self._event_bytes += state.store.committed_bytes
-            if not state.replicated_keys.prefixes:
-                return
-            if state.cluster_version.incremental_stamps and changes.count > constants.LINK_BULK_KEYS:
-                deletion = state.store.committed_deletion
-                immediate_changes = state.store.committed if deletion is None else deletion.pending_changes
-                state.replicated_keys.record_bulk_writes(immediate_changes, deletion, state.now_ms)
-            else:
-                is_late = is_expiry and state.cluster_version.backdates_lease_expiry
-                state.replicated_keys.record_local_writes(
-                    state.store.get_committed_changes(state.replicated_keys.spans),
-                    state.now_ms,
-                    is_lease_expiry=is_late,
-                )
+            self._record_kv_run(KvRevisionRange.from_revisions([changes]), is_expiry=is_expiry)
 
-    def _make_kv_handler(
-        self, message: type[_M], write: Callable[[_M], tuple[CommandValue, KvRevisionChanges | None]]
-    ) -> Callable[[memoryview], CommandValue]:
-        """Builds a command handler that parses a key-value request, executes it with `write` and records the
-        changes."""
-
-        def handle_kv_command(body: memoryview) -> CommandValue:
-            response, changes = write(_parse_request(message, body))
-            self._record_kv_changes(changes)
-            return response
-
-        return handle_kv_command
+    def _record_kv_run(self, run: KvRevisionRange, *, is_expiry: bool = False) -> None:
+        """Records the last commit of the key store for watches and links."""
+        state = self._state
+        store, keys = state.store, state.replicated_keys
+        self._kv_runs.append(run)
+        self._event_bytes += store.committed_bytes
+        if not keys.prefixes:
+            return
+        if run.count > 1:
+            for changes in split_by_revision(store.committed):
+                keys.record_local_writes(changes, state.now_ms)
+        elif state.cluster_version.incremental_stamps and run.revisions[0].count > constants.LINK_BULK_KEYS:
+            deletion = store.committed_deletion
+            immediate_changes = store.committed if deletion is None else deletion.pending_changes
+            keys.record_bulk_writes(immediate_changes, deletion, state.now_ms)
+        else:
+            is_late = is_expiry and state.cluster_version.backdates_lease_expiry
+            keys.record_local_writes(store.get_committed_changes(keys.spans), state.now_ms, is_lease_expiry=is_late)
 
     def _apply_lease_grant(self, body: memoryview) -> CommandValue:
         now_ms, request = decode_lease_grant(body)
@@ -377,7 +374,7 @@ class CommandApplier:
         return None
 
     def _apply_lease_revoke(self, body: memoryview) -> CommandValue:
-        request = _parse_request(rpc_pb2.LeaseRevokeRequest, body)
+        request = parse_request(rpc_pb2.LeaseRevokeRequest, body)
         self._state.leases.check_exists(request.ID)
         self._revoke_lease(request.ID)
         return None
@@ -389,7 +386,8 @@ class CommandApplier:
             while leases.verify_keys(lease_id):
                 pass
             keys = sorted(leases.attached_keys(lease_id))
-        self._record_kv_changes(self._writer.delete_existing(keys), is_expiry=is_expiry)
+        self._state.store.delete_existing(keys, self._unlocked)
+        self._record_kv_changes(self._state.store.commit(), is_expiry=is_expiry)
         leases.remove(lease_id)
         return len(keys)
 
@@ -452,7 +450,9 @@ class CommandApplier:
         return self._execute_command(kind, inner)
 
     def _apply_kv_compact(self, body: memoryview) -> CommandValue:
-        return self._writer.compact(_parse_request(rpc_pb2.CompactionRequest, body))
+        store = self._state.store
+        store.compact(parse_request(rpc_pb2.CompactionRequest, body).revision)
+        return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=store.revision))
 
     def _record_flow_changes(self, changes: Iterable[FlowChangeEvent]) -> None:
         for change in expiries.flag_expiries(self._state.tables, changes):
@@ -551,12 +551,3 @@ def _is_stale_auth_revision(outcome: CommandValue | RocinanteError) -> bool:
     """Returns whether a command was rejected because users or roles changed after it was created. Such an outcome is
     not cached, so that the command can be rebuilt with the same session and sequence number."""
     return isinstance(outcome, InvalidArgument) and outcome.message == OLD_AUTH_REVISION_ERROR
-
-
-def _parse_request(message: type[_M], body: memoryview) -> _M:
-    """Parses a protobuf request. The error omits protobuf's own message, which can differ between library versions,
-    because outcomes must be identical on all nodes."""
-    try:
-        return message.FromString(bytes(body))
-    except DecodeError:
-        raise InvalidArgument("body", f"is not a {message.DESCRIPTOR.full_name}") from None

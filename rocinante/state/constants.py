@@ -63,8 +63,6 @@ KV_WRITE_CHANGES: Final = 512
 KV_SWEEP_CHANGES: Final = 256
 """Number of key changes that one batch of an on-disk compaction scans, or that are loaded back into memory in one
 step."""
-KV_CACHE_WARMUP_KEYS: Final = 256
-"""Number of keys loaded into the version cache per step after startup (about 0.7 ms)."""
 KV_UNWRITTEN_BYTES_MAX: Final = 64 * MIB
 """Maximum size of key changes waiting to be written to disk. Above it, no log entries are applied until the backlog
 shrinks."""

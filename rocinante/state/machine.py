@@ -240,15 +240,6 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             if (keys := self.disk_keys) is not None:
                 keys.finish_key_reload()
 
-    def warm_version_cache(self) -> bool:
-        """Loads the next batch of key versions that writes need from disk into the version cache. Returns False if
-        nothing was left to load."""
-        if (keys := self.disk_keys) is None or (versions := keys.read_warmup_batch()) is None:
-            return False
-        with self._apply_lock, self.lock:
-            keys.apply_warmup_batch(versions)
-        return True
-
     @property
     def compaction_awaits_snapshot(self) -> bool:
         """Whether a compaction must wait for the next snapshot before it can free disk space."""
@@ -372,16 +363,17 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
 
     def kv_txn_read(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         """Executes a read-only transaction (see `txn_is_readonly`). Raises the same errors as `kv_range`."""
-        check_txn_request(request, self.cluster_version)
+        txn = check_txn_request(request, self.cluster_version)
         if not txn_is_readonly(request):
             raise InvalidArgument(
                 "request_txn", "contains writes, so it must be proposed instead of executed as a read"
             )
         view = PinnedKvView(self._state.store, self.lock)
         try:
-            branch = select_txn_branch(view, request)
+            branch = select_txn_branch(view, txn)
             check_txn_branch(view, branch)
-            response = execute_txn_branch(view, branch, None, None)
+            response = rpc_pb2.TxnResponse()
+            execute_txn_branch(view, branch, response)
             response.header.revision = view.revision
             return response
         finally:

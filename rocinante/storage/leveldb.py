@@ -12,24 +12,20 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import os
+import resource
 import shutil
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
-from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakSet
 
 import plyvel
 
-from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.files import sync_directory
-from rocinante.native.ordered_store import BulkScanner, Item, OrderedKeyValueStore, T
 from rocinante.storage import constants
 from rocinante.storage.directory import CORRUPTION_ADVICE, check_in_place, format_os_error
 from rocinante.storage.mmap_prefetch import SstablePrefetcher
@@ -37,7 +33,7 @@ from rocinante.storage.types import KeyStoreError
 
 DATABASE_ERRORS: Final = (plyvel.Error, OSError)
 """Exception types that a database operation may raise."""
-_EMPTY_RANGE: Final = (b"\xff\xfe", b"\xff\xff")
+_EMPTY_RANGE: Final = {"start": b"\xff\xfe", "stop": b"\xff\xff"}
 """A key range that is always empty."""
 _FULL_RANGE: Final = (b"", b"\xff\xff\xff")
 """A key range that covers all keys."""
@@ -47,12 +43,13 @@ _FLUSH_FILES_MAX: Final = 4
 _VALUE_PREFIX: Final = ord("r")
 _LATENCY_WINDOW_S: Final = 1.0
 """How long the latency of a lookup is used to predict that of later lookups."""
-_INITIAL_SCAN_ITEMS: Final = 16
-"""Number of items in the first batch of a scan, which is read before the item sizes are known."""
 _SLOW_LOOKUP_S: Final = 0.0003
-"""Latency above which a lookup is assumed to have waited for disk I/O."""
-Database: TypeAlias = "native.compiled.NativeLevelDb | PlyvelDatabase"
-"""A LevelDB database, usable from any thread until `close`. Every method may raise one of `DATABASE_ERRORS`."""
+"""Latency below which a lookup has not waited long enough for the disk to matter."""
+_RUSAGE_SCOPE: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+Database: TypeAlias = Any
+"""A `plyvel.DB`, usable from any thread until `close`. Every method may raise one of `DATABASE_ERRORS`."""
+Item: TypeAlias = tuple[bytes, bytes]
+T = TypeVar("T")
 
 
 class SstableOptions(NamedTuple):
@@ -81,7 +78,7 @@ class KeyStoreManager:
         self.cache_bytes = constants.KEYS_CACHE_BYTES
         """Maximum size of each store's read cache."""
 
-    def create_store(self) -> OrderedKeyValueStore:
+    def create_store(self) -> LevelDbKeyStore:
         """Creates an empty store with a previously unused name. Raises StorageError."""
         try:
             self.path.mkdir(mode=0o700, exist_ok=True)
@@ -95,7 +92,7 @@ class KeyStoreManager:
             raise KeyStoreError(f"cannot create a key store in {self.path}: {format_os_error(error)}") from error
         return store
 
-    def open_store(self, name: str) -> OrderedKeyValueStore:
+    def open_store(self, name: str) -> LevelDbKeyStore:
         """Opens an existing store by name. Raises DataDirectoryError if it does not exist, or StorageError."""
         path = self.path / name
         if not path.is_dir():
@@ -154,7 +151,8 @@ class KeyStoreManager:
 
 
 class LevelDbKeyStore:
-    """A `OrderedKeyValueStore` backed by two LevelDB databases: one for the values and one for all other records."""
+    """Implements `state/kv/ordered_store.py` with two LevelDB databases: one for the values and one for all other
+    records."""
 
     def __init__(
         self,
@@ -166,6 +164,7 @@ class LevelDbKeyStore:
     ) -> None:
         self._path = path
         self._on_failure = on_failure
+        self._last_lookup_s = self._last_io_wait_s = 0.0
         try:
             if not create:
                 self._delete_leveldb_logs()
@@ -194,52 +193,35 @@ class LevelDbKeyStore:
     @property
     def has_fast_reads(self) -> bool:
         """Whether the store was read recently and no recent read waited for disk I/O."""
-        last_lookup_s, last_io_wait_s = self._get_lookup_times()
         now_s = monotonic()
-        return now_s - last_lookup_s < _LATENCY_WINDOW_S <= now_s - last_io_wait_s
+        return now_s - self._last_lookup_s < _LATENCY_WINDOW_S <= now_s - self._last_io_wait_s
 
-    def _get_lookup_times(self) -> tuple[float, float]:
-        """Returns the times of the last lookup and of the last lookup that waited for disk I/O, across both
-        databases."""
-        db, values = self._db.lookup_times(), self._values.lookup_times()
-        return max(db[0], values[0]), max(db[1], values[1])
+    def _read(self, read: Callable[..., T], first_key: bytes, *arguments: object) -> T:
+        """Calls `read` with the database of `first_key`, and records whether it waited for disk I/O.
 
-    def _maybe_prefetch(self) -> None:
-        self._prefetcher.maybe_prefetch(self._get_lookup_times()[1])
-
-    def _read(self, read: Callable[..., T], *arguments: object) -> T:
+        The latency alone does not tell, because plyvel releases the GIL, and a busy node is slow to return it."""
+        disk_reads, started_s = _count_disk_reads(), monotonic()
         try:
-            result = read(*arguments)
+            result = read(self._select_database(first_key), *arguments)
         except DATABASE_ERRORS as error:
             raise self._report_error("read", error) from error
-        self._maybe_prefetch()
+        self._last_lookup_s = now_s = monotonic()
+        if now_s - started_s > _SLOW_LOOKUP_S and _count_disk_reads() > disk_reads:
+            self._last_io_wait_s = now_s
+            self._prefetcher.maybe_prefetch(now_s)
         return result
 
     def get(self, key: bytes) -> bytes | None:
-        return self._read(self._select_database(key).get, key)
+        return self.get_all([key])[0]
 
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._read(self._select_database(keys[0]).get_all, keys) if keys else []
+        return self._read(_get_all, keys[0], keys) if keys else []
 
     def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
-        return self._read(self._select_database(starts[0]).seek_all, starts, stops) if starts else []
+        return self._read(_seek_all, starts[0], starts, stops) if starts else []
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
-        return self._read(self._select_database(start).scan, start, stop, items_max, constants.KEYS_SCAN_BYTES)
-
-    @property
-    def bulk_scanner(self) -> BulkScanner | None:
-        if isinstance(self._db, PlyvelDatabase) or isinstance(self._values, PlyvelDatabase):
-            return None
-        return BulkScanner(self._db, self._values, self._wrap_scan_iterator)
-
-    def _wrap_scan_iterator(self, iterator: Iterator[T]) -> Iterator[T]:
-        try:
-            for part in iterator:
-                self._maybe_prefetch()
-                yield part
-        except DATABASE_ERRORS as error:
-            raise self._report_error("read", error) from error
+        return self._read(_scan, start, start, stop, items_max)
 
     def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
         try:
@@ -247,7 +229,7 @@ class LevelDbKeyStore:
                 puts = [item for item in items if (item[0][0] == _VALUE_PREFIX) == is_values_db]
                 deletes = [key for key in removed if (key[0] == _VALUE_PREFIX) == is_values_db] if removed else []
                 if puts or deletes:
-                    db.write(puts, deletes, False)
+                    _write(db, puts, deletes)
         except DATABASE_ERRORS as error:
             raise self._report_error("write", error) from error
 
@@ -262,7 +244,7 @@ class LevelDbKeyStore:
             # all later values and trigger compactions.
             _flush_memtable(self._values, self._path / _VALUES_NAME)
             for db, path in ((self._values, self._path / _VALUES_NAME), (self._db, self._path)):
-                db.write([mark for mark in marks if self._select_database(mark[0]) is db], [], False)
+                _write(db, [mark for mark in marks if self._select_database(mark[0]) is db])
                 _flush_memtable(db, path)
         except DATABASE_ERRORS as error:
             raise self._report_error("sync", error) from error
@@ -273,8 +255,8 @@ class LevelDbKeyStore:
     def reclaim_space(self, start: bytes, stop: bytes) -> None:
         try:
             # LevelDB would flush its memtable even for an empty range.
-            if self._select_database(start).size(start, stop):
-                self._select_database(start).compact(start, stop)
+            if self._select_database(start).approximate_size(start, stop):
+                self._select_database(start).compact_range(start=start, stop=stop)
         except DATABASE_ERRORS as error:
             raise self._report_error("compact", error) from error
 
@@ -289,12 +271,58 @@ class LevelDbKeyStore:
         return failure
 
 
+def _count_disk_reads() -> int:
+    """Returns a number that grows whenever this thread reads from a disk, through a mapped file or a system call."""
+    usage = resource.getrusage(_RUSAGE_SCOPE)
+    return usage.ru_majflt + usage.ru_inblock
+
+
+def _get_all(db: Database, keys: Sequence[bytes]) -> list[bytes | None]:
+    return [db.get(key, verify_checksums=True) for key in keys]
+
+
+# These functions use raw iterators. plyvel's other iterator ends without an error if the last block is unreadable.
+
+
+def _seek_all(db: Database, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
+    items: list[Item | None] = []
+    with db.raw_iterator(verify_checksums=True) as iterator:
+        for start, stop in zip(starts, stops, strict=True):
+            iterator.seek(start)
+            items.append((key, iterator.value()) if iterator.valid() and (key := iterator.key()) < stop else None)
+    return items
+
+
+def _scan(db: Database, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
+    items: list[Item] = []
+    remaining_bytes = constants.KEYS_SCAN_BYTES
+    with db.raw_iterator(verify_checksums=True) as iterator:
+        iterator.seek(start)
+        while iterator.valid() and (key := iterator.key()) < stop:
+            if len(items) == items_max or remaining_bytes < 0:
+                return items, False
+            value = iterator.value()
+            items.append((key, value))
+            remaining_bytes -= len(value)
+            iterator.next()
+    return items, True
+
+
+def _write(db: Database, items: Iterable[Item], removed: Iterable[bytes] = ()) -> None:
+    batch = db.write_batch()
+    for key, value in items:
+        batch.put(key, value)
+    for key in removed:
+        batch.delete(key)
+    batch.write()
+
+
 def _flush_memtable(db: Database, path: Path) -> None:
     """Flushes LevelDB's memtable to synced SSTables. Raises one of `DATABASE_ERRORS`.
 
-    `compact` triggers the flush but does not report failures. If LevelDB cannot create its next log file, it silently
-    skips the flush and continues with the current log. Success is therefore verified from the files: LevelDB deletes
-    the old logs once the SSTables that replace them are durable.
+    `compact_range` triggers the flush but does not report failures. If LevelDB cannot create its next log file, it
+    silently skips the flush and continues with the current log. Success is therefore verified from the files: LevelDB
+    deletes the old logs once the SSTables that replace them are durable.
 
     If LevelDB cannot create any other file, it records the error and rejects all further writes. This function
     therefore checks first that files can be created. If that check fails, nothing has changed and the call can be
@@ -303,17 +331,11 @@ def _flush_memtable(db: Database, path: Path) -> None:
         for _ in range(_FLUSH_FILES_MAX):
             stack.enter_context(TemporaryFile(dir=path))
     logs_before = set(path.glob("*.log"))
-    db.compact(*_EMPTY_RANGE)
+    db.compact_range(**_EMPTY_RANGE)
     logs_after = set(path.glob("*.log"))
     if not logs_after or logs_after & logs_before:
-        db.write([], [], True)  # raises LevelDB's background error, if any
+        db.write_batch(sync=True).write()  # raises LevelDB's background error, if any
         raise OSError(errno.EAGAIN, "LevelDB could not create a file", str(path))
-
-
-def _resolve_symbol(name: str) -> int:
-    """Returns the address of a function in the LevelDB library that plyvel is linked against. Raises AttributeError."""
-    library = ctypes.CDLL(str(sys.modules["plyvel._plyvel"].__file__))
-    return ctypes.cast(getattr(library, name), ctypes.c_void_p).value or 0
 
 
 def open_database(path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> Database:
@@ -339,7 +361,7 @@ def start_background_thread() -> None:
         TemporaryDirectory(prefix="rocinante-") as directory,
         closing(_open_leveldb(Path(directory), constants.KEYS_WRITE_BUFFER_BYTES, _VALUES_OPTIONS, create=True)) as db,
     ):
-        db.compact(*_EMPTY_RANGE)
+        db.compact_range(**_EMPTY_RANGE)
 
 
 def _disable_info_log(path: Path) -> None:
@@ -358,103 +380,26 @@ def _disable_info_log(path: Path) -> None:
 def _check_sstable_sizes(db: Database, path: Path) -> None:
     """Raises OSError if any SSTable is truncated, as can happen in a copy taken while the node was running. LevelDB
     itself would detect this only on reading the missing part."""
-    expected_bytes = db.size(*_FULL_RANGE)
+    expected_bytes = db.approximate_size(*_FULL_RANGE)
     actual_bytes = 0
     for table in path.glob("*.ldb"):
         with suppress(FileNotFoundError):  # removed by a concurrent compaction
             actual_bytes += table.stat().st_size
-    if actual_bytes < expected_bytes == db.size(*_FULL_RANGE):
+    if actual_bytes < expected_bytes == db.approximate_size(*_FULL_RANGE):
         raise OSError(
             f"the SSTables in {path} are truncated: they have {actual_bytes} bytes instead of {expected_bytes}"
         )
 
 
 def _open_leveldb(path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> Database:
-    try:
-        return native.compiled.NativeLevelDb(
-            _resolve_symbol,
-            os.fsencode(path),
-            create,
-            cache_bytes=cache_bytes,
-            write_buffer_bytes=constants.KEYS_WRITE_BUFFER_BYTES,
-            **options._asdict(),
-        )
-    # The C extension is not built, or this plyvel links LevelDB statically and hides its symbols.
-    except AttributeError:
-        return PlyvelDatabase(path, cache_bytes, options, create=create)
-
-
-class PlyvelDatabase:
-    """A plyvel-based fallback with the interface of `native.compiled.NativeLevelDb`. It may also raise plyvel.Error.
-
-    plyvel releases the GIL for each item. In a busy process every release causes a thread switch, so a batch of a
-    thousand items takes longer than the requests that produced it. The C extension calls the same library without this
-    overhead."""
-
-    def __init__(self, path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> None:
-        self._db: Any = plyvel.DB(
-            str(path),
-            create_if_missing=create,
-            error_if_exists=create,
-            paranoid_checks=True,  # otherwise a compaction gives corrupt values a valid checksum
-            write_buffer_size=constants.KEYS_WRITE_BUFFER_BYTES,
-            max_file_size=options.file_bytes,
-            max_open_files=options.files_open,
-            lru_cache_size=cache_bytes,
-            bloom_filter_bits=options.bloom_bits,
-        )
-        self._last_lookup_s = self._last_io_wait_s = 0.0
-
-    def lookup_times(self) -> tuple[float, float]:
-        return self._last_lookup_s, self._last_io_wait_s
-
-    def _record_latency(self, started_s: float) -> None:
-        self._last_lookup_s = monotonic()
-        if self._last_lookup_s - started_s > _SLOW_LOOKUP_S:
-            self._last_io_wait_s = self._last_lookup_s
-
-    def close(self) -> None:
-        self._db.close()
-
-    def get(self, key: bytes, /) -> bytes | None:
-        started_s = monotonic()
-        value: bytes | None = self._db.get(key, verify_checksums=True)
-        self._record_latency(started_s)
-        return value
-
-    def get_all(self, keys: Sequence[bytes], /) -> list[bytes | None]:
-        return [self.get(key) for key in keys]
-
-    def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes], /) -> list[Item | None]:
-        return [next(iter(self.scan(start, stop, 1, 0)[0]), None) for start, stop in zip(starts, stops, strict=True)]
-
-    def scan(self, start: bytes, stop: bytes, items_max: int, bytes_max: int, /) -> tuple[list[Item], bool]:
-        items: list[Item] = []
-        batch_size, started_s = _INITIAL_SCAN_ITEMS, monotonic()
-        with self._db.iterator(start=start, stop=stop, verify_checksums=True) as iterator:
-            while len(items) < items_max:
-                batch_size = min(batch_size, items_max - len(items))
-                batch = list(islice(iterator, batch_size))
-                if not items:
-                    self._record_latency(started_s)
-                items += batch
-                if len(batch) < batch_size:
-                    return items, True
-                if sum([len(value) for _, value in batch]) > bytes_max:
-                    break
-                batch_size *= 4
-        return items, False
-
-    def write(self, items: list[Item], removed: list[bytes], synced: bool, /) -> None:
-        with self._db.write_batch(transaction=True, sync=synced) as batch:
-            for key, value in items:
-                batch.put(key, value)
-            for key in removed:
-                batch.delete(key)
-
-    def size(self, start: bytes, stop: bytes, /) -> int:
-        size_bytes: int = self._db.approximate_size(start, stop)
-        return size_bytes
-
-    def compact(self, start: bytes, stop: bytes, /) -> None:
-        self._db.compact_range(start=start, stop=stop)
+    return plyvel.DB(
+        str(path),
+        create_if_missing=create,
+        error_if_exists=create,
+        paranoid_checks=True,  # otherwise a compaction gives corrupt values a valid checksum
+        write_buffer_size=constants.KEYS_WRITE_BUFFER_BYTES,
+        max_file_size=options.file_bytes,
+        max_open_files=options.files_open,
+        lru_cache_size=cache_bytes,
+        bloom_filter_bits=options.bloom_bits,
+    )

@@ -43,8 +43,8 @@ class SstablePrefetcher:
         """Whether each file was prefetched, keyed by the address range of its mapping."""
 
     def maybe_prefetch(self, last_io_wait_s: float) -> None:
-        """Starts a prefetch pass if a lookup has recently waited for disk I/O. Call it after each lookup, with the time
-        of the last such wait."""
+        """Starts a prefetch pass unless one ran recently. Call it with the time at which a lookup waited for disk
+        I/O."""
         if last_io_wait_s > self._next_pass_s and self._pass_lock.acquire(blocking=False):
             try:
                 threading.Thread(target=self._run_prefetch_pass, name="keys-files", daemon=True).start()

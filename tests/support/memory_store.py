@@ -18,14 +18,13 @@ Item = tuple[bytes, bytes]
 
 
 class MemoryKeyStore:
-    """An in-memory implementation of `rocinante.native.ordered_store.OrderedKeyValueStore`."""
+    """An in-memory implementation of `rocinante.state.kv.ordered_store.OrderedKeyValueStore`."""
 
     def __init__(self, name: str = "1") -> None:
         self.name = name
         self.failure = ""
         """If not empty, every call fails with this message."""
         self.has_fast_reads = True
-        self.bulk_scanner = None
         self.on_read: Callable[[bytes], None] = lambda _key: None
         """Callback for each read. Receives the key or the start of the range."""
         self._items: SortedDict[bytes, bytes] = SortedDict()

@@ -17,7 +17,6 @@ from rocinante.native.fallback.batches import (
 )
 from rocinante.native.fallback.checksums_and_stubs import (
     NativeWalWriter,
-    count_writes,
     crc32,
     crc32c,
     decode_batch,
@@ -29,8 +28,6 @@ from rocinante.native.fallback.checksums_and_stubs import (
     fill_times,
     flow_key,
     parse_flow_objects,
-    parse_write,
-    parse_writes,
     supports_crc32,
 )
 from rocinante.native.fallback.data_frames import DataFrameCodec
@@ -38,14 +35,6 @@ from rocinante.native.fallback.direct_frames import decode_direct_frames
 from rocinante.native.fallback.flow_requests import parse_flow_request, wrap_flow_response
 from rocinante.native.fallback.flow_rounds import append_flow_responses, take_flow_requests
 from rocinante.native.fallback.index import Index
-from rocinante.native.fallback.keys import (
-    NativeVersionCache,
-    decode_newest_versions,
-    encode_changes,
-    encode_headers,
-    encode_pairs,
-    gc_untrack_changes,
-)
 from rocinante.native.fallback.log_commands import (
     cache_new_outcomes,
     evaluate_flow_deletions,
@@ -58,23 +47,17 @@ from rocinante.native.fallback.rows import restore_rows, save_rows, search, writ
 __all__ = [
     "DataFrameCodec",
     "Index",
-    "NativeVersionCache",
     "NativeWalWriter",
     "append_flow_responses",
     "cache_new_outcomes",
-    "count_writes",
     "crc32",
     "crc32c",
     "decode_batch",
     "decode_direct_frames",
-    "decode_newest_versions",
     "drop_obsolete_events",
-    "encode_changes",
     "encode_flow_objects",
     "encode_frame",
-    "encode_headers",
     "encode_message",
-    "encode_pairs",
     "evaluate_flow_deletions",
     "evaluate_flow_writes",
     "expand_flow_results",
@@ -82,15 +65,12 @@ __all__ = [
     "find_invalid_record",
     "flow_key",
     "frame_commands",
-    "gc_untrack_changes",
     "has_invalid_records",
     "is_canonical_packed",
     "is_valid_fixed",
     "pack",
     "parse_flow_objects",
     "parse_flow_request",
-    "parse_write",
-    "parse_writes",
     "receive_datagrams",
     "restore_rows",
     "save_rows",

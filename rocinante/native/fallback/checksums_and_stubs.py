@@ -40,18 +40,6 @@ def evaluate_flow_writes(*_arguments: object) -> None:
     return None
 
 
-def parse_write(_kind: int, _request: Buffer) -> None:
-    return None
-
-
-def parse_writes(_entry: Buffer) -> tuple[list[None], int]:
-    return [], 0
-
-
-def count_writes(_entry: Buffer) -> tuple[int, int]:
-    return 0, 0
-
-
 def encode_message(*_fields: object) -> None:
     return None
 

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.native.ordered_store import BulkScanner
 from rocinante.state import constants
 from rocinante.state.kv.disk_layout import get_common_scan_end
 from rocinante.state.kv.index import BlockKeyCounter, BlockKeyCounts, KeyIndex
@@ -208,11 +207,6 @@ class KeyBackend:
             (key, versions_by_key[key]) for key in sorted(versions_by_key) if last_key is None or key <= last_key
         ]
         return histories, None if last_key is None else KeySpan(last_key, span.end, includes_start=False)
-
-    def get_scanners(self, revision: int) -> BulkScanner | None:  # noqa: ARG002  (there is no disk)
-        """Returns scanners that read all keys from disk without blocking other threads, or None if some changes up to
-        `revision` are not on disk."""
-        return None
 
     def sort_by_revision(self, positions: VersionPositions, mask: NDArray[np.bool_] | None) -> RevisionOrderedVersions:
         """Sorts the versions selected by `mask` (None selects all) by revision.

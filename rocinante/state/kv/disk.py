@@ -11,26 +11,26 @@ performs disk I/O without the lock."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import BulkScanner, OrderedKeyValueStore
 from rocinante.state import constants
 from rocinante.state.kv.backend import EMPTY_BASE, DiskReference, KeyBackend
 from rocinante.state.kv.disk_layout import DISK_OVERHEAD_BYTES, size_on_disk
 from rocinante.state.kv.index import BlockKeyCounter, RecentKeyIndex
+from rocinante.state.kv.ordered_store import OrderedKeyValueStore
 from rocinante.state.kv.overlay import KeyOverlay
+from rocinante.state.kv.reload import KeyReloader
 from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
     SortedVersionPositions,
     VersionPositions,
     argsort_by_revision,
 )
-from rocinante.state.kv.version_cache import CachedRecordStore, CacheWarmupBatch, KeyReloader, VersionCacheWarmer
+from rocinante.state.kv.version_cache import CachedRecordStore
 from rocinante.state.kv.versions import StateLock, Version, VersionChange, VersionPair, read_all_versions, version_at
 from rocinante.state.kv.write_behind import DiskCompactor, FlushQueue
 
@@ -55,7 +55,6 @@ class DiskBackend(KeyBackend):
         self.flush_queue = FlushQueue(self._disk_records, wake)
         self.compactor = DiskCompactor(self._disk_records, wake)
         self._overlay_bytes_max = overlay_bytes_max
-        self._cache_warmer: VersionCacheWarmer | None = None
         self._retired_overlay: KeyOverlay | None = None
         """The overlay that `overlay` replaced. Its memory is freed incrementally."""
         self._block_counter = BlockKeyCounter()
@@ -102,18 +101,11 @@ class DiskBackend(KeyBackend):
     def iter_with_values(self, pairs: Iterable[VersionPair]) -> Iterator[VersionPair]:
         return self._disk_records.iter_with_values(pairs)
 
-    def get_scanners(self, revision: int) -> BulkScanner | None:
-        return self._disk_records.store.bulk_scanner if revision <= self.flush_queue.flushed_revision else None
-
     def sort_by_revision(self, positions: VersionPositions, mask: NDArray[np.bool_] | None) -> RevisionOrderedVersions:
         sorted_positions = SortedVersionPositions(positions, argsort_by_revision(positions, mask))
-        scanners = self.get_scanners(sorted_positions.revision_range[1])
         return RevisionOrderedVersions(
             sorted_positions,
             lambda: sorted_positions.select_versions(self.flush_queue.iter_versions(*sorted_positions.revision_range)),
-            None
-            if scanners is None
-            else partial(scanners.scan_revisions, sorted_positions.mains, sorted_positions.subs),
         )
 
     def read_changes(
@@ -139,7 +131,6 @@ class DiskBackend(KeyBackend):
 
     def extend(self, changes: list[VersionChange]) -> None:
         self.overlay.extend(changes)
-        self._disk_records.update_cache(changes)
         self._key_counter.update_key_counts(changes)
         content_bytes = sum([2 * len(key) + len(version[4] or b"") for key, version, _ in changes])
         self._uncommitted_bytes += content_bytes + DISK_OVERHEAD_BYTES * len(changes)
@@ -150,7 +141,6 @@ class DiskBackend(KeyBackend):
 
     def rollback(self, changes: Sequence[VersionChange]) -> None:
         self.overlay.rollback(changes)
-        self._disk_records.invalidate_cache([change.key for change in changes])
         self._key_counter.update_key_counts(changes, -1)
         self._uncommitted_bytes = 0
 
@@ -179,9 +169,9 @@ class DiskBackend(KeyBackend):
                 self._base_revision = min(self._base_revision, revision - 1)
                 self.overlay.extend(changes)
         elif overlay.size_bytes > bytes_max // 2:
-            self._base_revision = max(
-                self._base_revision, overlay.evict_oldest(self.flush_queue.flushed_revision, changes_max)
-            )
+            evicted_revision, removed = overlay.evict_oldest(self.flush_queue.flushed_revision, changes_max)
+            self._base_revision = max(self._base_revision, evicted_revision)
+            self._disk_records.update_cache(removed)
         if (block := self._block_counter.pop_oversized_block()) is not None:
             self._block_counter.split_block(block, read_all_versions(self, block, self.overlay.last_revision)[0])
         self._block_counter.merge_sparse_blocks()
@@ -246,7 +236,7 @@ class DiskBackend(KeyBackend):
         ):
             overlay = self._reloader.overlay
             self._reloader = None
-            self._cache_warmer = None
+            self._disk_records.clear_cache()  # the full overlay does not update it
             overlay.last_revision = self.overlay.last_revision
             if self._compacted > 0:
                 overlay.compact(0, self._compacted)
@@ -258,26 +248,10 @@ class DiskBackend(KeyBackend):
             self._base_revision = overlay.removed_before - 1
             self._base, self._key_counter = EMPTY_BASE, overlay.index
 
-    def read_warmup_batch(self) -> CacheWarmupBatch | None:
-        """Reads the latest versions of the next batch of keys to warm the version cache after a restart. Returns None
-        if there is nothing to read. Pass the result to `apply_warmup_batch`."""
-        if self._cache_warmer is None or self._reloader is not None:
-            return None
-        return self._cache_warmer.read_batch(self.flush_queue.flushed_revision)
-
-    def apply_warmup_batch(self, batch: CacheWarmupBatch) -> None:
-        """Adds a batch from `read_warmup_batch` to the version cache. Must be called between log entries, with the
-        state machine lock held."""
-        if self._cache_warmer is not None:
-            self._cache_warmer.apply_batch(batch, self._base_revision, self.overlay.index.versions)
-            if self._cache_warmer.is_done:
-                self._cache_warmer = None
-
     # --- snapshots
 
     def load_key(self, key: bytes, versions: list[Version], compacted: int) -> None:
         changes = [VersionChange(key, version, version_at(versions, version.main - 1)) for version in versions]
-        self._disk_records.update_cache(changes[-1:])
         self.flush_queue.load_snapshot_changes(
             changes, sum([size_on_disk(key, len(version.value or b"")) for version in versions])
         )
@@ -320,8 +294,6 @@ class DiskBackend(KeyBackend):
             )
         if self._disk_records.read_compacted_revision() > max(0, compacted):
             raise ValueError(f"key versions required by the snapshot have been compacted in keys/{reference.name}")
-        self._disk_records.reset_cache(is_empty=False)
-        self._cache_warmer = VersionCacheWarmer(self._disk_records)
         self._block_counter = BlockKeyCounter(reference.counts)
         if reference.size_bytes > self._disk_records.read_freed_bytes():
             self._switch_to_disk(revision)

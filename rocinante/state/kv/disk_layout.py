@@ -24,21 +24,22 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, pairwise
-from typing import Any, Final
+from typing import Final
 
-from rocinante import native
-from rocinante.native.ordered_store import Item, OrderedKeyValueStore
-from rocinante.native.records import (
+from rocinante.state import constants
+from rocinante.state.kv.ordered_store import Item, OrderedKeyValueStore
+from rocinante.state.kv.records import (
     INDEX_RECORD,
     POSITION,
     REPLACED_RECORD_HEADER,
     VALUE_RECORD_HEADER,
     decode_index_key_prefix,
-    decode_version_fields,
+    decode_latest_versions,
+    decode_version,
+    encode_changes,
     encode_descending_position,
     encode_index_key_prefix,
 )
-from rocinante.state import constants
 from rocinante.state.kv.versions import (
     FROM_KEY,
     UNREAD,
@@ -46,11 +47,10 @@ from rocinante.state.kv.versions import (
     Version,
     VersionChange,
     VersionPair,
+    new_tuple,
     retained_versions,
 )
 
-_NEW_TUPLE: Final[Any] = tuple.__new__
-"""Constructs named tuples without running Python code for each one."""
 _KEY_LENGTH: Final = struct.Struct(">H")
 _KEY_LENGTH_OFFSET: Final = VALUE_RECORD_HEADER.size - _KEY_LENGTH.size
 _U64: Final = struct.Struct(">Q")
@@ -90,7 +90,7 @@ def encode_batches(changes: Sequence[VersionChange], changes_max: int) -> Iterat
     complete revisions, in order."""
     latest: dict[bytes, Version] = {}
     for start in range(0, len(changes), changes_max):
-        yield native.compiled.encode_changes(changes[start : start + changes_max], latest)
+        yield encode_changes(changes[start : start + changes_max], latest)
 
 
 def _get_scan_bounds(span: KeySpan) -> tuple[bytes, bytes]:
@@ -105,12 +105,6 @@ def _get_scan_bounds(span: KeySpan) -> tuple[bytes, bytes]:
 def _next_key_prefix(name: bytes) -> bytes:
     """Returns the smallest record key that sorts after all versions of the encoded key `name`."""
     return name[:-1] + b"\1"
-
-
-def decode_latest_versions(items: list[Item], limit: bytes, last: bytes, keys_max: int) -> list[VersionPair]:
-    """Decodes on-disk key index records into (key, version) pairs, taking the first record of each key whose encoded
-    revision is not before `limit`. Skips the key whose encoded name is `last`."""
-    return native.compiled.decode_newest_versions(items, limit, last, keys_max, Version, UNREAD)
 
 
 class RecordStore:
@@ -128,8 +122,8 @@ class RecordStore:
         deleted."""
         names, limit = list(map(encode_index_key_prefix, keys)), encode_descending_position(revision)
         items = self.store.seek_all([name + limit for name in names], list(map(_next_key_prefix, names)))
-        versions = dict(decode_latest_versions([item for item in items if item is not None], limit, b"", len(keys)))
-        return [None if (version := versions.get(key)) is None or version.value is None else version for key in keys]
+        versions = [item and decode_version(*item) for item in items]
+        return [version if version and version.value is not None else None for version in versions]
 
     def read_versions(self, keys: Sequence[bytes], versions: Sequence[Version]) -> list[Version | None]:
         """Reads the value of each given version from disk. The result is None for versions removed by a compaction.
@@ -184,7 +178,7 @@ class RecordStore:
         last = b""
         while len(pairs) < keys_max and start < stop:
             items, is_complete = self.store.scan(start, stop, keys_max - len(pairs) + _SCAN_LOOKAHEAD_RECORDS)
-            if batch := decode_latest_versions(items, limit, last, keys_max - len(pairs)):
+            if batch := decode_latest_versions(items, limit, last)[: keys_max - len(pairs)]:
                 pairs += batch
                 last = encode_index_key_prefix(batch[-1][0])
             if len(pairs) == keys_max:
@@ -204,7 +198,7 @@ class RecordStore:
         if start >= stop:
             return [], True
         items, is_complete = self.store.scan(start, stop, keys_max)
-        batch = decode_latest_versions(items, limit, b"", keys_max)
+        batch = decode_latest_versions(items, limit, b"")
         if len(batch) == len(items) and (is_complete or len(batch) > 1):
             # Common case: every record belongs to a different key. The last key may have more records.
             return [
@@ -228,7 +222,7 @@ class RecordStore:
                     versions = []
                     is_done = False
                 if not is_done and entry[-POSITION.size :] >= limit:
-                    versions.append(Version._make(decode_version_fields(entry, head, UNREAD)))
+                    versions.append(decode_version(entry, head))
                     is_done = versions[-1].main <= compacted
             if is_complete:
                 break
@@ -384,7 +378,7 @@ def _version_with_value(key: bytes, version: Version, record: bytes | None) -> V
         raise ValueError(f"the record of change {main}.{sub} does not belong to key {key!r}")
     if not number:  # unknown whether this is a tombstone
         return _decode_change(main, sub, record).version
-    loaded: Version = _NEW_TUPLE(Version, (main, sub, create, number, record[value_start:], lease))
+    loaded: Version = new_tuple(Version, (main, sub, create, number, record[value_start:], lease))
     return loaded
 
 

@@ -12,7 +12,15 @@ from typing import Final, NamedTuple
 from sortedcontainers import SortedList
 
 from rocinante.state import constants
-from rocinante.state.kv.versions import FROM_KEY, KeySpan, Version, VersionChange, get_main_revision, version_at
+from rocinante.state.kv.versions import (
+    FROM_KEY,
+    KeySpan,
+    Version,
+    VersionChange,
+    VersionPair,
+    get_main_revision,
+    version_at,
+)
 
 _SPARSE_DIVISOR: Final = 16
 _get_version, _get_version_number = itemgetter(1), itemgetter(3)
@@ -253,18 +261,22 @@ class RecentKeyIndex(KeyIndex):
             yield from [key for key in sorted(batch) if key in self.versions]
             slices = rest
 
-    def evict(self, changes: Sequence[VersionChange]) -> None:
-        """Evicts the versions created by the oldest changes. Each key's versions are removed in one operation, because
-        a hot key can have hundreds of thousands."""
+    def evict(self, changes: Sequence[VersionChange]) -> list[VersionPair]:
+        """Evicts the versions created by the oldest changes. Returns the keys that have no version left, with their
+        latest one.
+
+        Each key's versions are removed in one operation, because a hot key can have hundreds of thousands."""
         versions_by_key = self.versions
+        removed: list[VersionPair] = []
         for key, count in Counter([change[0] for change in changes]).items():
             versions = versions_by_key[key]
             if len(versions) > count:
                 del versions[:count]
             else:
-                del versions_by_key[key]
+                removed.append((key, versions_by_key.pop(key)[-1]))
         while self._runs and changes and self._runs[0][0] < changes[-1].version.main:
             self._runs.popleft()
+        return removed
 
 
 class BlockKeyCounter:

@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import repeat
-from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from itertools import groupby
+from typing import Final, NamedTuple
 
 from rocinante.state import constants
 from rocinante.state.events import KvRevisionChanges, KvRevisionRange, RevisionEvents
@@ -28,21 +27,15 @@ from rocinante.state.kv.versions import (
     Version,
     VersionChange,
     build_deletions,
+    new_tuple,
     read_all_versions,
 )
 
-_NEW_TUPLE: Final[Any] = tuple.__new__
-"""Constructs named tuples without running Python code for each one."""
-_get_previous: Final = itemgetter(VersionChange._fields.index("previous"))
 _DELETE_STEP_KEYS_MIN: Final = 16
 """Minimum number of keys of a deferred deletion that are deleted per applied log entry."""
 NEVER_COMPACTED: Final = -1
 """Compaction revision of a store that has never been compacted. As in etcd (compactMainRev), it allows one compaction
 at revision 0."""
-
-
-PutItem = tuple[bytes, bytes, int]
-"""A key, its value and its lease ID (0 for no lease)."""
 
 
 class LeaseChange(NamedTuple):
@@ -103,7 +96,7 @@ class KvStore:
         return self.revision + 1 if self._changes or self._deferred_deletions is not None else self.revision
 
     @property
-    def _next_sub_revision(self) -> int:
+    def next_sub_revision(self) -> int:
         """Returns the sub-revision for the next change of the current write."""
         return len(self._changes) if self._deferred_deletions is None else self._deferred_deletions.changes_count
 
@@ -132,36 +125,37 @@ class KvStore:
     # --- write transaction: any number of puts and deletes, then commit or rollback
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
-        self.put_many([(key, value, lease)])
+        (previous,) = self.keys.get_latest_many([key], skip_values=True)
+        self.append([build_put(key, value, lease, previous, self.revision + 1, self.next_sub_revision)])
 
-    def put_many(self, puts: Sequence[PutItem]) -> None:
-        """Adds puts of distinct keys to the current write."""
-        main, sub = self.revision + 1, self._next_sub_revision
-        latest = self.keys.get_latest_many([key for key, _, _ in puts], skip_values=True)
-        versions = [
-            next_version(previous, main, sub + number, value, lease)
-            for number, ((_, value, lease), previous) in enumerate(zip(puts, latest, strict=True))
-        ]
-        self._append_changes([key for key, _, _ in puts], versions, latest)
+    def append(self, changes: list[VersionChange]) -> None:
+        """Adds changes to the current write. The `previous` of each must be the version that it replaces."""
+        self._track_changes(changes)
+        deletion, resolved = self._deferred_deletions, list[VersionChange]()
+        for key, version, replaced in changes:
+            # If a write changes a key twice, prev_kv of both events is the key's value at the previous revision.
+            previous = replaced or (None if deletion is None else deletion.get_deleted_version(key))
+            resolved.append(VersionChange(key, version, self._previous_versions.setdefault(key, previous)))
+        self.keys.extend(resolved)
+        self._changes += resolved
 
-    def commit_as_revisions(self, changes: list[VersionChange]) -> KvRevisionRange:
-        """Commits each change as its own revision, starting at the next revision. There must be no other uncommitted
-        changes."""
-        self._track_changes(changes, map(_get_previous, changes))
+    def commit_revisions(self, changes: list[VersionChange]) -> KvRevisionRange:
+        """Commits the changes of the next revisions, none of which changes a key twice. There must be no other
+        uncommitted changes."""
+        first, last = self.revision + 1, changes[-1].version.main
+        self._track_changes(changes)
         self.keys.extend(changes)
-        self.keys.commit(self.revision + 1, changes)
-        self.revision += len(changes)
+        self.keys.commit(first, changes)
+        self.revision = last
         self._record_commit(changes)
-        return KvRevisionRange(partial(_split_into_revisions, changes, self.base_backend), len(changes))
+        return KvRevisionRange(partial(_build_revisions, changes, self.base_backend), last - first + 1)
 
-    def delete(self, key: bytes, range_end: bytes, unlocked: AbstractContextManager[object] | None = None) -> int:
-        """Deletes a key or range and returns the number of deleted keys.
+    def delete_range(self, key: bytes, range_end: bytes, unlocked: AbstractContextManager[object] | None = None) -> int:
+        """Deletes a range and returns the number of deleted keys.
 
         Deleting a large range is deferred, unless the current write has already put or deleted keys in it. For a
         smaller range, the context manager `unlocked` is entered while the tombstones are built, so that readers can
         proceed. It is passed only if the write changes nothing else."""
-        if not range_end:
-            return self.delete_if_present([key])
         span = KeySpan(key, range_end)
         if self.keys.count_upper_bound(span) > constants.KV_SYNC_DELETE_KEYS_MAX and self._can_defer_deletion(span):
             count = self.keys.count(span, self.read_revision, NO_LOCK)
@@ -216,7 +210,7 @@ class KvStore:
 
     def _prepare_deletion(self, keys: list[bytes], latest: list[Version]) -> _PreparedDeletion:
         previous_versions = map(self._previous_versions.setdefault, keys, latest)
-        changes = build_deletions(keys, previous_versions, self.revision + 1, self._next_sub_revision)
+        changes = build_deletions(keys, previous_versions, self.revision + 1, self.next_sub_revision)
         size = 2 * (sum(map(len, keys)) + VERSION_OVERHEAD_BYTES * len(keys))
         size += sum([len(version.value or b"") for version in latest])
         lease_changes = [
@@ -298,27 +292,10 @@ class KvStore:
         self._previous_versions = {}
         self._changed_bytes = 0
 
-    def _append_changes(
-        self, keys: Sequence[bytes], versions: list[Version], replaced: Sequence[Version | None]
-    ) -> None:
-        # If a write changes a key twice, prev_kv of both events is the key's value at the previous revision.
-        resolved = replaced
-        if (deletion := self._deferred_deletions) is not None:
-            resolved = [
-                previous or deletion.get_deleted_version(key) for key, previous in zip(keys, replaced, strict=True)
-            ]
-        previous_versions = map(self._previous_versions.setdefault, keys, resolved)
-        changes: list[VersionChange] = list(
-            map(_NEW_TUPLE, repeat(VersionChange), zip(keys, versions, previous_versions, strict=True))
-        )
-        self.keys.extend(changes)
-        self._changes += changes
-        self._track_changes(changes, replaced)
-
-    def _track_changes(self, changes: list[VersionChange], replaced: Iterable[Version | None]) -> None:
+    def _track_changes(self, changes: list[VersionChange]) -> None:
         """Accumulates the size of `changes` and records the leases that they affect."""
         size = VERSION_OVERHEAD_BYTES * len(changes)
-        for (key, (_, _, _, _, value, lease), _), previous in zip(changes, replaced, strict=True):
+        for key, (_, _, _, _, value, lease), previous in changes:
             size += len(key) + len(value or b"")
             old_lease = 0
             if previous is not None:
@@ -448,9 +425,17 @@ class KvStore:
             pass
 
 
-def _split_into_revisions(changes: list[VersionChange], backend: KeyBackend) -> list[KvRevisionChanges]:
-    """Returns one group of watch events per change, for changes that each have their own revision."""
-    return [KvRevisionChanges(change.version.main, partial(build_events, [change], backend), 1) for change in changes]
+def split_by_revision(changes: list[VersionChange]) -> list[list[VersionChange]]:
+    """Groups the changes of consecutive revisions."""
+    return [list(group) for _, group in groupby(changes, lambda change: change[1][0])]
+
+
+def _build_revisions(changes: list[VersionChange], backend: KeyBackend) -> list[KvRevisionChanges]:
+    """Returns one group of watch events per revision."""
+    return [
+        KvRevisionChanges(group[0].version.main, partial(build_events, group, backend), len(group))
+        for group in split_by_revision(changes)
+    ]
 
 
 def build_events(changes: list[VersionChange], backend: KeyBackend, with_previous: bool = True) -> RevisionEvents:
@@ -465,8 +450,9 @@ def build_events(changes: list[VersionChange], backend: KeyBackend, with_previou
     return RevisionEvents(tuple(events), read_bytes)
 
 
-def next_version(previous: Version | None, main: int, sub: int, value: bytes, lease: int) -> Version:
-    """Returns the version that a put creates on top of `previous`."""
+def build_put(key: bytes, value: bytes, lease: int, previous: Version | None, main: int, sub: int) -> VersionChange:
+    """Returns the change that a put makes on top of `previous`."""
     create, number = (main, 1) if previous is None else (previous.create, previous.version + 1)
-    version: Version = _NEW_TUPLE(Version, (main, sub, create, number, value, lease))
-    return version
+    version = new_tuple(Version, (main, sub, create, number, value, lease))
+    change: VersionChange = new_tuple(VersionChange, (key, version, previous))
+    return change

@@ -8,13 +8,14 @@ from collections.abc import Iterator, Sequence
 from itertools import islice, repeat
 from typing import Final
 
-from rocinante import native
+from rocinante import gc_tuning
 from rocinante.state.kv.index import KeyIndex, RecentKeyIndex
 from rocinante.state.kv.versions import (
     VERSION_OVERHEAD_BYTES,
     KeySpan,
     Version,
     VersionChange,
+    VersionPair,
     count_net_created,
     size_in_memory,
     version_at,
@@ -26,6 +27,8 @@ keeps trimming at amortized O(1) per change."""
 _DROPPED_CHANGE: Final = VersionChange(b"", Version(0, 0, 0, 0, None, 0), None)
 _VERSIONS_PER_CHANGE: Final = 4
 """A compaction step removes at most this many versions per change that it is allowed to scan."""
+_GC_FREEZE_VERSIONS: Final = 16_384
+"""Number of versions that the garbage collector scans in a few milliseconds."""
 _COUNT_SCAN_CHANGES_MAX: Final = 100_000
 """Maximum number of changes scanned to compute the key count of a range at a recent revision."""
 
@@ -127,6 +130,7 @@ class KeyOverlay:
         """Position in `history` up to which the latest compaction has progressed."""
         self._is_compacting = False
         self._loading: list[VersionChange] = []
+        self._unfrozen_count = 0
 
     # --- reading
 
@@ -168,12 +172,18 @@ class KeyOverlay:
         """Adds changes to the current write transaction."""
         self.index.extend(changes)
         self.history.extend(changes)
-        # Otherwise, the garbage collector would repeatedly scan millions of versions and pause the node for hundreds of
-        # milliseconds.
-        native.compiled.gc_untrack_changes(changes, self.index.versions)
+        self._exempt_from_gc(len(changes))
         content_bytes = sum([len(key) + len(version[4] or b"") for key, version, _ in changes])
         self.size_bytes += content_bytes + VERSION_OVERHEAD_BYTES * len(changes)
         self.last_revision = changes[-1].version.main
+
+    def _exempt_from_gc(self, added_count: int) -> None:
+        """Freezes the versions of a large overlay in batches. Otherwise, the garbage collector would scan millions of
+        them and pause the node for hundreds of milliseconds."""
+        self._unfrozen_count += added_count
+        if self._unfrozen_count >= _GC_FREEZE_VERSIONS <= len(self.history) + len(self.index.versions):
+            self._unfrozen_count = 0
+            gc_tuning.freeze_live_objects()
 
     def rollback(self, changes: Sequence[VersionChange]) -> None:
         """Undoes all changes since the last commit."""
@@ -183,18 +193,18 @@ class KeyOverlay:
             self.size_bytes -= size_in_memory(change.key, change.version)
             self.last_revision = change.version.main - 1
 
-    def evict_oldest(self, until: int, changes_max: int) -> int:
+    def evict_oldest(self, until: int, changes_max: int) -> tuple[int, list[VersionPair]]:
         """Evicts the oldest changes up to revision `until`, along with their versions. Returns the revision of the last
-        evicted change, or 0 if there was none."""
+        evicted change (0 if there was none), and the keys that left the overlay with their latest versions."""
         history = self.history
         evicted = history.get_slice(
             history.first_position, min(history.first_position + changes_max, history.find_first_after(until))
         )
         assert isinstance(self.index, RecentKeyIndex)
-        self.index.evict(evicted)
+        removed = self.index.evict(evicted)
         self.size_bytes -= sum([size_in_memory(key, version) for key, version, _ in evicted])
         history.drop_before(history.first_position + len(evicted))
-        return evicted[-1].version.main if evicted else 0
+        return evicted[-1].version.main if evicted else 0, removed
 
     def free_memory_batch(self, items_max: int) -> bool:
         """Frees part of the memory of an overlay that is no longer in use. Returns whether more remains."""
@@ -249,6 +259,7 @@ class KeyOverlay:
     def load_key(self, key: bytes, versions: list[Version], compacted: int) -> None:
         """Adds a key and its versions (oldest first) from a snapshot. Keys must be loaded in sorted order."""
         self.index.load_key(key, versions)
+        self._exempt_from_gc(len(versions))
         for version in versions:
             self.size_bytes += size_in_memory(key, version)
             if version.main >= compacted:

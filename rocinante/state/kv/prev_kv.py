@@ -19,7 +19,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.kv.mvcc import KvStore
 from rocinante.state.kv.revision_reader import KvView, PinnedKvView, read_changed_keys, read_range
-from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, iter_operations
+from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, check_txn_request, iter_operations
 from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_storage_layers
 from rocinante.state.kv.writer import flatten_txn_branch, select_txn_branch
 
@@ -100,7 +100,7 @@ class PrevKvReader:
         view, request = self._view, self._request
         chosen: list[TxnOperation] = [(DELETE, request)]
         if isinstance(request, rpc_pb2.TxnRequest):
-            chosen = list(flatten_txn_branch(select_txn_branch(view, request)))
+            chosen = list(flatten_txn_branch(select_txn_branch(view, check_txn_request(request))))
         deleted_spans: list[KeySpan] = []
         for deletion in [operation for kind, operation in chosen if kind == DELETE]:
             self._prev_pairs.append(

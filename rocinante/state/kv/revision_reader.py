@@ -64,6 +64,10 @@ class KvView:
             raise errors.compacted()
         return revision
 
+    def get(self, key: bytes, *, skip_values: bool = False) -> Version | None:
+        """Returns the current version of a key. With `skip_values`, its value may be `UNREAD`."""
+        return self._store.keys.get_at(key, self.revision, self._lock, skip_values=skip_values)
+
     def iter_chunks(
         self, key: bytes, range_end: bytes, revision: int, *, skip_values: bool = False, keys_max: int = 0
     ) -> Iterator[list[VersionPair]]:

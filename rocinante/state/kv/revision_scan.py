@@ -54,22 +54,6 @@ def collect_positions(histories: Iterable[tuple[bytes, list[Version]]], *, keep_
             flags.append((_IS_DELETION if version.value is None else 0) | (_IS_NEWEST if index == latest_index else 0))
             if keep_versions:
                 pairs.append((key, version))
-    return _positions_from_buffers((mains, subs, flags), pairs)
-
-
-def join_positions(parts: Iterable[tuple[bytes, bytes, bytes]]) -> VersionPositions:
-    """Concatenates the chunks of version positions produced by the C extension."""
-    buffers = bytearray(), bytearray(), bytearray()
-    for part in parts:
-        for buffer, chunk in zip(buffers, part, strict=True):
-            buffer.extend(chunk)
-    return _positions_from_buffers(buffers, [])
-
-
-def _positions_from_buffers(
-    buffers: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes, Version]]
-) -> VersionPositions:
-    mains, subs, flags = buffers
     return VersionPositions(
         np.frombuffer(mains, np.int64), np.frombuffer(subs, np.uint32), np.frombuffer(flags, np.uint8), pairs
     )
@@ -117,9 +101,6 @@ class RevisionOrderedVersions(NamedTuple):
     positions: SortedVersionPositions
     read: Callable[[], Iterator[tuple[bytes, Version]]]
     """Iterates over the versions with their keys and values. May be called repeatedly and from any thread."""
-    encoded: Callable[[int], Iterator[tuple[bytes, bytes]]] | None = None
-    """Iterates over the versions in encoded chunks of the given size in bytes (`BulkScanner.scan_revisions`). None if
-    the C extension cannot do this."""
 
 
 def argsort_by_revision(positions: VersionPositions, mask: NDArray[np.bool_] | None) -> NDArray[np.int64]:

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import repeat
-from operator import eq, gt, itemgetter, lt, ne
+from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol
 
-from rocinante import native
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
 FROM_KEY: Final = b"\0"
 """The range end that selects all keys from the start key on."""
 VERSION_OVERHEAD_BYTES: Final = 200
 """Memory overhead of one version, in addition to its key and value."""
-_KVS_FIELD_NUMBER: Final = rpc_pb2.RangeResponse.DESCRIPTOR.fields_by_name["kvs"].number
-_NEW_TUPLE: Final[Any] = tuple.__new__
+new_tuple: Final[Any] = tuple.__new__
 """Constructs named tuples without running Python code for each one."""
 get_main_revision = itemgetter(0)
 StateLock = AbstractContextManager[object]
@@ -47,8 +45,6 @@ class Version(NamedTuple):
 
 ABSENT_VERSION: Final = Version(0, 0, 0, 0, b"", 0)
 """The version that a transaction comparison sees for a missing key."""
-COMPARE_OPERATORS: Final[tuple[Callable[[Any, Any], bool], ...]] = (eq, gt, lt, ne)
-"""The comparison operators of a transaction, indexed by etcd's CompareResult."""
 VersionPair = tuple[bytes, Version]
 
 
@@ -96,9 +92,9 @@ def build_deletions(
     fields = zip(repeat(main), subs, repeat(0), repeat(0), repeat(None), repeat(0))
     return list(
         map(
-            _NEW_TUPLE,
+            new_tuple,
             repeat(VersionChange),
-            zip(keys, map(_NEW_TUPLE, repeat(Version), fields), previous, strict=True),
+            zip(keys, map(new_tuple, repeat(Version), fields), previous, strict=True),
         )
     )
 
@@ -200,11 +196,13 @@ def add_key_values(
     response: rpc_pb2.RangeResponse | rpc_pb2.DeleteRangeResponse, pairs: list[VersionPair], *, keys_only: bool = False
 ) -> None:
     """Appends `pairs` to the `kvs` of a RangeResponse or the `prev_kvs` of a DeleteRangeResponse."""
-    name = "kvs" if isinstance(response, rpc_pb2.RangeResponse) else "prev_kvs"
-    field = response.DESCRIPTOR.fields_by_name[name].number
-    response.MergeFromString(native.compiled.encode_pairs(pairs, field, keys_only))
+    add = (response.kvs if isinstance(response, rpc_pb2.RangeResponse) else response.prev_kvs).add
+    for key, version in pairs:
+        fill_key_value(add(), key, version, keys_only=keys_only)
 
 
 def encode_key_values(pairs: list[VersionPair], *, keys_only: bool = False) -> bytes:
     """Returns a serialized RangeResponse that contains only the given key-value pairs."""
-    return native.compiled.encode_pairs(pairs, _KVS_FIELD_NUMBER, keys_only)
+    response = rpc_pb2.RangeResponse()
+    add_key_values(response, pairs, keys_only=keys_only)
+    return response.SerializeToString()

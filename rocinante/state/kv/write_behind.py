@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import Item
 from rocinante.state import constants
 from rocinante.state.kv.disk_layout import RecordStore, encode_batches
+from rocinante.state.kv.ordered_store import Item
 from rocinante.state.kv.versions import VersionChange, VersionPair
 
 _RECLAIM_BYTES_MIN: Final = 64 * MIB

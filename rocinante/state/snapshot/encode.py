@@ -28,9 +28,8 @@ from rocinante.state.kv.revision_scan import (
     RevisionOrderedVersions,
     VersionPositions,
     collect_positions,
-    join_positions,
 )
-from rocinante.state.kv.versions import StateLock, VersionPair
+from rocinante.state.kv.versions import StateLock
 from rocinante.state.leases import RENEWED_LAYOUT, UPTIME_LAYOUT, encode_lease_records, encode_outages
 from rocinante.state.replicated_keys.snapshot_format import encode_key_sections
 from rocinante.state.replicated_state import ReplicatedState
@@ -76,8 +75,6 @@ LIVE_COUNT_LAYOUT: Final = struct.Struct(">I")
 LEASED_LAYOUT: Final = struct.Struct(">q")
 _SECTION_BYTES: Final = 256 * 1024
 """Target size of a snapshot section that contains small records."""
-
-_POSITIONS_PER_BATCH: Final = 65_536
 
 _Section = tuple[int, bytes]
 T = TypeVar("T")
@@ -273,8 +270,6 @@ class FrozenState:
         """Scans the store and returns the locations of all key versions that are needed at `revision`. `wrap_scan`
         wraps the scan's iterator, and can throttle or cancel it."""
         keys = self._store.base_backend
-        if (walks := keys.get_scanners(revision)) is not None:
-            return join_positions(wrap_scan(walks.scan_positions(self.compacted, revision, _POSITIONS_PER_BATCH)))
         return collect_positions(
             wrap_scan(iter_retained_versions(keys, self.compacted, revision, self._lock)),
             keep_versions=self._disk_store_info is None,
@@ -331,18 +326,9 @@ def encode_key_versions(
 ) -> Iterator[tuple[_Section, int]]:
     """Yields the VERSIONS sections with all key versions that are still needed at `revision` after a compaction at
     `compacted`, each with its number of versions."""
-    if (walks := keys.get_scanners(revision)) is None:
-        return _pack_versions(iter_retained_with_values(keys, compacted, revision, lock))
-    return (
-        ((Tag.VERSIONS, payload), count)
-        for payload, count in walks.scan_snapshot_sections(compacted, revision, _SECTION_BYTES)
-    )
-
-
-def _pack_versions(versions: Iterable[VersionPair]) -> Iterator[tuple[_Section, int]]:
     parts: list[bytes] = []
     size = count = 0
-    for key, (main, sub, create, version, value, lease) in versions:
+    for key, (main, sub, create, version, value, lease) in iter_retained_with_values(keys, compacted, revision, lock):
         content = value or b""
         fixed = VERSION_LAYOUT.pack(main, sub, create, version, lease, value is not None, len(content))
         parts += (KEY_LAYOUT.pack(len(key)), key, fixed, content)

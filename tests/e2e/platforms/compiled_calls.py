@@ -29,16 +29,12 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
 from rocinante.state.command import CommandKind, CommandOutcome, LogCommand, encode_framed_command
-from rocinante.state.kv.versions import UNREAD, Version, VersionChange
-from rocinante.storage.leveldb import _resolve_symbol
 from rocinante.storage.wal_format import WalState
 from rocinante.tables.mmap_array import count_index_words
 
 ROUNDS: Final = 20
 ROWS: Final = 64
 EXTENSION: Final[Any] = native.compiled
-VERSION: Final = Version(2, 0, 2, 1, b"value", 0)
-CHANGES: Final = [VersionChange(b"key", VERSION, None), VersionChange(b"key", Version(3, 0, 0, 0, None, 0), VERSION)]
 ENTRIES: Final = (RaftEntry(1, 1, EntryKind.NORMAL, b"data"),)
 RESULT_DIGESTS: Final[dict[str, Any]] = defaultdict(hashlib.sha256)
 
@@ -205,52 +201,6 @@ def call_wal_writer_methods(directory: Path) -> None:
             thread.join()
 
 
-def call_key_functions(directory: Path) -> None:
-    record_call(EXTENSION, "gc_untrack_changes", list(CHANGES), {b"key": [VERSION]})
-    record_call(EXTENSION, "encode_pairs", [(b"key", VERSION)], 2, False)
-    items = sorted(record_call(EXTENSION, "encode_changes", CHANGES, {}))
-    record_call(
-        EXTENSION,
-        "decode_newest_versions",
-        [item for item in items if item[0][:1] == b"k"],
-        bytes(12),
-        b"",
-        9,
-        Version,
-        UNREAD,
-    )
-
-    version_cache = EXTENSION.NativeVersionCache(1 << 20, bytes(16), Version, UNREAD, is_complete=False)
-    record_call(version_cache, "preload", [(b"key", VERSION)])
-    record_call(version_cache, "update", [(b"deleted", None)])
-    record_call(version_cache, "lookup", [b"key", b"deleted", b"unknown"])
-    record_call(version_cache, "mark_complete")
-    record_call(version_cache, "invalidate", [b"key"])
-
-    sizes = {"cache_bytes": 1 << 20, "write_buffer_bytes": 1 << 20, "file_bytes": 1 << 20}
-    database = EXTENSION.NativeLevelDb(
-        _resolve_symbol, bytes(directory / "db"), True, **sizes, files_open=100, bloom_bits=10
-    )
-    record_call(database, "write", items, [b"missing"], False)
-    for key in (items[0][0], b"missing"):
-        record_call(database, "get", key)
-        record_call(database, "get_all", [key])
-        record_call(database, "seek_all", [key], [key + b"\0"])
-    for items_max in (1, 100):
-        record_call(database, "scan", b"a", b"z", items_max, 1 << 20)
-    record_call(database, "compact", b"a", b"z")
-    record_call(database, "size", b"a", b"z", varies=True)
-    record_call(database, "lookup_times", varies=True)
-    for iterator in (
-        EXTENSION.SnapshotScanner(database, database, compacted=0, revision=3, limit=1 << 20),
-        EXTENSION.PositionScanner(database, database, compacted=0, revision=3, limit=1 << 20),
-        EXTENSION.RevisionScanner(database, np.array([2, 3], np.int64), np.zeros(2, np.uint32), chunk_bytes=1 << 20),
-    ):
-        record_call(iterator, "__next__")
-        assert list(iterator) == []
-    record_call(database, "close")
-
-
 def call_stick_functions() -> None:
     entry_format, names = (4, False, b"s"), {b"s1": b"\1\1", b"\1": b"\2s1"}
     slot = bytes(20) + b"\0\3\2s1"
@@ -282,7 +232,6 @@ def call_all() -> None:
         call_stick_functions()
         call_event_functions()
         call_wal_writer_methods(Path(directory))
-        call_key_functions(Path(directory))
 
 
 def exported_names() -> set[str]:

@@ -16,7 +16,6 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from rocinante import native
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.etcd import rpc_pb2 as pb
@@ -58,7 +57,9 @@ def generate_requests(key: bytes) -> Iterator[Message]:
         yield pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_delete_range=delete)], failure=[read])
     yield delete
     yield pb.PutRequest(key=key, value=b"v")
-    yield delete
+    yield pb.PutRequest(key=key, ignore_value=True, prev_kv=True)
+    yield pb.TxnRequest(failure=[read], success=[pb.RequestOp(request_delete_range=delete), read])
+    yield pb.PutRequest(key=key, ignore_value=True)
 
 
 def normalize_response(response: Any, key: bytes, base_revision: int) -> str:
@@ -84,7 +85,7 @@ def test_batched_and_unbatched_writes_return_same_responses(grpc_client: RawGrpc
                 response = error.details()
             results[-1].append(normalize_response(response, key, base_revision))
     assert results[0] == results[1]
-    assert sum("succeeded: true" in text for text in results[0]) == 2
+    assert sum("succeeded: true" in text for text in results[0]) == 3
 
 
 def test_batched_put_reports_missing_leader(grpc_client: RawGrpcClient, node: LocalNode) -> None:
@@ -106,8 +107,6 @@ class FakePutCall(SimpleNamespace):
     """A fake incoming put call that records its result."""
 
     def __init__(self, key: bytes) -> None:
-        if not native.in_use:
-            pytest.skip("writes are not batched without the C extension")
         super().__init__(metadata=(), certificate_names=(), deadline_s=None, path=PUT, on_disconnect=None)
         self.request = pb.PutRequest(key=key, value=b"v").SerializeToString()
         self.results: SimpleQueue[int | str] = SimpleQueue()
@@ -119,6 +118,10 @@ class FakePutCall(SimpleNamespace):
         self.results.put(f"{status.name} {text}")
 
 
+def encode_put_response(revision: int) -> bytes:
+    return pb.PutResponse(header=pb.ResponseHeader(revision=revision)).SerializeToString()
+
+
 @pytest.mark.parametrize("revision", [1, 127, 128, 2**63 - 1])
 @pytest.mark.parametrize("number", [1, 2**64 - 1])
 def test_header_encoding_matches_protobuf(revision: int, number: int) -> None:
@@ -126,7 +129,7 @@ def test_header_encoding_matches_protobuf(revision: int, number: int) -> None:
     headers = HeaderEncoder(leader)
     for term in (0, 7):
         expected = pb.ResponseHeader(cluster_id=number, member_id=number, revision=revision, raft_term=term or number)
-        (header,) = native.compiled.encode_headers(revision, 1)
+        header = encode_put_response(revision)
         assert headers.get_header_completer(term)(header) == pb.PutResponse(header=expected).SerializeToString()
 
 
@@ -216,7 +219,7 @@ class ManualProposer:
     def complete_next_batch(self) -> list[bytes]:
         """Completes the oldest pending batch and returns its keys."""
         requests, future = self.pending.get(timeout=WAIT_S)
-        results = native.compiled.encode_headers(self.revision + 1, len(requests))
+        results = [encode_put_response(self.revision + number) for number in range(1, len(requests) + 1)]
         self.revision += len(requests)
         future.set_result(ProposalOutcome(1, 1, results))  # type: ignore[arg-type]  # a batch has a list of results
         return [pb.PutRequest.FromString(request).key for request in requests]

@@ -12,7 +12,6 @@ from threading import Event
 
 import pytest
 
-from rocinante import native
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state.kv.disk import DiskBackend
@@ -47,7 +46,6 @@ def stream_snapshot(machine: StateMachine) -> Iterator[bytes]:
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20])
 def test_snapshot_and_hash_match_across_backends(cache_bytes_max: int, is_flushed: bool, tmp_path: Path) -> None:
-    """The C extension scans the keys only once all of them have been flushed to disk."""
     random, memory, disk = Random(1), Driver(), make_disk_driver(tmp_path / "keys", cache_bytes_max)
     for number in range(600):
         key, value = b"key-%d" % random.randrange(80), random.randbytes(random.choice((0, 10, 300, 9000)))
@@ -63,9 +61,6 @@ def test_snapshot_and_hash_match_across_backends(cache_bytes_max: int, is_flushe
         if number % 150 == 149:
             if is_flushed:
                 get_disk_keys(disk).flush_queue.flush_until(disk.machine.revision)
-            assert (get_disk_keys(disk).get_scanners(disk.machine.revision) is not None) is (
-                is_flushed and native.in_use
-            )
             assert list(stream_snapshot(memory.machine)) == list(stream_snapshot(disk.machine))
             for revision in (0, memory.machine.compacted_revision, memory.machine.revision - 5):
                 hashes = [compute_keys_hash(driver.machine, revision, Event()) for driver in (memory, disk)]

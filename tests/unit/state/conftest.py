@@ -13,7 +13,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrinks the chunk and batch sizes so that tests often cross their boundaries."""
     for name in ("KV_CHUNK_KEYS", "KV_BLOCK_KEYS"):
         monkeypatch.setattr(constants, name, 4)
-    for name in ("KV_WRITE_CHANGES", "KV_SWEEP_CHANGES", "KV_CACHE_WARMUP_KEYS"):
+    for name in ("KV_WRITE_CHANGES", "KV_SWEEP_CHANGES"):
         monkeypatch.setattr(constants, name, 3)
     monkeypatch.setattr(constants, "KV_WRITE_BATCH_BYTES", 600)
     monkeypatch.setattr(constants, "KV_DELETE_STEP_KEYS", 2)

@@ -4,17 +4,15 @@ loss."""
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from rocinante import native
-from rocinante.native.records import encode_descending_position
+from rocinante.errors import StorageError
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory, KeyStoreWriter
 from rocinante.state import constants
@@ -25,6 +23,7 @@ from rocinante.state.kv import disk_layout, index
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.kv.disk_layout import RecordStore
 from rocinante.state.kv.index import BlockKeyCounter, split_into_blocks
+from rocinante.state.kv.records import POSITION
 from rocinante.state.kv.revision_reader import PinnedKvView
 from rocinante.state.kv.versions import NO_LOCK, KeySpan, Version, VersionChange, versions_between
 from rocinante.state.leases import encode_lease_grant
@@ -32,11 +31,11 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.support.memory_store import MemoryKeyStoreManager
-from tests.support.native_backends import compare_backends, require_c_extension
 from tests.unit.state.harness import Driver, InterleavingLock, state_digest
-from tests.unit.state.two_stores import KEYS, MachinePair, new_disk_machine
+from tests.unit.state.two_stores import MachinePair, new_disk_machine
 
 pytestmark = pytest.mark.usefixtures("small_chunks")
+OTHER_CHANGE = VersionChange(b"b", Version(2, 0, 2, 1, b"value", 0), None)
 
 
 @pytest.fixture(params=["memory", "leveldb"])
@@ -152,7 +151,6 @@ def run_background_work(pair: MachinePair) -> None:
         or machine.verify_lease_keys()
         or keys.compact_step()
         or keys.run_key_reload_step()
-        or run_warmup_step(pair)
     ):
         if keys.is_reload_ready:
             machine.finish_key_preload()
@@ -161,46 +159,38 @@ def run_background_work(pair: MachinePair) -> None:
             pair.step()
 
 
-def run_warmup_step(pair: MachinePair) -> bool:
-    """Runs one cache warmup step, and applies entries between its read and apply phases."""
-    if (batch := pair.keys.read_warmup_batch()) is None:
-        return False
-    while pair.random.random() < 0.4:
-        pair.step()
-    pair.keys.apply_warmup_batch(batch)
-    return True
+def test_cached_version_is_not_stale_after_keys_were_in_memory() -> None:
+    """The cache is not updated while all keys are in memory."""
+    pair = MachinePair(MemoryKeyStoreManager(), 4000, Random(1))
+    for number in range(3):
+        pair.call_both("put", b"key", b"%d" % number)
+        for _ in range(20):
+            pair.call_both("put", b"filler", bytes(400))
+            pair.keys.flush_queue.flush_until(pair.disk.machine.revision)
+        assert not pair.keys.is_fully_in_memory
+        assert pair.disk.get(b"key") == b"%d" % number
+        pair.call_both("compact", pair.disk.machine.revision)
+        pair.compare_events()
+        pair.disk.machine.mark_keys_saved(pair.keys.name, pair.disk.machine.revision)
+        for _ in range(50):
+            pair.disk.apply_entry()
+            pair.memory.apply_entry()
+            if not pair.keys.compact_step() and pair.keys.run_key_reload_step() and pair.keys.is_reload_ready:
+                pair.disk.machine.finish_key_preload()
+        assert pair.keys.is_fully_in_memory
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
-def test_writes_skip_disk_lookups_after_cache_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither a key's previous version nor a nonexistent key requires a lookup."""
-    stores = MemoryKeyStoreManager()
-    pair = MachinePair(stores, 0, Random(1))
-    names = [b"key/%03d" % number for number in range(100)]
-    for name in names:
-        pair.call_both("put", name, b"value")
-    pair.call_both("delete", b"key/05", b"key/06")
-    with take_local_snapshot(pair.disk.machine) as local_snapshot:
-        pair.keys.sync_to_disk(pair.disk.machine.revision)
-    restarted = StateMachine(DiskKeyStoreFactory(stores, 0))
-    restarted.restore([local_snapshot])
-    assert restarted.disk_keys is not None
-    looked_up: list[bytes] = []
-    get_versions_at = RecordStore.get_versions_at
-
-    def recording_lookup(self: RecordStore, keys: Sequence[bytes], revision: int) -> list[Version | None]:
-        looked_up.extend(keys)
-        return get_versions_at(self, keys, revision)
-
-    monkeypatch.setattr(RecordStore, "get_versions_at", recording_lookup)
-    pair.disk = Driver(restarted)
-    pair.call_both("put", names[0], b"", prev_kv=True)
-    assert looked_up == names[:1]
-    while restarted.warm_version_cache():
-        pass
-    for name in (*names, b"never"):
-        pair.call_both("put", name, b"again", prev_kv=True)
-    assert looked_up == names[:1]
+@pytest.mark.parametrize("bad_record", [None, b"short", next(disk_layout.encode_batches([OTHER_CHANGE], 1))[0][1]])
+def test_snapshot_rejects_missing_or_mismatched_value(bad_record: bytes | None, stores: Any) -> None:
+    driver = Driver(new_disk_machine(DiskKeyStoreFactory(stores, 0)))
+    driver.put(b"a", b"value")
+    keys = driver.machine.disk_keys
+    assert keys is not None
+    keys.sync_to_disk(2)
+    record_key = b"r" + POSITION.pack(2, 0)
+    keys._disk_records.store.write([(record_key, bad_record)] if bad_record else [], [] if bad_record else [record_key])
+    with pytest.raises(StorageError, match=r"change 2\.0"):
+        state_digest(driver.machine)
 
 
 def test_reload_into_memory_is_aborted_if_keys_outgrow_cache() -> None:
@@ -227,32 +217,6 @@ def test_reload_into_memory_is_aborted_if_keys_outgrow_cache() -> None:
     assert pair.keys._reloader is None
     assert not pair.keys.is_fully_in_memory
     pair.compare()
-
-
-def test_extension_and_fallback_encode_identical_records() -> None:
-    require_c_extension()
-    random = Random(8)
-    versions: dict[bytes, Version] = {}
-    changes = []
-    for main in range(2, 200):
-        before = versions.copy()
-        for sub in range(random.randint(1, 4)):
-            key = random.choice(KEYS)
-            is_live = key in versions
-            value = None if is_live and random.random() < 0.3 else random.randbytes(random.choice((0, 3, 300)))
-            number = 0 if value is None else versions[key].version + 1 if is_live else 1
-            version = Version(main, sub, main, number, value, random.choice((0, -5, 1 << 62)))
-            changes.append(VersionChange(key, version, before.get(key)))
-            versions[key] = version
-            if value is None:
-                del versions[key]
-    batches = compare_backends(lambda: list(disk_layout.encode_batches(changes, 7)))
-    heads = sorted(item for items in batches for item in items if item[0].startswith(b"k"))
-    for limit in map(encode_descending_position, (1, 50, 200)):
-        for last in (b"", b"kab\0\0"):
-            for max_count in (5, 99):
-                newest = compare_backends(partial(disk_layout.decode_latest_versions, heads, limit, last, max_count))
-    assert len(newest) > 30
 
 
 def test_local_snapshot_expands_to_self_contained_snapshot(stores: Any) -> None:

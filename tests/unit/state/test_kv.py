@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -18,8 +17,7 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.kv.overlay import ChangeLog
 from rocinante.state.kv.revision_reader import select_range_pairs
 from rocinante.state.kv.validation import check_put_request, check_range_request, check_txn_request, txn_is_readonly
-from rocinante.state.kv.versions import Version, VersionChange, add_key_values
-from tests.support.native_backends import compare_backends, require_c_extension
+from rocinante.state.kv.versions import Version, VersionChange
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 
 ALL_KEYS = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
@@ -235,30 +233,6 @@ def test_reads_see_all_keys_until_large_range_deletion_commits() -> None:
     assert (seen, machine.kv_range(ALL_KEYS).count) == ([300], 0)
     assert [event.kv.key for event in driver.events.kv[0].events] == [b"k%03d" % number for number in range(300)]  # type: ignore[union-attr]
     assert driver.delete(b"k", b"l").deleted == 0
-
-
-@pytest.mark.parametrize("response_type", [rpc_pb2.RangeResponse, rpc_pb2.DeleteRangeResponse])
-@pytest.mark.parametrize("keys_only", [False, True])
-def test_extension_and_protobuf_encode_identical_responses(
-    response_type: type[rpc_pb2.RangeResponse], keys_only: bool
-) -> None:
-
-    numbers = (1, 127, 128, 1 << 40)
-    pairs = [
-        (key, Version(number, 3, number, number, value, lease))
-        for key in (b"a", bytes(200))
-        for number in numbers
-        for value in (b"", b"value", bytes(40_000))
-        for lease in (0, 7, -7)
-    ]
-
-    def build_response() -> Any:
-        message = response_type(header={"revision": 5})
-        add_key_values(message, pairs, keys_only=keys_only)
-        return message
-
-    require_c_extension()
-    assert compare_backends(build_response).ByteSize() > len(pairs)
 
 
 def driver_with_history() -> Driver:

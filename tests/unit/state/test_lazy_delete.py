@@ -100,7 +100,7 @@ def test_background_deletion_keeps_keys_of_rolled_back_transaction() -> None:
     for number in range(100):
         store.put(b"k%03d" % number, b"value", 0)
         store.commit()
-    assert store.delete(b"k", b"l", NO_LOCK) == 100
+    assert store.delete_range(b"k", b"l", NO_LOCK) == 100
     # The transaction fails while the other thread waits.
     store.locks = NO_LOCK, InterleavingLock(NO_LOCK, store.rollback)
     while store.run_deletion_step():

@@ -4,29 +4,18 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import monotonic
-from types import SimpleNamespace
 from typing import Final
 
 import pytest
 
-from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.storage import leveldb
 from rocinante.storage.leveldb import KeyStoreManager
 
 _NOBODY: Final = 65534
-
-
-@pytest.fixture(autouse=True, params=["compiled", "plyvel"])
-def leveldb_binding(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs each test with the C extension and with plyvel, which use the same file format."""
-    if request.param == "plyvel":
-        monkeypatch.delattr(native.compiled, "NativeLevelDb", raising=False)
-    elif not native.in_use:
-        pytest.skip("the C extension is not built")
 
 
 def test_synced_writes_survive_unclean_shutdown(tmp_path: Path) -> None:
@@ -84,6 +73,17 @@ def test_corruption_is_reported_on_read(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=r"cannot read the keys in .*orrupt"):
         corrupt_store.scan(b"0", b"1", 1_000)
     assert len(reported) == 1
+
+
+def test_corruption_of_last_block_is_not_end_of_scan(tmp_path: Path) -> None:
+    name, table, items = create_single_sstable(tmp_path)
+    key, value = items[-1]
+    table.write_bytes(table.read_bytes().replace(value, bytes(len(value))))
+    store = KeyStoreManager(tmp_path / "keys").open_store(name)
+    with pytest.raises(StorageError, match="orrupt"):
+        store.scan(b"0", b"1", 2_000)
+    with pytest.raises(StorageError, match="orrupt"):
+        store.seek_all([key], [b"1"])
 
 
 def test_corruption_never_hides_item(tmp_path: Path) -> None:
@@ -189,53 +189,22 @@ def test_reclaiming_empty_range_does_no_io(tmp_path: Path) -> None:
     assert sum(file_sizes().values()) < sum(before.values()) // 2
 
 
-def test_bindings_read_each_others_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node can switch between the C extension and plyvel when a C compiler is installed or removed."""
-    stores = KeyStoreManager(tmp_path / "keys")
-    store = stores.create_store()
-    items = [(b"%05d" % number, os.urandom(100)) for number in range(2_000)]
-    store.write(items)
-    store.sync([])
-    stores.close()
-    if hasattr(native.compiled, "NativeLevelDb"):
-        monkeypatch.delattr(native.compiled, "NativeLevelDb")
-    else:
-        monkeypatch.undo()
-    stores = KeyStoreManager(tmp_path / "keys")
-    reopened = stores.open_store(store.name)
-    assert reopened.scan(b"0", b"1", 3_000) == (items, True)
-    assert reopened.get_all([key for key, _ in items]) == [value for _, value in items]
-    stores.close()
-
-
-def test_every_read_method_records_lookup_time(tmp_path: Path) -> None:
-    store = KeyStoreManager(tmp_path / "keys").create_store()
-    store.write([(b"a", b"1"), (b"r", b"2")])
-    for database, key in ((store._db, b"a"), (store._values, b"r")):
-        for read in (
-            lambda: database.get(key),  # noqa: B023  # (called immediately)
-            lambda: database.get_all([key]),  # noqa: B023
-            lambda: database.seek_all([key], [b"z"]),  # noqa: B023
-            lambda: database.scan(key, b"z", 1, 1),  # noqa: B023
-        ):
-            before = database.lookup_times()
-            assert read()
-            last_read_s, last_wait_s = database.lookup_times()
-            assert before[0] < last_read_s <= monotonic()
-            assert last_wait_s in (before[1], last_read_s)
-
-
-@pytest.mark.parametrize(
-    ("last_read_s", "last_wait_s", "expected"),
-    [(0.0, 0.0, False), (99.5, 0.0, True), (99.5, 98.0, True), (99.5, 99.5, False), (98.0, 0.0, False)],
-)
-def test_store_reports_fast_reads_only_after_recent_nonblocking_lookup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_read_s: float, last_wait_s: float, expected: bool
+def test_reads_are_fast_only_after_recent_lookup_without_disk_io(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Each lookup takes 10 ms, as when it waits for the GIL."""
     store = KeyStoreManager(tmp_path / "keys").create_store()
-    monkeypatch.setattr(leveldb, "monotonic", lambda: 100.0)
-    store._db = SimpleNamespace(lookup_times=lambda: (last_read_s, last_wait_s))  # type: ignore[assignment]
-    assert store.has_fast_reads is expected
+    clock = count(100, 0.01)
+    monkeypatch.setattr(leveldb, "monotonic", lambda: next(clock))
+    for read in (lambda: store.get(b"r"), lambda: store.seek_all([b"a"], [b"z"]), lambda: store.scan(b"a", b"z", 1)):
+        assert not store.has_fast_reads
+        monkeypatch.setattr(leveldb, "_count_disk_reads", lambda: 0)
+        read()
+        assert store.has_fast_reads
+        monkeypatch.setattr(leveldb, "_count_disk_reads", count().__next__)
+        read()
+        assert not store.has_fast_reads
+        clock = count(next(clock) + 1, 0.01)
 
 
 def test_truncated_sstable_is_rejected(tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
+from google.protobuf.message import Message
+
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import JSON_SAFE_INT_MAX
 from rocinante.pb.etcd import rpc_pb2 as pb
@@ -145,6 +147,17 @@ async def authorize(ctx: RequestContext, principal: Principal, check: Callable[[
         check(principal)
     else:
         await ctx.read_keys(lambda: check(principal))
+
+
+def check_write_permissions(principal: Principal, request: Message, state: LeaseReads) -> None:
+    """Checks the permissions for a put, a deletion or a transaction."""
+    if isinstance(request, pb.PutRequest):
+        check_put_permissions(principal, request, state)
+    elif isinstance(request, pb.DeleteRangeRequest):
+        check_delete_permissions(principal, request)
+    else:
+        assert isinstance(request, pb.TxnRequest)
+        check_txn_permissions(principal, request, state)
 
 
 def check_put_permissions(principal: Principal, request: pb.PutRequest, state: LeaseReads) -> None:

@@ -12,11 +12,10 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from itertools import islice, repeat
+from itertools import islice
 from queue import SimpleQueue
 from typing import Final
 
-from rocinante import native
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.raft.types import EntryKind, LostEntries, MembershipConfig, RaftEntry, SnapshotMeta
 from rocinante.server.interfaces import ClusterMember, ReadPoint
@@ -30,17 +29,17 @@ from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.state import command
 from rocinante.state.command import CommandKind
+from rocinante.state.kv.validation import WRITE_REQUESTS, Footprint, check_write, parse_request
 from rocinante.state.machine import StateMachine
 
 logger = logging.getLogger(__name__)
 
 _INLINE_DELETE_KEYS_MAX: Final = 4096
-_INLINE_PUTS_MAX: Final = 128
-_PUT_KINDS: Final = frozenset({CommandKind.KV_PUT})
+_INLINE_WRITES_MAX: Final = 128
+_RANGE_KINDS: Final = frozenset({CommandKind.KV_DELETE, CommandKind.KV_TXN})
+"""The commands that are cheap unless they have a key range."""
 _DELETE_KINDS: Final = frozenset(
     {
-        CommandKind.KV_DELETE,
-        CommandKind.KV_TXN,
         CommandKind.LEASE_REVOKE,
         CommandKind.LEASE_EXPIRE,
         CommandKind.UPTIME,
@@ -159,11 +158,16 @@ class ApplyWorker:
         million keys, whereas a few puts take negligible time regardless of their value size. A failed comparison may
         read one value from disk."""
         if item.size_bytes <= constants.APPLY_INLINE_BYTES:
-            return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or _DELETE_KINDS.isdisjoint(_command_kinds(item))
+            return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or (
+                _DELETE_KINDS.isdisjoint(_command_kinds(item)) and _count_single_key_writes(item) is not None
+            )
         if item.size_bytes > constants.APPLY_INLINE_VALUES_BYTES:
             return False
-        kinds = list(islice(_command_kinds(item), _INLINE_PUTS_MAX + 1))
-        return len(kinds) <= _INLINE_PUTS_MAX and _PUT_KINDS.issuperset(kinds)
+        kinds = list(islice(_command_kinds(item), _INLINE_WRITES_MAX + 1))
+        if len(kinds) > _INLINE_WRITES_MAX or not WRITE_REQUESTS.keys() >= set(kinds):
+            return False
+        count = _count_single_key_writes(item)
+        return count is not None and count <= _INLINE_WRITES_MAX
 
     @property
     def has_waiters(self) -> bool:
@@ -296,10 +300,22 @@ class ApplyWorker:
 
 
 def _command_kinds(item: CommittedEntries) -> Iterator[int]:
-    """Yields the kind of each command in the entries. A transaction or delete that writes a single key
-    (`state/kv/single_key.py`) counts as a put, because it is equally cheap."""
+    """Yields the kind of each command in the entries."""
     for entry in item.entries:
         if entry.kind is EntryKind.NORMAL:
-            writes, end = native.compiled.count_writes(entry.data)
-            yield from repeat(CommandKind.KV_PUT, writes)
-            yield from command.iter_command_kinds(entry.data, end)
+            yield from command.iter_command_kinds(entry.data)
+
+
+def _count_single_key_writes(item: CommittedEntries) -> int | None:
+    """Returns how many keys the transactions and deletions in the entries may write, or None if one of them has a key
+    range or is invalid."""
+    footprint = Footprint()
+    try:
+        for entry in item.entries:
+            if entry.kind is EntryKind.NORMAL and not _RANGE_KINDS.isdisjoint(command.iter_command_kinds(entry.data)):
+                for kind, _, _, _, body in command.unpack_commands(entry.data):
+                    if kind in _RANGE_KINDS:
+                        check_write(parse_request(WRITE_REQUESTS[kind], body), footprint)
+    except (RocinanteError, command.CommandError):
+        return None
+    return None if footprint.has_ranges else footprint.write_count

@@ -1,7 +1,7 @@
 """A node's on-disk key stores and the `keys` thread that writes them.
 
 The thread writes key changes to disk after they are in the log, and removes versions that a compaction has made
-obsolete. After startup, it loads the keys of a small table back into memory, or the key positions of a large one.
+obsolete. After startup, it loads the keys of a small table back into memory.
 
 Only three things wait for it: a snapshot that references the on-disk keys instead of containing them (`sync`), a scan
 of all keys (`flush`), and new entries while the write backlog is too large (`apply_backpressure`). If keys are kept
@@ -20,13 +20,13 @@ from typing import Final
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.formats.histogram import Histogram
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import OrderedKeyValueStore
 from rocinante.runtime_env import SYSTEM_ENV
 from rocinante.server.node.fatal import abort_on_error, abort_process
 from rocinante.server.node.persistence.wal_writer import LATENCY_BUCKETS_S
 from rocinante.state import constants
 from rocinante.state.kv.backend import DiskReference, KeyBackend
 from rocinante.state.kv.disk import DiskBackend
+from rocinante.state.kv.ordered_store import OrderedKeyValueStore
 from rocinante.state.machine import StateMachine
 from rocinante.storage import is_transient_error
 from rocinante.storage.directory import CORRUPTION_ADVICE
@@ -42,9 +42,8 @@ _SWEEP_PAUSE_FACTOR: Final = 4
 """Multiplier for the pause after removing old versions, which is work that nothing waits for."""
 _URGENT_BACKLOG_BYTES: Final = 8 * MIB
 """The key writer does not pause while its backlog is at least this large."""
-_IDLE_DELAY_S: Final = 1.0
-"""Key positions are loaded only after no large entry has been applied for this long, so that loading them does not
-delay log replay at startup."""
+_RETRY_DELAY_S: Final = 1.0
+"""Delay before a write that failed for lack of disk space or file descriptors is retried."""
 _THROTTLE_STEP_S: Final = 0.005
 _THROTTLE_BYTES_PER_S: Final = 32 * MIB
 """Rate in bytes per second to which applying entries is throttled while the write backlog is large."""
@@ -64,10 +63,6 @@ class KeyStoreWriter:
         """Accumulated throttling delay for the entries since the last pause."""
         self._pause_factor = 1
         """Ratio of the next pause to the duration of the last unit of work."""
-        self._last_applied_at_s = 0.0
-        """Monotonic time at which the last large entry was applied."""
-        self._is_preload_deferred = False
-        """Whether loading the key positions has been postponed."""
         self._has_failed = False
         """Whether the last write failed for lack of disk space or file descriptors."""
         self._is_reclaiming = False
@@ -98,7 +93,7 @@ class KeyStoreWriter:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            self._work_available.wait(_IDLE_DELAY_S if self._is_preload_deferred or self._has_failed else None)
+            self._work_available.wait(_RETRY_DELAY_S if self._has_failed else None)
             self._work_available.clear()
             started_at = SYSTEM_ENV.monotonic()
             while not self._stopped.is_set() and self.run_once():
@@ -125,10 +120,7 @@ class KeyStoreWriter:
             did_work = did_work or swept or keys.run_key_reload_step()
             if keys.is_reload_ready:
                 self._state.finish_key_preload()
-        if did_work or self._state.verify_lease_keys():
-            return True
-        self._is_preload_deferred = SYSTEM_ENV.monotonic() < self._last_applied_at_s + _IDLE_DELAY_S
-        return not self._is_preload_deferred and self._state.warm_version_cache()
+        return did_work or self._state.verify_lease_keys()
 
     def _write_batch(self, keys: DiskBackend) -> bool:
         """Writes one batch of key changes. Returns whether there were any. Raises `StorageError`."""
@@ -210,7 +202,6 @@ class KeyStoreWriter:
 
         Above half of the limit, it delays entries in proportion to their size, so that writers slow down before they
         are blocked."""
-        self._last_applied_at_s = SYSTEM_ENV.monotonic()
         self._pending_delay_s = (
             self._pending_delay_s + size_bytes / _THROTTLE_BYTES_PER_S if self.is_backlogged else 0.0
         )

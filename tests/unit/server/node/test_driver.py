@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante import native
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -190,7 +189,6 @@ def test_driver_applies_small_entries_inline(
         )
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
 @pytest.mark.parametrize(("range_end", "is_inline"), [(b"", True), (b"\0", False)], ids=["single keys", "key range"])
 def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inline: bool) -> None:
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))

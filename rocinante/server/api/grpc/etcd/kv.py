@@ -1,10 +1,10 @@
 """The etcdserverpb.KV service. It translates protobuf messages for `server/api/handlers/keys.py` and has a fast path
 for frequent calls (`RequestBatcher`).
 
-Single-key gets and writes (`state/kv/single_key.py`) are batched. All calls that arrive in one event loop iteration
+Gets of a single key and writes without a key range are batched. All calls that arrive in one event loop iteration
 share the per-call overhead: the request to the node, its future, the leader lookup and the metrics update. Each call
-gets the same response as if it had arrived alone. `GrpcRouter` handles all other calls, including those that must be
-rejected: ranges, multiple operations, client sessions, etcd users and audited calls.
+passes the same checks and gets the same response as if it had arrived alone. `GrpcRouter` handles the calls that are
+rejected or have to wait for something else: ranges, client sessions, etcd users and audited calls.
 
 Clients that get their responses together usually send their next requests together. If the clients need more time than
 the node, each side would then wait for the other. Such a batch is therefore split in two, so that the clients of one
@@ -21,11 +21,10 @@ from functools import partial
 from time import perf_counter
 from typing import Any, ClassVar, Final, NamedTuple
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.errors import Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
 from rocinante.net.server_call import IncomingCall
-from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod, session_from_metadata
@@ -43,8 +42,16 @@ from rocinante.server.auth.permissions import READ_KEYS, TRANSACT, WRITE_ALL_KEY
 from rocinante.state.command import CommandKind
 from rocinante.state.kv.errors import is_response_too_large
 from rocinante.state.kv.prev_kv import encode_with_prev_kvs
-from rocinante.state.kv.validation import check_compact_request, check_txn_request, txn_is_readonly
-from rocinante.state.kv.versions import Version, encode_key_values
+from rocinante.state.kv.validation import (
+    WRITE_REQUESTS,
+    Footprint,
+    check_key,
+    check_txn_request,
+    check_write,
+    parse_request,
+    txn_is_readonly,
+)
+from rocinante.state.kv.versions import Version, fill_key_value
 
 
 class KvService(EtcdService):
@@ -132,8 +139,7 @@ class KvService(EtcdService):
         response = self._build_response(pb.TxnResponse, outcome)
         return encode_with_prev_kvs(response, values) if values else response
 
-    async def compact(self, ctx: GrpcContext, request: pb.CompactionRequest) -> pb.CompactionResponse:
-        check_compact_request(request)
+    async def compact(self, ctx: GrpcContext, _request: pb.CompactionRequest) -> pb.CompactionResponse:
         return self._build_response(pb.CompactionResponse, await ctx.propose(CommandKind.KV_COMPACT, ctx.raw_request))
 
 
@@ -189,7 +195,7 @@ class _CallBatch(NamedTuple):
 
 
 class RequestBatcher(ABC):
-    """Base class that combines the single-key calls of one event loop iteration into one request to the node. Used on
+    """Base class that combines the calls of one event loop iteration into one request to the node. Used on
     the event loop only."""
 
     method: str
@@ -316,12 +322,8 @@ class RequestBatcher(ABC):
             self._stats.record_completion("OK", latency_s, ok_count)
 
 
-_KEY_TAG: Final = 1 << 3 | 2
-_ONE_BYTE_LENGTH_LIMIT: Final = 0x80
-"""Keys shorter than this have a one-byte length prefix in protobuf."""
 _KEYS_PER_READ: Final = 4
 """The number of keys in each job for a reader thread."""
-_COUNT_ONE_FIELD: Final = rpc_pb2.RangeResponse(count=1).SerializeToString()
 
 
 class _KeyReadResult(NamedTuple):
@@ -335,27 +337,21 @@ class KeyGetBatcher(RequestBatcher):
     method = "/etcdserverpb.KV/Range"
 
     def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
-        size = len(raw) - 2
-        if (
-            size <= 0
-            or raw[0] != _KEY_TAG
-            or raw[1] != size
-            or size >= _ONE_BYTE_LENGTH_LIMIT
-            or REQUIRE_LEADER_METADATA in call.metadata
-        ):
-            return False
-        key = raw[2:]
         principal = self._shared.authenticate(call)
-        if principal.user:  # an etcd user's permissions must be rechecked before the response
+        # An etcd user's permissions must be rechecked before the response.
+        if principal.user or REQUIRE_LEADER_METADATA in call.metadata:
             return False
         try:
+            request = parse_request(pb.RangeRequest, raw)
+            if len(request.ListFields()) > 1:  # it has options besides the key
+                return False
+            check_key(key := request.key)
             principal.check_keys(key)
         except RocinanteError:
             return False
         self._add_call(call, key)
         return True
 
-    # (they share a read point).
     def _submit_to_node(self, payloads: Sequence[bytes], timeout_s: float) -> Future[Any]:  # noqa: ARG002
         return self._shared.node.read(linearizable=True, timeout_s=timeout_s)
 
@@ -377,14 +373,18 @@ class KeyGetBatcher(RequestBatcher):
 
     def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes]:
         revision, versions = outcome if isinstance(outcome, _KeyReadResult) else self._read_keys(payloads)
-        header = self._headers.get_header_completer()(native.compiled.encode_headers(revision, 1)[0])
+        response = pb.RangeResponse(header=pb.ResponseHeader(revision=revision))
+        fill_header(response.header, self._leader)
+        not_found = response.SerializeToString()
+        response.count, pair = 1, response.kvs.add()
         messages = list[bytes]()
         for key, version in zip(payloads, versions, strict=True):
             if version is None:
-                messages.append(header)
-                continue
-            # Concatenated protobuf messages merge into one.
-            messages.append(header + encode_key_values([(key, version)]) + _COUNT_ONE_FIELD)
+                messages.append(not_found)
+            else:
+                pair.Clear()
+                fill_key_value(pair, key, version)
+                messages.append(response.SerializeToString())
         return messages
 
     def _translate_error(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
@@ -392,7 +392,7 @@ class KeyGetBatcher(RequestBatcher):
 
 
 class KeyWriteBatcher(RequestBatcher):
-    """Batches the single-key writes of one method: `KV/Put`, `KV/DeleteRange` or `KV/Txn`."""
+    """Batches the writes without a key range of one method: `KV/Put`, `KV/DeleteRange` or `KV/Txn`."""
 
     splits_batches = True
 
@@ -400,24 +400,25 @@ class KeyWriteBatcher(RequestBatcher):
         """Creates the batcher for the method whose commands are of the given `kind`."""
         self.method = f"/etcdserverpb.KV/{_METHOD_NAME_BY_KIND[kind]}"
         super().__init__(shared)
-        self._kind = kind
+        self._kind, self._request_type = kind, WRITE_REQUESTS[kind]
 
     def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
-        shared, write = self._shared, native.compiled.parse_write(self._kind, raw)
-        if write is None or shared.policy_store.audit.is_enabled or REQUIRE_LEADER_METADATA in call.metadata:
+        shared = self._shared
+        if len(raw) > _BATCH_BYTES_MAX or shared.policy_store.audit.is_enabled:
             return False
-        key, _, lease, _, condition = write
-        principal = shared.authenticate(call)
-        if principal.user is not None:  # the command would have to carry the user's auth revision
-            return False
-        if lease and not principal.is_admin:  # using a lease requires permission for all of its keys
+        principal, footprint = shared.authenticate(call), Footprint()
+        # The command of an etcd user has to carry the auth revision.
+        if principal.user is not None or REQUIRE_LEADER_METADATA in call.metadata:
             return False
         try:
-            if session_from_metadata(call.metadata) is not None:
+            request = parse_request(self._request_type, raw)
+            check_write(request, footprint)
+            if footprint.has_ranges or not footprint.write_count or session_from_metadata(call.metadata) is not None:
                 return False
-            principal.check_keys(key, write=True)
-            if condition is not None:
-                principal.check_keys(key)
+            if not principal.is_admin:
+                if footprint.has_leases:  # checking the keys of a lease may wait for the disk
+                    return False
+                keys.check_write_permissions(principal, request, shared.node.state)
         except RocinanteError:
             return False
         self._add_call(call, raw)

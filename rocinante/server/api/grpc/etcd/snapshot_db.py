@@ -153,8 +153,7 @@ class _KeyVersions:
         self._canceled = canceled
         located = frozen.locate_versions(revision, self._iter_until_canceled)
         mask = None if select is None else select(located, frozen.compacted)
-        (self._positions, self._read, self._encoded), self.release = frozen.order_by_revision(located, mask)
-        self._key_sizes = _REVISION.size + self._positions.is_deletion.astype(np.uint32) * len(_TOMBSTONE)
+        (self._positions, self._read), self.release = frozen.order_by_revision(located, mask)
 
     def _iter_until_canceled(self, items: Iterable[T]) -> Iterator[T]:
         for item in iter_cooperatively(items):
@@ -169,14 +168,7 @@ class _KeyVersions:
         )
 
     def chunks(self) -> Iterator[BucketItemChunk]:
-        if self._encoded is None:
-            yield from chunk_items(self._iter_items())
-            return
-        first = 0
-        for content, packed_sizes in self._iter_until_canceled(self._encoded(CHUNK_BYTES)):
-            sizes = np.frombuffer(packed_sizes, np.uint32)
-            yield BucketItemChunk(content, self._key_sizes[first : first + len(sizes)], sizes)
-            first += len(sizes)
+        return chunk_items(self._iter_items())
 
     def _iter_items(self) -> Iterator[Item]:
         for key, version in self._iter_until_canceled(self._read()):
