@@ -9,4 +9,8 @@ from typing import Final
 
 COMPILED_MODULES: Final[tuple[str, ...]] = (
     "rocinante.agents.haproxy.update_codec",
-)  # fmt: skip
+    "rocinante.flows.batch_bytes",
+    "rocinante.formats.flow_objects",
+    "rocinante.tables.index",
+    "rocinante.tables.slot_writer",
+)

@@ -22,7 +22,7 @@ from rocinante.flows.filter import FlowFilter
 from rocinante.flows.key import unmap_key
 from rocinante.flows.record import check_tuple_types
 from rocinante.formats.flow_json import record_from_json, record_to_json
-from rocinante.formats.flow_messages import record_from_message_unchecked, tuple_from_message_unchecked
+from rocinante.formats.flow_messages import record_from_message
 from rocinante.pb.v1 import flow_pb2
 
 logger = logging.getLogger(__name__)
@@ -273,6 +273,11 @@ def _type_name(value: object) -> str:
 
 def pack_flow_key(flow: Flow, field: str = "flow") -> bytes:
     """Returns the binary table key of a flow. Raises InvalidArgument."""
+    if type(flow) is FlowTuple:
+        try:
+            return flow.key()
+        except (FlowError, AttributeError, TypeError, struct.error):
+            pass  # the error is described below
     if isinstance(flow, FlowEntry):
         flow = flow.record
     if not isinstance(flow, Flow):
@@ -303,10 +308,8 @@ def entry_from_pb(message: flow_pb2.FlowRecord) -> FlowEntry:
     """Converts a flow message from a response to a `FlowEntry`. Raises Internal if it cannot be decoded, as may happen
     with a newer node."""
     try:
-        original = tuple_from_message_unchecked(message.original)
-        reply = tuple_from_message_unchecked(message.reply) if message.HasField("reply") else None
-        record = record_from_message_unchecked(message, original, reply)
-        return FlowEntry(record, message.origin, message.id or original.key().hex())
+        record = record_from_message(message)
+        return FlowEntry(record, message.origin, message.id or record.key.hex())
     except ValueError as error:
         raise Internal(
             f"cannot decode a flow in the response ({error}): the client may be older than the node"

@@ -1,7 +1,7 @@
 """The flow data model and its codecs: tuples and keys, records and values, batches and filters.
 
-Performs no I/O and uses no clocks or threads. From the rest of Rocinante it imports only the C extension and the base
-classes of its errors and enums."""
+Performs no I/O and uses no clocks or threads. From the rest of Rocinante it imports only the base classes of its errors
+and enums."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from rocinante.flows.batch import (
     payload,
     validate_batch,
 )
+from rocinante.flows.batch_bytes import check_key
 from rocinante.flows.columnar import packed, unpacked, unpacked_bytes
 from rocinante.flows.errors import FlowError
 from rocinante.flows.filter import FlowFilter
 from rocinante.flows.flow_columns import FlowColumns, decode_columns, encode_columns, encode_keys
 from rocinante.flows.key import (
     FlowTuple,
-    check_key,
     format_address,
     format_endpoint,
     parse_address,

@@ -22,9 +22,10 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import native
+from rocinante.flows.batch_bytes import check_fixed_records
+from rocinante.flows.dtypes import KEY_DTYPES, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, check_key
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.flows.record import FlowRecord, coerce_record
 from rocinante.flows.value import (
     NARROW_BYTES,
@@ -37,12 +38,10 @@ from rocinante.flows.value import (
     unpack_record,
     unpack_variable_fields,
 )
-from rocinante.native.fallback import batch_dtypes
-from rocinante.native.fallback.batches import classify_keys
 
 MAGIC: Final = b"RFB1"
 VERSION: Final = 1
-HEADER: Final = batch_dtypes.HEADER
+HEADER: Final = struct.Struct(">4sBBHI")
 HEADER_BYTES: Final = HEADER.size
 Buffer = bytes | memoryview
 """A batch, possibly a slice of a larger buffer. A memoryview avoids copying megabytes just to read them."""
@@ -65,11 +64,12 @@ class BatchKind(IntEnum):
 
 PAIRS: Final[dict[int, struct.Struct]] = {BatchKind.V4: _PAIR_V4, BatchKind.V6: _PAIR_V6}
 """Record layout of each fixed batch kind. `PAIRS[kind].iter_unpack(payload)` yields (key, value) pairs."""
+_KINDS: Final = {kind.value: kind for kind in BatchKind}
 _VARIABLE_BYTES_MIN: Final = FRAME_HEADER.size + KEY_V4_BYTES + WIDE_BYTES
 _VARIABLE_BYTES_MAX: Final = FRAME_HEADER.size + KEY_V6_BYTES + VALUE_BYTES_MAX
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BatchInfo:
     """The kind and record count of a validated batch."""
 
@@ -78,9 +78,6 @@ class BatchInfo:
 
 
 RECORDS_MAX: Final = 65_536
-_SCALAR_CHECK_RECORDS_MAX: Final = 2
-"""Batches with at most this many records are validated record by record, because vectorized validation costs as much as
-validating three records."""
 BYTES_MAX: Final = 8 * 1024 * 1024
 """Default batch size limit. Like `RECORDS_MAX`, it applies if the caller passes none. A cluster's own limits are
 FLOW_BATCH_RECORDS_MAX and FLOW_BATCH_BYTES_MAX."""
@@ -227,8 +224,9 @@ def _truncated_header_error(batch: Buffer) -> FlowError:
     return FlowError("batch", f"{len(batch)} bytes; the header alone has {HEADER_BYTES}")
 
 
-def check_header(batch: Buffer, records_max: int) -> BatchHeader:
-    """Reads a batch header and validates every field except the kind. Raises FlowError."""
+def check_header(batch: Buffer, records_max: int) -> tuple[int, int]:
+    """Returns the kind and count of a batch, after validating every field of its header except the kind. Raises
+    FlowError."""
     if len(batch) < HEADER_BYTES:
         raise _truncated_header_error(batch)
     magic, version, kind, zero, count = HEADER.unpack_from(batch)
@@ -240,7 +238,7 @@ def check_header(batch: Buffer, records_max: int) -> BatchHeader:
         raise FlowError("batch.reserved", f"{zero}; it must be zero")
     if not 1 <= count <= records_max:
         raise FlowError("batch.count", f"{count} is not in 1 to {records_max}")
-    return BatchHeader(kind, count)
+    return kind, count
 
 
 def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchInfo:
@@ -260,7 +258,7 @@ def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchI
         raise FlowError(
             "batch.kind", f"{kind} is not one of {', '.join(str(int(valid_kind)) for valid_kind in BatchKind)}"
         )
-    return BatchInfo(BatchKind(kind), count)
+    return BatchInfo(_KINDS[kind], count)
 
 
 def iter_pairs(batch: Buffer, info: BatchInfo) -> Iterator[tuple[bytes, bytes]]:
@@ -300,13 +298,6 @@ def _parse_variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]
     return pairs
 
 
-def is_valid_fixed(batch: Buffer) -> bool:
-    """Returns whether a fast check shows that a batch has fixed-width records that are valid and need no conversion.
-
-    If not, the caller must use full validation, which finds the reason, such as IPv4-mapped addresses."""
-    return native.compiled.is_valid_fixed(batch)
-
-
 def check_records(
     batch: Buffer, info: BatchInfo, *, backend_name_bytes_max: int, application_data_bytes_max: int
 ) -> None:
@@ -314,28 +305,19 @@ def check_records(
 
     Requires canonical keys, known flags, a known TCP state, zero in reserved and absent fields, UTF-8 names, and sizes
     within the limits."""
-    if info.kind in PAIRS and info.count > _SCALAR_CHECK_RECORDS_MAX:
-        invalid_index = native.compiled.find_invalid_record(batch)
-        if invalid_index >= 0:
-            keys, values = split_batch(batch, info.kind)
-            _check_key_and_value(keys[invalid_index].tobytes(), values[invalid_index].tobytes(), invalid_index)
-            raise FlowError("record", "violates the flow record format", invalid_index)
+    if info.kind in PAIRS:
+        check_fixed_records(memoryview(batch))
         return
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
-        _check_key_and_value(key, value, index)
+        try:
+            check_value(key, value)
+        except FlowError as error:
+            raise error.at(index) from error
         name, data = unpack_variable_fields(value)
         if len(name) > backend_name_bytes_max:
             raise FlowError("backend_name", f"{len(name)} bytes; at most {backend_name_bytes_max}", index)
         if len(data) > application_data_bytes_max:
             raise FlowError("application_data", f"{len(data)} bytes; at most {application_data_bytes_max}", index)
-
-
-def _check_key_and_value(key: bytes, value: bytes, index: int) -> None:
-    try:
-        check_key(key)
-        check_value(key, value)
-    except FlowError as error:
-        raise error.at(index) from error
 
 
 def payload(batch: Buffer) -> memoryview:
@@ -362,11 +344,6 @@ def decode_batch(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: in
 
 RawArray = NDArray[Any]
 Mask = NDArray[np.bool_]
-KEY_DTYPES: Final = batch_dtypes.KEY_DTYPES
-VALUE_DTYPES: Final = batch_dtypes.VALUE_DTYPES
-"""Maps the width of a packed value to its structured numpy dtype. `KEY_DTYPES` is the equivalent for keys."""
-SLOT_BYTES: Final = batch_dtypes.SLOT_BYTES
-"""Maps key width to value width in fixed-kind batches."""
 _RECORD_DTYPES: Final = {
     key_bytes: np.dtype([("key", f"V{key_bytes}"), ("value", f"V{value_bytes}")])
     for key_bytes, value_bytes in SLOT_BYTES.items()
@@ -396,9 +373,3 @@ def view_key_fields(raw: RawArray) -> RawArray:
 def view_value_fields(raw: RawArray) -> RawArray:
     """Returns a structured view of packed values, with one named field per value field."""
     return raw.view(VALUE_DTYPES[raw.dtype.itemsize])
-
-
-def find_invalid_keys(keys: RawArray) -> Mask:
-    """Returns a mask of the keys that `check_key` would reject. All keys must have the same width."""
-    key = view_key_fields(keys)
-    return classify_keys({name: key[name] for name in key.dtype.names or ()})[0]

@@ -10,39 +10,56 @@ The format is big-endian and specified in docs/internals/flow-format.md:
 one packed encoding.
 
 Packing is used only for transport. `unpacked` restores the fixed-kind batch, whose size limits still apply. Tables,
-digests and the nodes' snapshots use only the fixed kinds. Packing and unpacking each cost about 10 ns per record with
-the C extension (`rocinante/native`) and 30 to 50 ns with numpy; neither runs Python code per record. A caller that
+digests and the nodes' snapshots use only the fixed kinds. A caller that
 needs keys and values separately can use `ColumnarBatch` and avoid restoring the batch."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import native
 from rocinante.flows.batch import (
     BYTES_MAX,
     HEADER_BYTES,
     MAGIC,
     PAIRS,
     RECORDS_MAX,
-    SLOT_BYTES,
     BatchKind,
     Buffer,
     build_batch,
     check_header,
     peek_header,
 )
+from rocinante.flows.batch_bytes import PackedColumns, pack_columns
+from rocinante.flows.dtypes import FIXED_KINDS, KEY_DTYPES, PACKED_KIND_OFFSET, PACKED_KINDS, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
-from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KIND_OFFSET, PACKED_KINDS
-from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX, PackedColumn, describe_packing_error, iter_columns
 
 PACKED_V4, PACKED_V6 = PACKED_KINDS
+COMPRESSION_RATIO_MAX: Final = 16
+"""Maximum compression ratio of a packed batch. With this cap, a limit on the packed size also limits the work of
+unpacking."""
 _KIND_OFFSET: Final = 5
 _UNSPLIT_RECORDS_MAX: Final = 16
 """Up to this many records stay within `COMPRESSION_RATIO_MAX` even if they are equal."""
+
+
+class _Fields(NamedTuple):
+    """The fields of the records of one address family. Those of the key come first."""
+
+    names: tuple[str, ...]
+    sizes: memoryview
+    key_count: int
+
+
+def _list_fields(key_bytes: int) -> _Fields:
+    key, value = KEY_DTYPES[key_bytes], VALUE_DTYPES[SLOT_BYTES[key_bytes]]
+    sizes = {name: part[name].itemsize for part in (key, value) for name in part.names or ()}
+    return _Fields(tuple(sizes), memoryview(bytes(sizes.values())), len(key.names or ()))
+
+
+_FIELDS: Final = {key_bytes: _list_fields(key_bytes) for key_bytes in KEY_DTYPES}
 
 
 def is_columnar(batch: Buffer) -> bool:
@@ -55,7 +72,13 @@ def packed(batch: Buffer) -> Buffer:
 
     Returns the batch itself if it is of another kind, if packing would not make it smaller, or if the compression ratio
     would exceed `COMPRESSION_RATIO_MAX`."""
-    return (native.compiled.pack(batch) or batch) if batch[_KIND_OFFSET] in FIXED_KINDS else batch
+    kind, count = peek_header(batch)
+    if kind not in FIXED_KINDS:
+        return batch
+    columns = pack_columns(memoryview(batch), _FIELDS[FIXED_KINDS[kind]].sizes)
+    size = HEADER_BYTES + len(columns)
+    is_worthwhile = size < len(batch) <= size * COMPRESSION_RATIO_MAX
+    return build_batch(kind + PACKED_KIND_OFFSET, count, (columns,)) if is_worthwhile else batch
 
 
 def split_and_pack(batch: Buffer) -> list[Buffer]:
@@ -93,7 +116,7 @@ def parse_columnar_batch(
     Returns None for any other kind of batch, without validating it. Raises the same errors as `unpacked`."""
     if not is_columnar(batch):
         return None
-    count = check_header(batch, records_max).count
+    check_header(batch, records_max)
     size = unpacked_bytes(batch)
     if size > bytes_max:
         raise FlowError("batch", f"{size} bytes after decoding; at most {bytes_max}")
@@ -101,58 +124,55 @@ def parse_columnar_batch(
         raise FlowError(
             "batch", f"{len(batch)} bytes decode to {size}, which exceeds the maximum ratio of {COMPRESSION_RATIO_MAX}"
         )
-    if not native.compiled.is_canonical_packed(batch):
-        raise FlowError("batch", describe_packing_error(batch))
-    return ColumnarBatch(batch, count)
+    parsed = ColumnarBatch(batch)
+    parsed.columns.check_canonical()
+    return parsed
 
 
 class ColumnarBatch:
-    """A compressed columnar flow batch whose encoding has been validated by `parse_columnar_batch`."""
+    """A compressed columnar flow batch. `parse_columnar_batch` validates its encoding."""
 
-    __slots__ = ("count", "key_bytes", "kind", "packed")
+    __slots__ = ("_fields", "columns", "count", "key_bytes", "kind")
 
-    def __init__(self, batch: Buffer, count: int) -> None:
-        self.packed, self.count = batch, count
-        self.kind = BatchKind(batch[_KIND_OFFSET] - PACKED_KIND_OFFSET)
-        self.key_bytes = FIXED_KINDS[self.kind]
+    def __init__(self, batch: Buffer) -> None:
+        packed_kind, self.count = peek_header(batch)
+        self.kind = BatchKind(packed_kind - PACKED_KIND_OFFSET)
+        self.key_bytes = PACKED_KINDS[packed_kind]
+        self._fields = _FIELDS[self.key_bytes]
+        self.columns = PackedColumns(memoryview(batch), self._fields.names, self._fields.sizes)
 
     def unpack_keys(self) -> NDArray[Any]:
         """Returns the keys of all records as an array of binary flow keys."""
-        key_array = np.empty(self.count, f"V{self.key_bytes}")
-        native.compiled.unpack_keys(self.packed, key_array)
-        return key_array
+        return np.frombuffer(self.columns.unpack(0, self._fields.key_count), f"V{self.key_bytes}")
 
-    def has_invalid_records(self) -> bool:
-        """Returns whether any record violates the flow format. To identify it, call `check_records` on the unpacked
-        batch."""
-        return native.compiled.has_invalid_records(self.packed)
+    def unpack_values(self) -> NDArray[Any]:
+        """Returns the values of all records as an array of fixed-width flow values."""
+        values = self.columns.unpack(self._fields.key_count, len(self._fields.names))
+        return np.frombuffer(values, f"V{SLOT_BYTES[self.key_bytes]}")
 
-    def unpack(self) -> Buffer:
+    def unpack(self) -> bytes:
         """Returns the equivalent batch of fixed-width flow records."""
-        return native.compiled.unpack(self.packed)
+        return build_batch(self.kind, self.count, (memoryview(self.columns.unpack(0, len(self._fields.names))),))
 
 
 def column_min(batch: Buffer, field: str) -> int:
-    """Returns the minimum value of a field across all records of a valid columnar flow batch."""
-    return _find_column(batch, field).base
+    """Returns the minimum value of a field across all records of a columnar flow batch. Raises FlowError."""
+    _, base, _ = ColumnarBatch(batch).columns.get_column(field)
+    return base
 
 
 def column_constant(batch: Buffer, field: str) -> int | None:
     """Returns the value of a field if it is the same in all records of a valid columnar flow batch, and None
     otherwise."""
-    column = _find_column(batch, field)
-    return None if column.width else column.base
+    width, base, _ = ColumnarBatch(batch).columns.get_column(field)
+    return None if width else base
 
 
 def column_base_offset(batch: Buffer, field: str) -> int:
     """Returns the byte offset of a column's reference value (frame-of-reference encoding) in a valid columnar batch.
     Changing that value shifts every value in the column."""
-    column = _find_column(batch, field)
-    return column.offset - column.field_bytes
-
-
-def _find_column(batch: Buffer, field: str) -> PackedColumn:
-    return next(column for column in iter_columns(batch) if column.name == field)
+    _, _, offset = ColumnarBatch(batch).columns.get_column(field)
+    return offset
 
 
 def unpacked_bytes(batch: Buffer) -> int:

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from rocinante.flows.batch import VALUE_DTYPES, RawArray, view_value_fields
+from rocinante.flows.dtypes import VALUE_DTYPES
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, HAS_REPLY, REPLY_V4, REVERSED, FlowFlag
 from rocinante.flows.value import (
@@ -82,22 +82,6 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
     return FieldMask(mask)
 
 
-def merge_value_arrays(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArray:
-    """Returns an array of the fixed-width `stored` flow values with the selected fields taken from `update`. Each
-    stored value must have the same flow direction as its update."""
-    width = stored.dtype.itemsize
-    mask = np.frombuffer(_build_byte_mask(fields, width), np.uint8)
-    old, new = (np.ascontiguousarray(slots).view(np.uint8).reshape(-1, width) for slots in (stored, update))
-    merged: RawArray = (old ^ ((old ^ new) & mask)).reshape(-1).view(stored.dtype)
-    return merged
-
-
-def have_same_direction(stored: RawArray, update: RawArray) -> bool:
-    """Returns whether each stored flow value has the same direction (REVERSED flag) as its update, as
-    `merge_value_arrays` requires."""
-    return not ((view_value_fields(stored)["flags"] ^ view_value_fields(update)["flags"]) & REVERSED).any()
-
-
 def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
     """Returns a stored value of any layout with the selected fields taken from `update`. Counters are swapped as needed
     to match the direction of the result."""
@@ -138,12 +122,12 @@ def _swap_counter_fields(fields: FieldMask) -> FieldMask:
 
 
 def _merge_masked_bytes(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
-    old, mask = int.from_bytes(stored), int.from_bytes(_build_byte_mask(fields, len(stored)))
+    old, mask = int.from_bytes(stored), _build_mask(fields, len(stored))
     return (old ^ ((old ^ int.from_bytes(update)) & mask)).to_bytes(len(stored))
 
 
 @lru_cache(maxsize=256)
-def _build_byte_mask(fields: FieldMask, width: int) -> bytes:
+def _build_mask(fields: FieldMask, width: int) -> int:
     """Returns a `width`-byte mask over a packed value, with the bits of the selected fields set."""
     mask = np.zeros(1, VALUE_DTYPES[width])
     for column in mask.dtype.names or ():
@@ -152,4 +136,4 @@ def _build_byte_mask(fields: FieldMask, width: int) -> bytes:
         if column != "flags" and field is not None and field in fields | FieldMask.UPDATED_MS:
             mask[column] = np.iinfo(mask.dtype[column]).max
     mask["flags"] = sum(bits for field, bits in _FLAG_BITS.items() if field in fields)
-    return mask.tobytes()
+    return int.from_bytes(mask.tobytes())

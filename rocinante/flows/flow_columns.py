@@ -20,10 +20,7 @@ import numpy as np
 from rocinante.flows.batch import (
     BYTES_MAX,
     HEADER_BYTES,
-    KEY_DTYPES,
     RECORDS_MAX,
-    SLOT_BYTES,
-    VALUE_DTYPES,
     BatchKind,
     build_batch,
     check_records,
@@ -42,6 +39,7 @@ from rocinante.flows.column_input import (
     parse_bool_column,
     parse_int_column,
 )
+from rocinante.flows.dtypes import KEY_DTYPES, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import (
     FAMILY_V4,

@@ -12,8 +12,6 @@ from typing import Final
 import numpy as np
 
 from rocinante.flows.batch import (
-    KEY_DTYPES,
-    VALUE_DTYPES,
     BatchKind,
     Buffer,
     Mask,
@@ -25,12 +23,15 @@ from rocinante.flows.batch import (
     view_value_fields,
 )
 from rocinante.flows.columnar import PACKED_V6, column_constant, is_columnar, packed, unpacked
-from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.dtypes import KEY_DTYPES, VALUE_DTYPES
+from rocinante.flows.key import FAMILY_V4, FAMILY_V6, IPV4_MAPPED_PREFIX, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 
 _MAPPED_PREFIX_LOW: Final = np.uint64(0xFFFF << 32)
 """The lower 64 bits of ::ffff:0.0.0.0. The upper 64 bits are zero."""
+_FIRST_ADDRESS_PREFIX: Final = slice(16, 28)
+"""The start of the first address in an IPv6 batch."""
 _LOW32: Final = np.uint64(0xFFFFFFFF)
 _HALF_WORD_BITS: Final = np.uint64(32)
 _HAS_BACKEND: Final = np.uint16(FlowFlag.HAS_BACKEND)
@@ -123,10 +124,10 @@ def unmap_batch(batch: Buffer) -> Buffer:
             return batch
         converted = unmap_batch(unpacked(batch))
         return batch if converted[5] == BatchKind.V6 else packed(converted)
-    if batch[5] != BatchKind.V6:
+    if batch[5] != BatchKind.V6 or batch[_FIRST_ADDRESS_PREFIX] != IPV4_MAPPED_PREFIX:
         return batch
     keys, values = split_payload(payload(batch), KEY_V6_BYTES)
-    if not find_mapped_keys(keys[:1]).all() or not find_mapped_keys(keys).all():
+    if not find_mapped_keys(keys).all():
         return batch
     convertible, narrow = narrow_values(values)
     return build_fixed_width_batch(to_ipv4_keys(keys), narrow) if convertible.all() else batch

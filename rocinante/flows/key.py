@@ -26,7 +26,7 @@ from hashlib import blake2s
 from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from rocinante import native
+from rocinante.flows.batch_bytes import check_key
 from rocinante.flows.errors import FlowError, check_range
 
 KEY_V4: Final = struct.Struct(">HBB4s4sHH")
@@ -110,7 +110,7 @@ class FlowTuple(NamedTuple):
             )
         check_range(f"{prefix}source.port", self.source_port, 0xFFFF)
         check_range(f"{prefix}destination.port", self.destination_port, 0xFFFF)
-        if self.protocol in (PROTOCOL_ICMP, PROTOCOL_ICMPV6) and self.source_port != self.destination_port:
+        if self.protocol in _ICMP_PROTOCOLS and self.source_port != self.destination_port:
             raise FlowError(
                 f"{prefix}destination.port", "for ICMP both ports hold the identifier, so they are the same"
             )
@@ -139,12 +139,20 @@ class FlowTuple(NamedTuple):
         )
 
     def key(self) -> bytes:
-        """Returns the canonical key, which is the same for both directions. The tuple must be valid (see `check`)."""
-        zone, protocol, source, source_port, destination, destination_port = (
-            self if len(self.source) == 4 else self.plain()
-        )
-        layout, family = (KEY_V4, FAMILY_V4) if len(source) == 4 else (KEY_V6, FAMILY_V6)
-        if (source, source_port) > (destination, destination_port):
+        """Returns the canonical key, which is the same for both directions. For an invalid tuple, raises FlowError,
+        TypeError or struct.error, and `check` names the field."""
+        zone, protocol, source, source_port, destination, destination_port = self
+        if len(source) == 4 == len(destination):
+            layout, family = KEY_V4, FAMILY_V4
+        elif len(source) == 16 == len(destination) and (source[0] or self.plain() is self):
+            layout, family = KEY_V6, FAMILY_V6
+        else:
+            flow = self.plain()
+            flow.check()
+            return flow.key()
+        if protocol in _ICMP_PROTOCOLS and source_port != destination_port:
+            self.check()
+        if source > destination or (source == destination and source_port > destination_port):
             return layout.pack(zone, family, protocol, destination, source, destination_port, source_port)
         return layout.pack(zone, family, protocol, source, destination, source_port, destination_port)
 
@@ -189,13 +197,6 @@ def _split_tuple_text(text: str, zone: int) -> tuple[str, str, str, int]:
     raise FlowError("", f"{text!r} is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
 
 
-def fast_ipv4_key(flow: object) -> bytes | None:
-    """Returns the key of a valid IPv4 `FlowTuple`, much faster than `FlowTuple.key`.
-
-    Returns None for any other object. Use `FlowTuple.check` to find out whether a tuple is invalid."""
-    return native.compiled.flow_key(flow) if type(flow) is FlowTuple else None
-
-
 def unmap_key(key: bytes) -> bytes:
     """Converts a key with IPv4-mapped addresses to the equivalent IPv4 key. Other keys are returned unchanged."""
     return alternate_key(key) or key if len(key) == KEY_V6_BYTES else key
@@ -230,29 +231,12 @@ def unpack_key(key: bytes, *, reverse: bool = False) -> FlowTuple:
     return FlowTuple(zone, protocol, first, first_port, second, second_port)
 
 
-def check_key(key: bytes) -> None:
-    """Raises FlowError unless `key` is canonical: a valid length and family, sorted endpoints, and equal ports for
-    ICMP."""
-    if len(key) == KEY_V4_BYTES:
-        layout, expected = KEY_V4, FAMILY_V4
-    elif len(key) == KEY_V6_BYTES:
-        layout, expected = KEY_V6, FAMILY_V6
-    else:
-        raise FlowError("key", f"{len(key)} bytes; a key has {KEY_V4_BYTES} (IPv4) or {KEY_V6_BYTES} (IPv6)")
-    _, family, protocol, first, second, first_port, second_port = layout.unpack(key)
-    if family != expected:
-        raise FlowError("key", f"family {family}; a key of {len(key)} bytes has family {expected}")
-    if (first, first_port) > (second, second_port):
-        raise FlowError("key", "the endpoints are not in canonical order (address bytes, then port)")
-    if protocol in (PROTOCOL_ICMP, PROTOCOL_ICMPV6) and first_port != second_port:
-        raise FlowError("key", "for ICMP both ports hold the identifier, so they are the same")
-
-
 PROTOCOL_ICMP: Final = 1
 PROTOCOL_TCP: Final = 6
 PROTOCOL_UDP: Final = 17
 PROTOCOL_ICMPV6: Final = 58
 PROTOCOL_SCTP: Final = 132
+_ICMP_PROTOCOLS: Final = frozenset((PROTOCOL_ICMP, PROTOCOL_ICMPV6))
 PROTOCOLS: Final[dict[str, int]] = {
     "icmp": PROTOCOL_ICMP,
     "tcp": PROTOCOL_TCP,

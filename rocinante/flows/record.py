@@ -20,7 +20,6 @@ from rocinante.flows.key import (
     ADDRESS_BYTES,
     IPV4_MAPPED_PREFIX,
     FlowTuple,
-    fast_ipv4_key,
     format_address,
     format_endpoint,
     parse_address,
@@ -414,8 +413,6 @@ def _wrong_type_error(field: str, value: object, expected: str) -> FlowError:
 
 def coerce_tuple(value: object, field: str = "") -> FlowTuple:
     """Returns a `FlowTuple` unchanged, or parses a string into one. Raises FlowError for anything else."""
-    if fast_ipv4_key(value) is not None:
-        return value  # type: ignore[return-value]  # only a FlowTuple has such a key
     if isinstance(value, str):
         try:
             return FlowTuple.from_text(value)

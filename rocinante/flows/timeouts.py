@@ -10,38 +10,23 @@ so an update always keeps a flow alive. A flow with `NO_DEADLINE` never expires.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import native
-from rocinante.flows.batch import (
-    FRAME_HEADER,
-    HEADER_BYTES,
-    BatchInfo,
-    BatchKind,
-    Buffer,
-    RawArray,
-    split_batch,
-    validate_batch,
-    view_key_fields,
-    view_value_fields,
-)
-from rocinante.flows.columnar import column_min, is_columnar, packed, unpacked
+from rocinante.flows.batch import Buffer, RawArray
+from rocinante.flows.batch_bytes import TimeFiller
+from rocinante.flows.columnar import ColumnarBatch, column_min, is_columnar, packed
 from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
-from rocinante.flows.record import U64_MAX, FlowFlag, TcpState
+from rocinante.flows.record import U64_MAX, TcpState
 
 NO_DEADLINE: Final = U64_MAX
 """The `deadline_ms` of a flow that never expires and stays until it is deleted."""
 _STATE_COUNT: Final = len(TcpState)
 _ENTRIES_PER_ZONE: Final = 256 * _STATE_COUNT * 2
 """Number of entries in one zone's timeout table: one per combination of protocol, TCP state and SEEN_REPLY flag."""
-_SEEN_REPLY: Final = int(FlowFlag.SEEN_REPLY)
-_SEEN_REPLY_BIT: Final = _SEEN_REPLY.bit_length() - 1
-_TIMES: Final = struct.Struct(">QQ")
 _TCP = 6
 _UDP = 17
 _DCCP = 33
@@ -91,6 +76,7 @@ class TimeoutTable:
         """For each zone, the offset of its table in `_tables`."""
         for number, zone in enumerate(zones, 1):
             self._zone_offsets[zone] = number * _ENTRIES_PER_ZONE
+        self._filler = TimeFiller(self._tables.tobytes() if self._enabled else b"", self._zone_offsets.tobytes())
 
     def timeout_ms(self, zone: int, protocol: int, state: int, *, seen_reply: bool) -> int:
         """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
@@ -103,83 +89,14 @@ class TimeoutTable:
         distinct, classes = np.unique(self._zone_offsets[zones] // tables[0].size + protocols, return_inverse=True)
         return classes, tables[distinct]
 
-    def fill_times_any_encoding(
-        self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0
-    ) -> Buffer:
-        """Fills in missing update times and deadlines like `fill_times`, but also accepts a compressed columnar batch,
-        which keeps its encoding.
-
-        The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
-        timeouts = self._tables if self._enabled else b""
-        if filled := native.compiled.fill_times(batch, now_ms, now_ms + ahead_ms, timeouts, self._zone_offsets):
-            return filled
-        if (
-            is_columnar(batch)
-            and column_min(batch, "updated_ms")
-            and (column_min(batch, "deadline_ms") or not self._enabled)
-        ):
-            return batch
-        fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
-        info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)
-        result = self.fill_times(fixed, info, now_ms, ahead_ms)
-        return packed(result) if is_columnar(batch) else result
-
-    def fill_times(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
-        """Fills in the missing update times and deadlines of a batch. Returns the batch itself if none are missing.
+    def fill_times(self, valid_batch: Buffer, now_ms: int, ahead_ms: int = 0) -> Buffer:
+        """Fills in the missing update times and deadlines of a batch, which keeps its encoding. Returns the batch
+        itself if none are missing.
 
         Update times are set to `now_ms + ahead_ms`, to keep up with the clock of a linked datacenter. Deadlines do not
-        include `ahead_ms`. The batch must have passed `validate_batch` and `check_records`."""
-        if info.kind is BatchKind.VARIABLE:
-            return self._fill_variable_length_times(batch, info.count, now_ms, ahead_ms)
-        _, raw = split_batch(batch, info.kind)
-        missing_updated = np.flatnonzero(view_value_fields(raw)["updated_ms"] == 0)
-        missing_deadline = (
-            np.flatnonzero(view_value_fields(raw)["deadline_ms"] == 0) if self._enabled else missing_updated[:0]
-        )
-        if not (missing_updated.size or missing_deadline.size):
-            return batch
-        result = bytearray(batch)
-        raw_keys, raw = split_batch(memoryview(result), info.kind)
-        key, value = view_key_fields(raw_keys), view_value_fields(raw)
-        value["updated_ms"][missing_updated] = now_ms + ahead_ms
-        if missing_deadline.size < len(raw):
-            key, selected = key[missing_deadline], value[missing_deadline]
-        else:
-            selected = value
-        seen_reply = (selected["flags"] >> _SEEN_REPLY_BIT) & 1
-        entry_index = (key["protocol"].astype(np.int64) * _STATE_COUNT + selected["tcp_state"]) * 2 + seen_reply
-        timeouts = self._tables[self._zone_offsets[key["zone"]] + entry_index]
-        value["deadline_ms"][missing_deadline] = _compute_deadlines(
-            selected["updated_ms"].astype(np.uint64), timeouts, now_ms
-        )
-        return bytes(result)
-
-    def _fill_variable_length_times(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
-        result: bytearray | None = None
-        offset = HEADER_BYTES
-        for _ in range(count):
-            key_bytes, value_bytes = FRAME_HEADER.unpack_from(batch, offset)
-            key_offset = offset + FRAME_HEADER.size
-            offset = key_offset + key_bytes
-            deadline_ms, updated_ms = _TIMES.unpack_from(batch, offset)
-            if not updated_ms or (self._enabled and not deadline_ms):
-                result = bytearray(batch) if result is None else result
-                if self._enabled and not deadline_ms:
-                    timeout_ms = self.timeout_ms(
-                        int.from_bytes(batch[key_offset : key_offset + 2]),
-                        batch[key_offset + 3],
-                        batch[offset + 22],
-                        seen_reply=bool(batch[offset + 21] & _SEEN_REPLY),
-                    )
-                    deadline_ms = timeout_ms + (updated_ms if now_ms - timeout_ms < updated_ms <= now_ms else now_ms)
-                _TIMES.pack_into(result, offset, deadline_ms, updated_ms or now_ms + ahead_ms)
-            offset += value_bytes
-        return batch if result is None else bytes(result)
-
-
-def _compute_deadlines(updated: NDArray[np.uint64], timeouts: NDArray[np.uint64], now_ms: int) -> NDArray[np.uint64]:
-    now = np.uint64(now_ms)
-    is_recent = (updated <= now) & (updated + timeouts > now)
-    start = np.where(is_recent, updated, now)
-    deadlines: NDArray[np.uint64] = start + timeouts
-    return deadlines
+        include `ahead_ms`."""
+        if not is_columnar(valid_batch):
+            return self._filler.fill(valid_batch, now_ms, now_ms + ahead_ms)
+        if column_min(valid_batch, "updated_ms") and (column_min(valid_batch, "deadline_ms") or not self._enabled):
+            return valid_batch
+        return packed(self._filler.fill(ColumnarBatch(valid_batch).unpack(), now_ms, now_ms + ahead_ms))

@@ -17,8 +17,9 @@ from __future__ import annotations
 import struct
 from typing import Final
 
+from rocinante.flows.batch_bytes import check_record
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import KEY_V4_BYTES, FlowTuple, unpack_key
+from rocinante.flows.key import FlowTuple, unpack_key
 from rocinante.flows.record import (
     BACKEND_V4,
     HAS_BACKEND,
@@ -39,7 +40,6 @@ BACKEND_OFFSET: Final = 56
 _LAYOUT_BITS: Final = int(LAYOUT_FLAGS)
 _FLAGS_BY_VALUE: Final = tuple(FlowFlag(bits) for bits in range(KNOWN_FLAGS + 1))
 _STATES_BY_VALUE: Final = tuple(TcpState)
-_STATE_MAX: Final = int(max(TcpState))
 _TIMES = struct.Struct(">QQ")
 _COMMON_FORMAT: Final = ">QQIHBBQQQQ"
 NARROW_LAYOUT: Final = struct.Struct(_COMMON_FORMAT + "4sH4s4sHH")
@@ -49,7 +49,6 @@ WIDE_BYTES: Final = WIDE_LAYOUT.size
 TAIL_BYTES_MIN: Final = 3
 VALUE_BYTES_MAX: Final = 0xFFFF
 """Maximum size of a value, because a variable-kind batch stores its length as a u16."""
-_IPV4_PADDING: Final = bytes(12)
 _DATA_LENGTH: Final = struct.Struct(">H")
 
 
@@ -203,27 +202,8 @@ def is_past(value: bytes, now_ms: int) -> bool:
 
 
 def check_value(key: bytes, value: bytes) -> None:
-    """Raises FlowError unless a value is valid for its key: a correct layout, only known flags, and zero in absent
-    fields."""
-    narrow = len(value) == NARROW_BYTES
-    if not narrow and len(value) != WIDE_BYTES and len(value) < WIDE_BYTES + TAIL_BYTES_MIN:
-        raise FlowError(
-            "value", f"{len(value)} bytes is not a valid size: expected {NARROW_BYTES}, {WIDE_BYTES} or more"
-        )
-    if narrow and len(key) != KEY_V4_BYTES:
-        raise FlowError("value", "the compact IPv4 layout requires an IPv4 key")
-    fields = (NARROW_LAYOUT if narrow else WIDE_LAYOUT).unpack_from(value)
-    flags, state, reserved = fields[3:6]
-    if flags & ~KNOWN_FLAGS:
-        raise FlowError("flags", f"0x{flags:x} has unknown bits; known are 0x{KNOWN_FLAGS:x}")
-    if state > _STATE_MAX:
-        raise FlowError("tcp_state", f"{state} is not in 0 to {_STATE_MAX}")
-    if reserved:
-        raise FlowError("reserved", f"byte 23 is {reserved}; it must be zero")
-    if flags & REVERSED and unpack_key(key) == unpack_key(key, reverse=True):
-        raise FlowError("flags", "REVERSED is set, and both endpoints are the same")
-    _check_optional_field("backend", flags & HAS_BACKEND, flags & BACKEND_V4, narrow, fields[10:11], fields[11:12])
-    _check_optional_field("reply", flags & HAS_REPLY, flags & REPLY_V4, narrow, fields[12:14], fields[14:16])
+    """Raises FlowError unless a key is canonical and its value is valid."""
+    check_record(key, value)
     if len(value) <= WIDE_BYTES:
         return
     name, _ = unpack_variable_fields(value)
@@ -231,17 +211,3 @@ def check_value(key: bytes, value: bytes) -> None:
         name.decode()
     except UnicodeDecodeError as error:
         raise FlowError("backend_name", "is not UTF-8") from error
-
-
-def _check_optional_field(
-    field: str, present: int, is_v4: int, narrow: bool, addresses: tuple[bytes, ...], ports: tuple[int, ...]
-) -> None:
-    """Checks that an absent backend or reply tuple is all zero, and that an IPv4 address in a wide value is padded with
-    12 zero bytes."""
-    if not present and (any(ports) or b"".join(addresses).strip(b"\0")):
-        raise FlowError(field, f"its bytes are not zero, and the flag HAS_{field.upper()} is not set")
-    if is_v4:
-        if narrow or not present:
-            raise FlowError("flags", f"{field.upper()}_V4 is set without an IPv6-sized {field}")
-        if any(address[4:] != _IPV4_PADDING for address in addresses):
-            raise FlowError(field, f"{field.upper()}_V4 is set, and the last 12 bytes of its address are not zero")

@@ -5,7 +5,8 @@ An invalid message raises InvalidArgument with the path of the field in the mess
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
@@ -24,9 +25,10 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import Buffer, encode_single_batch
-from rocinante.flows.columnar import parse_columnar_batch
+from rocinante.flows.columnar import unpacked
 from rocinante.flows.ipv4_mapped import unmap_batch
 from rocinante.flows.key import unmap_key
+from rocinante.formats import flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 
 
@@ -38,18 +40,10 @@ def to_invalid_argument(error: FlowError, field_path: str = "") -> InvalidArgume
     return InvalidArgument(f"{field_path}.{error.field}" if field_path else error.field, error.problem)
 
 
-def tuple_from_message_unchecked(message: pb.Tuple) -> FlowTuple:
+def tuple_from_message(message: pb.Tuple) -> FlowTuple:
     """Converts a protobuf tuple to a `FlowTuple` without validating it."""
     source, destination = message.source, message.destination
     return FlowTuple(message.zone, message.protocol, source.address, source.port, destination.address, destination.port)
-
-
-def tuple_from_message(message: pb.Tuple) -> FlowTuple:
-    """Converts and validates a protobuf tuple, normalizing its addresses with `FlowTuple.plain`. Raises FlowError with
-    an unprefixed field name."""
-    flow_tuple = tuple_from_message_unchecked(message).plain()
-    flow_tuple.check()
-    return flow_tuple
 
 
 def tuple_to_message(flow_tuple: FlowTuple) -> pb.Tuple:
@@ -62,11 +56,10 @@ def tuple_to_message(flow_tuple: FlowTuple) -> pb.Tuple:
     )
 
 
-def record_from_message_unchecked(message: pb.FlowRecord, original: FlowTuple, reply: FlowTuple | None) -> FlowRecord:
-    """Builds a `FlowRecord` from a protobuf record and its already converted tuples, without validating it. Raises
-    ValueError for an unknown TCP state."""
+def record_from_message(message: pb.FlowRecord) -> FlowRecord:
+    """Converts a protobuf flow record without validating it. Raises ValueError for an unknown TCP state."""
     return FlowRecord(
-        original=original,
+        original=tuple_from_message(message.original),
         tcp_state=TcpState(message.tcp_state),
         flags=FlowFlag(message.flags),
         deadline_ms=message.deadline_ms,
@@ -74,32 +67,13 @@ def record_from_message_unchecked(message: pb.FlowRecord, original: FlowTuple, r
         mark=message.mark,
         backend=Backend(message.backend.address, message.backend.port) if message.HasField("backend") else None,
         backend_name=message.backend_name,
-        reply=reply,
+        reply=tuple_from_message(message.reply) if message.HasField("reply") else None,
         packets_original=message.packets_original,
         bytes_original=message.bytes_original,
         packets_reply=message.packets_reply,
         bytes_reply=message.bytes_reply,
         application_data=message.application_data,
     ).plain()
-
-
-def record_from_message(message: pb.FlowRecord) -> FlowRecord:
-    """Converts and validates a protobuf flow record. The output-only fields `origin` and `id` are ignored. Raises
-    FlowError."""
-    if not message.HasField("original"):
-        raise FlowError("original", "missing")
-    if message.tcp_state > max(TcpState):
-        raise FlowError("tcp_state", f"must be between 0 and {int(max(TcpState))}, got {message.tcp_state}")
-    original = _convert_tuple_field("original", message.original)
-    reply = _convert_tuple_field("reply", message.reply) if message.HasField("reply") else None
-    record = record_from_message_unchecked(message, original, reply)
-    record.check()
-    if len(record.application_data) > limits.FLOW_APPLICATION_DATA_BYTES_MAX:
-        size = len(record.application_data)
-        raise FlowError(
-            "application_data", f"must be at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes, got {size}"
-        )
-    return record
 
 
 def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
@@ -129,15 +103,9 @@ def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
     return message
 
 
-def records_from_messages(messages: Iterable[pb.FlowRecord]) -> list[FlowRecord]:
-    """Converts and validates protobuf flow records. Raises InvalidArgument with the index of the first invalid one."""
-    records: list[FlowRecord] = []
-    for index, message in enumerate(messages):
-        try:
-            records.append(record_from_message(message))
-        except FlowError as error:
-            raise to_invalid_argument(error.at(index), "flows") from None
-    return records
+def encode_objects(request: pb.PutFlowsRequest | pb.UpdateFlowsRequest) -> bytes:
+    """Encodes the `flows` of a request that has no `batch`, like `encode_put_batch`."""
+    return _encode_one_batch(len(request.flows), partial(flow_objects.encode_batch, request), "flows")
 
 
 def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -> bytes:
@@ -146,12 +114,14 @@ def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -
 
     Raises InvalidArgument if a record cannot be encoded, if there are no records, or if they do not fit into one
     batch."""
-    if not 1 <= len(records) <= limits.FLOW_BATCH_RECORDS_MAX:
-        raise InvalidArgument(
-            field_path, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {len(records)}"
-        )
+    return _encode_one_batch(len(records), partial(encode_single_batch, records), field_path)
+
+
+def _encode_one_batch(count: int, encode: Callable[[], bytes], field_path: str) -> bytes:
+    if not 1 <= count <= limits.FLOW_BATCH_RECORDS_MAX:
+        raise InvalidArgument(field_path, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {count}")
     try:
-        batch = encode_single_batch(records)
+        batch = encode()
     except FlowError as error:
         raise to_invalid_argument(error, field_path) from None
     if len(batch) > limits.FLOW_BATCH_BYTES_MAX:
@@ -168,22 +138,19 @@ def sanitize_batch(batch: Buffer, field_path: str = "batch") -> Buffer:
     Validation is strict and covers the header, the sizes and every record, including those of a packed batch. Raises
     InvalidArgument, naming the record and the field."""
     try:
-        size_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        columns = parse_columnar_batch(batch, **size_limits)
-        if columns is not None and not columns.has_invalid_records():
-            return unmap_batch(batch)
-        unpacked = batch if columns is None else columns.unpack()
-        info = validate_batch(unpacked, **size_limits)
+        records_max, bytes_max = limits.FLOW_BATCH_RECORDS_MAX, limits.FLOW_BATCH_BYTES_MAX
+        fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
+        info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)
         check_records(
-            unpacked,
+            fixed,
             info,
             backend_name_bytes_max=limits.FLOW_BACKEND_NAME_BYTES_MAX,
             application_data_bytes_max=limits.FLOW_APPLICATION_DATA_BYTES_MAX,
         )
         if info.kind is not BatchKind.VARIABLE:
             return unmap_batch(batch)
-        if any(unmap_key(key) is not key for key, _ in iter_pairs(unpacked, info)):
-            return encode_single_batch(decode_batch(unpacked, **size_limits))
+        if any(unmap_key(key) is not key for key, _ in iter_pairs(batch, info)):
+            return encode_single_batch(decode_batch(batch, records_max=records_max, bytes_max=bytes_max))
         return batch
     except FlowError as error:
         raise to_invalid_argument(error, field_path if error.index >= 0 else "") from None
@@ -203,10 +170,3 @@ def filter_from_message(message: pb.FlowFilter) -> FlowFilter:
         )
     except FlowError as error:
         raise to_invalid_argument(error, "filter") from None
-
-
-def _convert_tuple_field(field: str, message: pb.Tuple) -> FlowTuple:
-    try:
-        return tuple_from_message(message)
-    except FlowError as error:
-        raise FlowError(f"{field}.{error.field}", error.problem) from None

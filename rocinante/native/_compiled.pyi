@@ -188,7 +188,7 @@ def evaluate_flow_writes(
 ) -> tuple[list[bytes], str, bytes, bytes, bytes, bytes, bytes] | None:
     """Evaluate the run of flow writes at the start of `commands[first:stop]` (`state/flow_write_runs.py`).
 
-    A store is (origin, `RowStore.lookup_arrays`, whether it is imported, its link's `source_ms` and `local_ms`), and
+    A store is (origin, its index, slots and states, whether it is imported, its link's `source_ms` and `local_ms`), and
     `stores` is sorted by origin. Returns the fields of a `FlowWriteRun`, with b"" for a batch without records.
     Returns None if there is no run, and always in the Python fallback."""
 
@@ -204,7 +204,7 @@ def evaluate_flow_deletions(
     """Evaluate the run of deletions at the start of `commands[first:]` (`state/flow_deletion_runs.py`).
 
     Its commands have this kind, and bodies with `prefix` and keys of this length, 8,192 at most in total. A store is
-    `RowStore.lookup_arrays`. Returns the encoded outcome and the length-prefixed keys of each command. A repeated key
+    its index, slots and states. Returns the encoded outcome and the length-prefixed keys of each command. A repeated key
     counts at its first position."""
 
 def unpack(batch: Buffer, /) -> bytes:
@@ -364,7 +364,7 @@ class Index:
     def __new__(cls, keys: Buffer, buckets: Buffer, key_bytes: int, secrets: bytes, read_only: bool = False) -> Index:
         """Create an index over `keys`, the table's keys by row, to which the index also writes.
 
-        `buckets` is a zero-filled uint32 array that the index owns; `count_index_words` in `tables/mmap_array.py`
+        `buckets` is a zero-filled uint32 array that the index owns; `count_index_cells` in `tables/mmap_array.py`
         computes its size. `secrets` must be `2 * key_bytes` random bytes."""
 
     counts: Counts

@@ -13,10 +13,9 @@ from functools import partial
 from itertools import groupby, repeat
 from typing import Final
 
-from rocinante import native
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_decisions, flow_update, time_correction
+from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_decisions, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
 from rocinante.state.cluster_versions import COMMAND_MIN_VERSIONS, decode_cluster_version, get_cluster_version
 from rocinante.state.command import (
@@ -44,7 +43,7 @@ from rocinante.state.events import AppliedEvents, KvRevisionChanges, KvRevisionR
 from rocinante.state.flow_deletion_runs import DELETION_KINDS, evaluate_deletions
 from rocinante.state.flow_holders import record_holders
 from rocinante.state.flow_preconditions import apply_flow_put_if
-from rocinante.state.flow_write_runs import RUN_KINDS, evaluate_run
+from rocinante.state.flow_write_runs import RUN_KINDS, FlowWriteRun
 from rocinante.state.kv.mvcc import split_by_revision
 from rocinante.state.kv.validation import WRITE_REQUESTS, parse_request
 from rocinante.state.kv.write_batch import WriteBatch
@@ -85,7 +84,7 @@ class CommandApplier:
         self._handlers: dict[int, Callable[[memoryview], CommandValue | bytes]] = {
             **{kind: partial(self._apply_key_write, kind) for kind in WRITE_REQUESTS},
             CommandKind.KV_COMPACT: self._apply_kv_compact,
-            CommandKind.FLOW_PUT: self._apply_flow_put,
+            CommandKind.FLOW_PUT: partial(self._apply_flow_write, CommandKind.FLOW_PUT),
             CommandKind.FLOW_DELETE: self._make_flow_handler(FlowTables.delete),
             CommandKind.FLOW_EXPIRE: self._make_flow_handler(expiries.apply_flow_expire),
             CommandKind.FLOW_DELETE_WHERE: self._make_flow_handler(FlowTables.delete_where),
@@ -109,7 +108,7 @@ class CommandApplier:
             CommandKind.UPTIME: self._apply_uptime,
             CommandKind.KV_REFUSED: reject_oversized_response,
             CommandKind.FLOW_END: self._make_flow_handler(flow_causal_order.apply_flow_end),
-            CommandKind.FLOW_UPDATE: self._apply_flow_update,
+            CommandKind.FLOW_UPDATE: partial(self._apply_flow_write, CommandKind.FLOW_UPDATE),
             CommandKind.ETCD_ALARM: partial(etcd_alarms.apply_alarm_change, state),
             CommandKind.LINK_EPOCH: partial(recovery.start_log_epoch, state),
             CommandKind.LINK_REWIND: partial(recovery.apply_link_rewind, state),
@@ -187,7 +186,7 @@ class CommandApplier:
         """Executes the commands of a log entry in order, and returns their outcomes."""
         try:
             # Parse all frames before executing the first command, so that a truncated entry changes nothing.
-            commands = native.compiled.unframe_commands(data, 0, LogCommand) or list(unpack_commands(data))
+            commands = list(unpack_commands(data))
         except CommandError as error:
             return [CommandOutcome(0, 0, InvalidArgument("entry", str(error)))]
         outcomes: list[CommandOutcome] = []
@@ -253,24 +252,14 @@ class CommandApplier:
         state = self._state
         if state.alarms or not state.cluster_version.causal_links:
             return []
-        is_lone_put = first + 1 == len(commands) and commands[first].kind == CommandKind.FLOW_PUT
-        if is_lone_put and not state.tables.tracks_reassignments:  # it needs no lookup
-            return []
-        run = evaluate_run(state.tables, commands, first, len(commands), state.now_ms)
-        if run is None:
-            return []
-        members = commands[first : first + len(run.outcomes)]
-        outcomes: list[CommandOutcome] = []
-        if run.can_write(state.tables):
-            outcomes = state.sessions.cache_while_new(members, run.outcomes, state.session_clock_ms)
-        if len(outcomes) < len(members):
-            run = evaluate_run(state.tables, commands, first, first + len(outcomes), state.now_ms)
-        if run is not None:
-            count, changes = run.write(state.tables)
-            self.flow_records += count
-            self._record_flow_changes(changes)
-        # Evaluating the rest again after each retry would take quadratic time.
-        return outcomes + list(map(self._execute_alone, members[len(outcomes) :]))
+        members = state.sessions.select_new(commands, first, RUN_KINDS)
+        run = FlowWriteRun(state.tables, state.now_ms, state.cluster_version)
+        for kind, _, _, _, body in members:
+            run.execute(kind, body)
+        run.flush()
+        self._record_flow_writes(run)
+        encoded = [outcome if isinstance(outcome, bytes) else encode_outcome(outcome) for outcome in run.outcomes]
+        return state.sessions.cache_while_new(members, encoded, state.session_clock_ms)
 
     def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
         """Applies a RULES log entry, which upgrades the cluster version for all later entries. Raises ValueError if
@@ -472,19 +461,15 @@ class CommandApplier:
 
         return handle_flow_command
 
-    def _apply_flow_put(self, body: memoryview) -> CommandValue:
-        count, change = flow_causal_order.apply_flow_put(self._state.tables, body)
-        self.flow_records += count
-        self._record_flow_changes([change])
-        return count
+    def _apply_flow_write(self, kind: int, body: memoryview) -> bytes:
+        run = FlowWriteRun(self._state.tables, self._state.now_ms, self._state.cluster_version)
+        outcome = run.execute_alone(kind, body)
+        self._record_flow_writes(run)
+        return outcome
 
-    def _apply_flow_update(self, body: memoryview) -> CommandValue:
-        response, changes = flow_update.apply_flow_update(
-            self._state.tables, body, self._state.now_ms, self._state.cluster_version
-        )
-        self.flow_records += response.records
-        self._record_flow_changes(changes)
-        return response
+    def _record_flow_writes(self, run: FlowWriteRun) -> None:
+        self.flow_records += run.record_count
+        self._record_flow_changes(run.changes)
 
     def _assign_cluster_incarnation(self, body: memoryview) -> CommandValue:
         incarnation, links = decode_incarnation(body), self._state.tables.links

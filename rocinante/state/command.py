@@ -209,9 +209,9 @@ def encode_command(kind: CommandKind, session: int, seq: int, ack: int, body: by
     return b"".join((_HEADER.pack(kind, session, seq, ack), body))
 
 
-def encode_framed_command(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
+def encode_framed_command(kind: int, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
     """Encodes a command with its length prefix. The data of a log entry is a sequence of such frames."""
-    return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
+    return _FRAME_HEADER.pack(HEADER_BYTES + len(body), kind, session, seq, ack) + body
 
 
 def strip_length_prefix(frame: bytes) -> memoryview:

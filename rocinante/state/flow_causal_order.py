@@ -17,7 +17,7 @@ from rocinante.flows.columnar import column_min, packed, unpacked
 from rocinante.flows.value import times_ms
 from rocinante.tables.datacenter_links import is_recovery_origin
 from rocinante.tables.events import FlowChangeEvent
-from rocinante.tables.flow_commands import decode_deadline_sources, decode_delete
+from rocinante.tables.flow_commands import decode_delete
 from rocinante.tables.flow_rows import (
     ParsedFlowBatch,
     add_saturating,
@@ -29,25 +29,9 @@ from rocinante.tables.flow_rows import (
 )
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.reassignments import write_batch
 from rocinante.tables.rows import SUPERSEDED, RawArray
 
 _NOW_BYTES: Final = 8
-
-
-def apply_flow_put(tables: FlowTables, body: bytes | memoryview) -> tuple[int, FlowChangeEvent]:
-    """Applies a FLOW_PUT command. Returns the number of records and the resulting changes."""
-    origin, batch = tables.parse_put(body)
-    sources = decode_deadline_sources(body, batch.info.count)
-    return batch.info.count, write_local_batch(tables, origin, batch, sources=sources)
-
-
-def write_local_batch(
-    tables: FlowTables, origin: str, batch: ParsedFlowBatch, now_ms: int = 0, sources: bytes = b""
-) -> FlowChangeEvent:
-    """Writes a batch of local flows, raising the timestamp of each record that would otherwise lose to data already in
-    this datacenter. `now_ms` is the time of the command, if it has one."""
-    return write_batch(tables, origin, order_local_batch(tables, origin, batch), now_ms, sources)
 
 
 def order_local_batch(tables: FlowTables, origin: str, batch: ParsedFlowBatch) -> ParsedFlowBatch:

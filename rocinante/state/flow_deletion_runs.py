@@ -6,17 +6,24 @@ order of free rows, tombstones and events can differ, which is why runs depend o
 
 from __future__ import annotations
 
+from functools import lru_cache
+from itertools import accumulate
 from typing import Final, NamedTuple
 
-from rocinante import native
+import numpy as np
+
 from rocinante.errors import InvalidArgument
-from rocinante.state.command import CommandKind, LogCommand
+from rocinante.state.command import CommandKind, LogCommand, encode_outcome
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin
+from rocinante.tables.flow_rows import find_live_rows
 from rocinante.tables.flows import FlowTables
 
 ORIGIN_OFFSETS: Final = {int(CommandKind.FLOW_DELETE): 0, int(CommandKind.FLOW_END): 8}
 DELETION_KINDS: Final = frozenset(ORIGIN_OFFSETS)
 _COUNT_BYTES: Final = 4
+_RUN_KEYS_MAX: Final = 8_192
+_KEY_LIST_DTYPES: Final = {size: np.dtype([("length", "u1"), ("key", f"V{size}")]) for size in KEY_LENGTHS}
+_encode_count: Final = lru_cache(maxsize=256)(encode_outcome)
 
 
 class FlowDeletionRun(NamedTuple):
@@ -49,7 +56,33 @@ def evaluate_deletions(tables: FlowTables, commands: list[LogCommand], first: in
     if len(body) <= start or (key_bytes := body[start]) not in KEY_LENGTHS:
         return None
     prefix = bytes(body[:prefix_bytes])
-    stores = [table.stores.get(key_bytes) for table in tables.select_tables(origin)]
-    arrays = tuple([store.lookup_arrays for store in stores if store is not None])
-    outcomes, key_lists = native.compiled.evaluate_flow_deletions(commands, first, kind, prefix, key_bytes, arrays)
-    return FlowDeletionRun(outcomes, prefix, key_lists) if len(key_lists) > 1 else None
+    key_lists = _collect_key_lists(commands, first, prefix, key_bytes)
+    if len(key_lists) < 2:
+        return None
+    keys = np.frombuffer(b"".join(key_lists), _KEY_LIST_DTYPES[key_bytes])["key"]
+    is_deleted = np.zeros(len(keys), np.int64)
+    for table in tables.select_tables(origin):
+        positions, rows = find_live_rows(table.stores.get(key_bytes), keys)
+        first_positions = dict(zip(rows[::-1].tolist(), positions[::-1].tolist(), strict=True))
+        is_deleted[list(first_positions.values())] = 1  # a repeated key counts at its first position
+    starts = [0, *accumulate([len(key_list) // (1 + key_bytes) for key_list in key_lists[:-1]])]
+    return FlowDeletionRun(list(map(_encode_count, np.add.reduceat(is_deleted, starts).tolist())), prefix, key_lists)
+
+
+def _collect_key_lists(commands: list[LogCommand], first: int, prefix: bytes, key_bytes: int) -> list[bytes]:
+    """Returns the length-prefixed keys of the commands from `first` on that have its kind, prefix and key length."""
+    start, stride = len(prefix) + _COUNT_BYTES, 1 + key_bytes
+    length = bytes((key_bytes,))
+    key_lists = []
+    room = _RUN_KEYS_MAX
+    for position in range(first, len(commands)):
+        kind, _, _, _, view = commands[position]
+        count, excess = divmod(len(view) - start, stride)
+        if kind != commands[first][0] or excess or not 0 < count <= room:
+            break
+        body = view.tobytes()
+        if not body.startswith(prefix + count.to_bytes(_COUNT_BYTES)) or body[start::stride] != length * count:
+            break
+        key_lists.append(body[start:])
+        room -= count
+    return key_lists

@@ -14,7 +14,7 @@ import numpy as np
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError
 from rocinante.flows.batch import HEADER_BYTES, PAIRS, split_payload
-from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
+from rocinante.flows.dtypes import FIXED_KINDS
 from rocinante.state.command import CommandKind, CommandOutcome, LogCommand
 from rocinante.state.flow_deletion_runs import ORIGIN_OFFSETS
 from rocinante.state.flow_update import decode_flow_update

@@ -17,6 +17,7 @@ therefore carries the timeouts of all states, for each zone and protocol in its 
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -29,7 +30,6 @@ from rocinante.flows.batch import (
     BatchInfo,
     BatchKind,
     Buffer,
-    Mask,
     RawArray,
     peek_header,
     split_batch,
@@ -40,11 +40,7 @@ from rocinante.flows.field_mask import FieldMask
 from rocinante.flows.record import U64_MAX
 from rocinante.flows.timeouts import TimeoutTable
 from rocinante.flows.value import FLAGS_OFFSET, STATE_OFFSET
-from rocinante.tables.flow_rows import add_saturating
-from rocinante.tables.mmap_array import I64, U64
-from rocinante.tables.reassignments import have_same_backend, mask_different_backends
 from rocinante.tables.record_copies import read_deadline_ms
-from rocinante.tables.rows import NEVER, get_slot_deadlines
 
 LIFETIME_FIELDS: Final = FieldMask.DEADLINE_MS | FieldMask.TCP_STATE | FieldMask.SEEN_REPLY
 """The fields that a flow's deadline depends on."""
@@ -105,13 +101,20 @@ class UpdateLifetimes:
         return cls(lacks_deadline, classes, timeouts_ms), offset + timeouts_ms.nbytes
 
     def derive_deadline(
-        self, fields: FieldMask, position: int, old: bytes, new: bytes, now_ms: int, *, is_explicit: bool
+        self,
+        fields: FieldMask,
+        position: int,
+        old: bytes,
+        new: bytes,
+        now_ms: int,
+        is_explicit: bool,
+        is_same_backend: Callable[[bytes, bytes], bool],
     ) -> int:
         """Returns the deadline for the value `new`, with which the record at `position` replaces `old`.
         `is_explicit` describes the deadline of `old` (`tables/explicit_deadlines.py`)."""
         changes_state = new[STATE_OFFSET] != old[STATE_OFFSET]
         if not fields:
-            is_move = not have_same_backend(old, new) and not (changes_state and new[STATE_OFFSET])
+            is_move = not is_same_backend(old, new) and not (changes_state and new[STATE_OFFSET])
             return times_ms(old if is_move and self.lacks_deadline[position] else new)[0]
         timeout_ms = self._get_timeout_ms(position, new)
         if FieldMask.DEADLINE_MS in fields:
@@ -123,34 +126,10 @@ class UpdateLifetimes:
                 restarts &= new[STATE_OFFSET] in _CLOSING_STATES and now_ms + timeout_ms < read_deadline_ms(old)
         return min(now_ms + timeout_ms, U64_MAX) if restarts and timeout_ms else times_ms(new)[0]
 
-    def derive_deadlines(
-        self, fields: FieldMask, positions: I64, old: RawArray, new: RawArray, now_ms: int, is_explicit: Mask
-    ) -> U64:
-        """Returns the deadlines for fixed-width values, as the vectorized form of `derive_deadline`."""
-        before = view_value_fields(old)
-        after = view_value_fields(new)
-        changes_state = after["tcp_state"] != before["tcp_state"]
-        if not fields:
-            is_move = mask_different_backends(old, new) & ~(changes_state & (after["tcp_state"] != 0))
-            return np.where(is_move & self.lacks_deadline[positions], before["deadline_ms"], after["deadline_ms"])
-        timeouts_ms = self._get_timeouts_ms(positions, after)
-        if FieldMask.DEADLINE_MS in fields:
-            restarts = self.lacks_deadline[positions]
-        else:
-            changes_state |= timeouts_ms != self._get_timeouts_ms(positions, before)
-            restarts = changes_state & (get_slot_deadlines(old) != NEVER)
-            is_shorter = add_saturating(timeouts_ms, now_ms) < get_slot_deadlines(old)
-            restarts &= ~is_explicit | (np.isin(after["tcp_state"], _CLOSING_STATES) & is_shorter)
-        return np.where(restarts & (timeouts_ms != 0), add_saturating(timeouts_ms, now_ms), after["deadline_ms"])
-
     # The state machine does not validate records, so a state may be out of range.
 
     def _get_timeout_ms(self, position: int, value: bytes) -> int:
         seen_reply = int(value[FLAGS_OFFSET + 1] & _SEEN_REPLY != 0)
-        return int(self.timeouts_ms[self.classes[position], min(value[STATE_OFFSET], _STATE_MAX), seen_reply])
-
-    def _get_timeouts_ms(self, positions: I64, values: RawArray) -> RawArray:
-        seen_reply = (values["flags"] & _SEEN_REPLY != 0).astype(np.intp)
-        states = np.minimum(values["tcp_state"], _STATE_MAX)
-        timeouts_ms: RawArray = self.timeouts_ms[self.classes[positions], states, seen_reply]
-        return timeouts_ms
+        state = min(value[STATE_OFFSET], _STATE_MAX)
+        timeout_ms: int = self.timeouts_ms.item(self.classes.item(position), state, seen_reply)
+        return timeout_ms

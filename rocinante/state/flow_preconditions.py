@@ -17,7 +17,9 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows.value import times_ms, unpack_variable_fields
-from rocinante.state.flow_causal_order import apply_flow_put
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.state.command import CommandKind
+from rocinante.state.flow_write_runs import FlowWriteRun
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_prefixed_bytes, encode_prefixed_bytes
 from rocinante.tables.flow_rows import StoredFlow
@@ -69,13 +71,14 @@ def apply_flow_put_if(tables: FlowTables, body: bytes) -> tuple[int, list[FlowCh
     for key, digest in precondition.digests.items():
         if _digest(read_application_data(tables.get(key, INCLUDE_EXPIRED, ""))) != digest:
             return 0, []
-    count, change = apply_flow_put(tables, put_body)
-    changes = [change]
+    run = FlowWriteRun(tables, 0, LATEST_CLUSTER_VERSION)  # a put depends on neither the time nor the version
+    run.execute_alone(CommandKind.FLOW_PUT, memoryview(put_body))
+    (change,) = changes = run.changes
     for key in precondition.digests if precondition.ends_replaced else ():
         if written := tables.get(key, INCLUDE_EXPIRED, change.origin):
             updated_ms = np.array([times_ms(written.value)[1]], np.uint64)
             tables.end_older_records(change.origin, np.frombuffer(key, f"V{len(key)}"), updated_ms, changes)
-    return count, changes
+    return run.record_count, changes
 
 
 def _digest(data: bytes) -> bytes:

@@ -1,104 +1,303 @@
-"""Applies consecutive small FLOW_PUT and FLOW_UPDATE commands of a log entry together, as a *run*.
+"""Applies FLOW_PUT and FLOW_UPDATE commands. Consecutive ones of a log entry form a *run*, which may have one command.
 
-A table write has a fixed cost of dozens of records, and load balancers and gateways send only a few per command. The C
-extension therefore evaluates the commands without changing anything, and their records are written as one batch.
+A table write has a fixed cost of dozens of records, and load balancers and gateways send only a few per command. A run
+therefore evaluates its commands in order, but collects their records and writes them together. The outcomes, the row
+numbers and the tombstones are those of writing each command at once, because the collected records are written:
 
-The outcomes, the row numbers and the tombstones are those of applying the commands one by one, because:
+- before a command that names one of their flows, or that reads tombstones;
+- before and after a command that cannot share a write: its records are many, are not fixed-width, repeat a key, need
+  a new row store, or could reach a table limit;
+- separately after each command that moves a deadline earlier, since a write appends its tombstones as one group.
 
-- no flow occurs twice in a run, so no command depends on an earlier one;
-- all commands write to one existing store, which allocates rows in the order of the records;
-- a run that could reach a table limit, or that has a timestamp to raise, is not applied as a run.
-
-A run has one change event, which can be split into those of its commands. Without the extension there are no runs."""
+Commands that share a write have one change event, which can be split into theirs (`FlowChangeEvent.split_writes`)."""
 
 from __future__ import annotations
 
+from array import array
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
-from rocinante import limits, native
-from rocinante.flows.batch import BatchInfo, BatchKind, peek_header
-from rocinante.state.command import CommandKind, LogCommand
+import numpy as np
+
+from rocinante import limits
+from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.flows import FlowError, iter_pairs, unpacked
+from rocinante.flows.batch import (
+    HEADER_BYTES,
+    PAIRS,
+    BatchInfo,
+    BatchKind,
+    Buffer,
+    build_batch,
+    frame_key_value,
+    payload,
+    split_payload,
+)
+from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.state.cluster_versions import ClusterVersion
+from rocinante.state.command import CommandKind, encode_outcome
 from rocinante.state.flow_causal_order import order_local_batch
-from rocinante.tables.datacenter_links import LinkImportState
-from rocinante.tables.events import FlowChangeEvent, FlowChangeKind
-from rocinante.tables.flow_rows import ParsedFlowBatch
+from rocinante.state.flow_decisions import check_decision_count
+from rocinante.state.flow_update import decode_flow_update
+from rocinante.state.flow_update_outcomes import EvaluatedUpdate, unmap_keys
+from rocinante.state.flow_update_rules import UpdateRules
+from rocinante.tables.events import FlowChangeEvent
+from rocinante.tables.explicit_deadlines import expand_sources
+from rocinante.tables.flow_commands import decode_deadline_sources, decode_put
+from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, parse_batch
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.reassignments import write_batch
+from rocinante.tables.rows import get_slot_deadlines
 
-RUN_KINDS: Final = frozenset({int(CommandKind.FLOW_PUT), int(CommandKind.FLOW_UPDATE)})
-_NOT_LINKED: Final = LinkImportState()
-_BATCH_KINDS: Final = {int(kind): kind for kind in BatchKind}
+_PUT: Final = int(CommandKind.FLOW_PUT)
+RUN_KINDS: Final = frozenset({_PUT, int(CommandKind.FLOW_UPDATE)})
+_SHARED_PUT_RECORDS_MAX: Final = 64
+"""A larger put gains less from sharing a write than it costs to list its keys."""
+_SHARED_RECORDS_MAX: Final = 4_096
+_PREFIXES_PER_SIZE_MAX: Final = 8
+_KINDS_BY_WIDTHS: Final = {
+    (KEY_V4_BYTES, SLOT_BYTES[KEY_V4_BYTES]): BatchKind.V4,
+    (KEY_V6_BYTES, SLOT_BYTES[KEY_V6_BYTES]): BatchKind.V6,
+}
 
 
-class FlowWriteRun(NamedTuple):
-    """The evaluated commands of a run. It is valid until the tables change."""
+class _Command(NamedTuple):
+    """A decoded command. If its records are fixed-width, this also describes all commands of the same size and kind
+    that start with `prefix`."""
 
-    outcomes: list[bytes]
-    """The encoded outcome of each command."""
+    kind: int
+    prefix: bytes
+    """The body up to its fixed-width records, or b"" for any other encoding and for a large put."""
     origin: str
-    batch: ParsedFlowBatch | None
-    """The records that the commands write, if any."""
-    ordered: ParsedFlowBatch | None
-    """Those of them whose timestamps may have to be raised: none without links, and no renewals."""
-    reassigned: bytes
-    write_starts: bytes
-    deadline_sources: bytes
-
-    def can_write(self, tables: FlowTables) -> bool:
-        """Returns whether `write` has the same effect as applying the commands one by one."""
-        if self.batch is None:
-            return True
-        if tables.count() + self.batch.info.count > limits.FLOW_RECORDS_MAX:
-            return False
-        return self.ordered is None or order_local_batch(tables, self.origin, self.ordered) is self.ordered
-
-    def write(self, tables: FlowTables) -> tuple[int, list[FlowChangeEvent]]:
-        """Writes the records. Returns (number of records, change events)."""
-        if self.batch is None:
-            return 0, []
-        tables.write(self.origin, self.batch, self.deadline_sources)
-        change = FlowChangeEvent(
-            FlowChangeKind.PUT,
-            self.origin,
-            self.batch.raw_batch,
-            reassigned=self.reassigned,
-            write_starts=self.write_starts,
-        )
-        return self.batch.info.count, [change]
+    info: BatchInfo
+    sources: bytes
+    """The deadline source of each record (`tables/explicit_deadlines.py`)."""
+    rules: UpdateRules | None
+    """None for a put."""
+    batch: ParsedFlowBatch
 
 
-def evaluate_run(
-    tables: FlowTables, commands: list[LogCommand], first: int, stop: int, now_ms: int
-) -> FlowWriteRun | None:
-    """Evaluates the longest run at the start of `commands[first:stop]`. Returns None if there is none."""
-    links = tables.links
-    stores = []
-    for origin, table in sorted(tables.tables.items()):
-        link = links.imports.get(origin, _NOT_LINKED)
-        for store in table.stores.values():
-            stores.append((origin, store.lookup_arrays, link is not _NOT_LINKED, link.source_ms, link.local_ms))  # noqa: PERF401
-    tracks_changes = tables.entry.change_index is not None
-    result = native.compiled.evaluate_flow_writes(
-        commands,
-        first,
-        stop,
-        stores,
-        now_ms,
-        links.hold_ms,
-        links.started_ms,
-        bool(links.imports),
-        tracks_changes,
-        links.neutral_renewals,
-    )
-    if result is None:
-        return None
-    outcomes, origin, written, ordered, reassigned, write_starts, sources = result
-    return FlowWriteRun(
-        outcomes, origin, _wrap_valid_batch(written), _wrap_valid_batch(ordered), reassigned, write_starts, sources
-    )
+class _Write:
+    """The records of one command that have one layout."""
+
+    __slots__ = ("batch", "has_raised_timestamps", "is_renewal", "kind", "records", "sources")
+
+    def __init__(self, kind: BatchKind, records: Buffer, sources: bytes, is_renewal: bool = False) -> None:
+        self.kind, self.records, self.sources, self.is_renewal = kind, records, sources, is_renewal
+        self.batch: ParsedFlowBatch | None = None
+        """Replaces `records` for a put that shares no write, so that its batch is neither unpacked nor copied."""
+        self.has_raised_timestamps = False
 
 
-def _wrap_valid_batch(batch: bytes) -> ParsedFlowBatch | None:
-    if not batch:
-        return None
-    kind, count = peek_header(batch)
-    return ParsedFlowBatch(batch, BatchInfo(_BATCH_KINDS[kind], count), None, None)
+class FlowWriteRun:
+    """Call `execute` for each command, and then `flush`. Nothing else may change the tables in between."""
+
+    def __init__(self, tables: FlowTables, now_ms: int, version: ClusterVersion) -> None:
+        self.outcomes: list[bytes | RocinanteError] = []
+        self.changes: list[FlowChangeEvent] = []
+        self.record_count = 0
+        self._tables, self._now_ms, self._version = tables, now_ms, version
+        self._decoded: dict[int, list[_Command]] = {}
+        """Recent commands by the size of their body. Those of a round differ only in their records."""
+        self._keys: set[bytes] = set()
+        """The flows that the commands since the last flush have read or written."""
+        self._updates: list[tuple[int, EvaluatedUpdate, list[_Write]]] = []
+        """The updates that await their outcome, each with its position and its writes."""
+        self._writes: list[_Write] = []
+        self._origin = ""
+        self._write_ms = 0
+        self._room = 0
+        """The number of records that can join `_writes`."""
+
+    def execute(self, kind: int, body: memoryview) -> None:
+        try:
+            command = self._decode(kind, body)
+            if command.rules is None:
+                self._execute_put(command, body)
+            else:
+                self._execute_update(command, command.rules, body)
+        except RocinanteError as error:
+            error.__cause__ = error.__context__ = None
+            self.outcomes.append(error.with_traceback(None))
+
+    def execute_alone(self, kind: int, body: memoryview) -> bytes:
+        """Executes the only command of a run. Returns its outcome, or raises its error."""
+        self.execute(kind, body)
+        self.flush()
+        if isinstance(outcome := self.outcomes[0], RocinanteError):
+            raise outcome
+        return outcome
+
+    def flush(self) -> None:
+        """Writes the collected records, and completes the outcomes."""
+        if self._writes:
+            for writes in self._split_after_shortened_deadlines(self._writes):
+                self._write(writes)
+        for position, update, writes in self._updates:
+            is_raised = any([write.has_raised_timestamps for write in writes])  # noqa: C419
+            self.outcomes[position] = update.encode_outcome(is_raised)
+        self._keys.clear()
+        self._updates, self._writes, self._room, self._write_ms = [], [], 0, 0
+
+    # --- commands
+
+    def _decode(self, kind: int, body: memoryview) -> _Command:
+        similar = self._decoded.get(len(body), [])
+        for command in similar:
+            if command.kind == kind and body[: len(command.prefix)].tobytes() == command.prefix:
+                return command
+        try:
+            command = _decode_command(self._tables, kind, body, self._now_ms, self._version)
+        except FlowError as error:
+            raise InvalidArgument("batch", str(error)) from error
+        if command.prefix:
+            self._decoded[len(body)] = [command, *similar[: _PREFIXES_PER_SIZE_MAX - 1]]
+        return command
+
+    def _read_records(self, command: _Command, body: memoryview) -> tuple[list[bytes], list[tuple[bytes, bytes]]]:
+        """Returns the keys and the records of a command, after writing what earlier commands wrote to its flows."""
+        kind = command.info.kind
+        if command.prefix:
+            records = list(PAIRS[kind].iter_unpack(body[len(command.prefix) :]))
+        else:
+            records = list(command.batch.pairs or iter_pairs(unpacked(command.batch.raw_batch), command.info))
+        if kind is not BatchKind.V4:
+            records = unmap_keys(records)
+        keys = [key for key, _ in records]
+        if not self._keys.isdisjoint(keys):
+            self.flush()
+        return keys, records
+
+    def _execute_put(self, command: _Command, body: memoryview) -> None:
+        count = command.info.count
+        write = _Write(command.info.kind, body[len(command.prefix) :], command.sources)
+        keys = set(self._read_records(command, body)[0] if command.prefix else ())
+        if len(keys) == count and self._make_room(command.origin, write):
+            self._keys |= keys
+            self._writes.append(write)
+        else:
+            write.batch = None if command.prefix else command.batch
+            self._write_alone(command.origin, [write], 0)
+        self.record_count += count
+        self.outcomes.append(encode_outcome(count))
+
+    def _execute_update(self, command: _Command, rules: UpdateRules, body: memoryview) -> None:
+        if rules.options.decisions:
+            self.flush()
+        keys, records = self._read_records(command, body)
+        update = EvaluatedUpdate(self._tables, rules, command.info.kind, keys, records, command.sources)
+        applied, renewed, written, is_explicit, _, _, _ = update.effect
+        writes = _list_writes(renewed, is_explicit, True) if renewed else []
+        if written:
+            writes += _list_writes(written, is_explicit, False)
+        if len(writes) == 1 and self._make_room(command.origin, writes[0]):
+            self._writes += writes
+            self._write_ms = max(self._write_ms, rules.now_ms)
+        elif writes:
+            self._write_alone(command.origin, writes, rules.now_ms)
+        self._keys.update(keys)
+        self._updates.append((len(self.outcomes), update, writes))
+        self.record_count += applied.count(1)
+        self.outcomes.append(b"")
+
+    # --- writes
+
+    def _make_room(self, origin: str, write: _Write) -> bool:
+        """Returns whether records can share a write. Flushes first if they cannot share the current one."""
+        count = len(write.sources)
+        if count > self._room or origin != self._origin or write.kind is not self._writes[0].kind:
+            if write.kind not in FIXED_KINDS or not self._tables.get_store(origin, FIXED_KINDS[write.kind]):
+                return False
+            if self._writes:
+                self.flush()
+            room = min(_SHARED_RECORDS_MAX, limits.FLOW_RECORDS_MAX - self._tables.count())
+            if count > room:
+                return False
+            self._origin, self._room = origin, room
+        self._room -= count
+        return True
+
+    def _write_alone(self, origin: str, writes: list[_Write], now_ms: int) -> None:
+        self.flush()
+        for write in writes:
+            write.batch = _join([write])
+        self._tables.check_capacity(origin, [write.batch for write in writes if write.batch])
+        self._origin, self._write_ms = origin, now_ms
+        for write in writes:
+            self._write([write])
+        self._decoded.clear()  # their rules may predate a row store
+
+    def _split_after_shortened_deadlines(self, writes: list[_Write]) -> Iterator[list[_Write]]:
+        stops = {len(writes)}
+        if len(writes) > 1 and self._tables.entry.change_index is not None:
+            keys, values = split_payload(b"".join([write.records for write in writes]), FIXED_KINDS[writes[0].kind])
+            store = self._tables.tables[self._origin].stores[keys.itemsize]
+            positions, rows = find_live_rows(store, keys)
+            if rows.size:
+                shortened = positions[get_slot_deadlines(values[positions]) < store.get_deadlines(rows)]
+                ends = list(accumulate([len(write.sources) for write in writes]))
+                stops.update((np.searchsorted(ends, shortened, "right") + 1).tolist())
+        return (writes[start:stop] for start, stop in pairwise([0, *sorted(stops)]))
+
+    def _write(self, writes: list[_Write]) -> None:
+        batch = _join(writes)
+        starts = [0, *accumulate([len(write.records) for write in writes])]
+        is_ordered = not all([write.is_renewal for write in writes])  # noqa: C419
+        ordered = order_local_batch(self._tables, self._origin, batch) if is_ordered else batch
+        if ordered is not batch and len(writes) > 1:
+            for write, (start, stop) in zip(writes, pairwise(starts), strict=True):
+                records = bytes(payload(ordered.raw_batch)[start:stop])
+                if records != write.records and not write.is_renewal:
+                    write.records, write.has_raised_timestamps = records, True
+            batch = _join(writes)
+        elif ordered is not batch:
+            batch, writes[0].has_raised_timestamps = ordered, True
+        sources = b"".join([write.sources for write in writes])
+        change = write_batch(self._tables, self._origin, batch, self._write_ms, sources)
+        if len(writes) > 1:
+            change = change._replace(write_starts=array("I", starts[:-1]).tobytes())
+        self.changes.append(change)
+
+
+def _decode_command(tables: FlowTables, kind: int, body: memoryview, now_ms: int, version: ClusterVersion) -> _Command:
+    """Raises the command's error, or FlowError for an invalid batch."""
+    options, put_body = (None, body) if kind == _PUT else decode_flow_update(body, version)
+    origin, encoded = decode_put(put_body)
+    if not origin:
+        raise InvalidArgument("origin", "is empty")
+    tables.check_origin_writable(origin)
+    batch = parse_batch(encoded, limits.FLOW_BATCH_RECORDS_MAX if options is None else limits.FLOW_UPDATE_RECORDS_MAX)
+    count = batch.info.count
+    rules = None
+    if options is not None:
+        if options.lifetimes is not None and len(options.lifetimes.classes) != count:
+            raise InvalidArgument("timeouts", "do not match the number of records")
+        if options.decisions:
+            check_decision_count(len(options.decisions), count)
+        rules = UpdateRules(tables, origin, options, now_ms)
+    sources = expand_sources(decode_deadline_sources(put_body, count), count)
+    has_prefix = batch.packed is None and batch.pairs is None and (rules or count <= _SHARED_PUT_RECORDS_MAX)
+    prefix = body[: len(body) - len(encoded) + HEADER_BYTES].tobytes() if has_prefix else b""
+    return _Command(kind, prefix, origin, batch.info, sources, rules, batch)
+
+
+def _list_writes(values: dict[bytes, bytes], is_explicit: dict[bytes, bool], is_renewal: bool) -> list[_Write]:
+    """Returns one write for each layout of the values: the fixed kinds in order of appearance, then the variable."""
+    groups: dict[BatchKind, tuple[list[bytes], bytearray]] = {}
+    for key, value in values.items():
+        kind = _KINDS_BY_WIDTHS.get((len(key), len(value)), BatchKind.VARIABLE)
+        records, sources = groups.get(kind) or groups.setdefault(kind, ([], bytearray()))
+        records.append(frame_key_value(key, value) if kind is BatchKind.VARIABLE else key + value)
+        sources.append(is_explicit[key])
+    if len(groups) > 1 and BatchKind.VARIABLE in groups:
+        groups[BatchKind.VARIABLE] = groups.pop(BatchKind.VARIABLE)
+    return [_Write(kind, b"".join(records), bytes(sources), is_renewal) for kind, (records, sources) in groups.items()]
+
+
+def _join(writes: Sequence[_Write]) -> ParsedFlowBatch:
+    if writes[0].batch is not None:
+        return writes[0].batch
+    count = sum([len(write.sources) for write in writes])
+    return parse_batch(build_batch(writes[0].kind, count, [write.records for write in writes]))

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import islice, repeat
 from typing import Final, NamedTuple
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.errors import InvalidArgument, SessionExpired
 from rocinante.state import constants
 from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome, new_tuple
@@ -143,7 +143,7 @@ class SessionTable:
         """Returns True if all of a session's commands from `seq` onward are guaranteed to be new rather than
         retries."""
         entry = self._sessions.get(session)
-        if entry is None or seq < max(entry.floor, ack):
+        if entry is None or seq < entry.floor or seq < ack:
             return False
         return not entry.seqs or seq > entry.seqs[-1]
 
@@ -174,31 +174,29 @@ class SessionTable:
     ) -> list[CommandOutcome]:
         """Caches the outcomes of commands of any sessions, as `begin_command` and `cache_outcome` would, and returns
         them. Stops before the first command that is a retry or that its session rejects."""
-        overhead_bytes = constants.SESSION_OUTCOME_OVERHEAD_BYTES
-        added_bytes = sum(map(len, outcomes)) + len(outcomes) * overhead_bytes
-        has_capacity = added_bytes <= min(
-            constants.SESSION_SINGLE_RESULT_BYTES_MAX, constants.SESSION_RESULT_BYTES_MAX - self._cached_bytes
-        )
-        window_max = limits.SESSION_WINDOW_MAX
-        sessions, stored = self._sessions, self._outcomes
         cached: list[CommandOutcome] = []
-        while True:
-            if has_capacity:  # every node does this for every claim
-                self._cached_bytes += native.compiled.cache_new_outcomes(
-                    commands, outcomes, cached, sessions, stored, now_ms, window_max, overhead_bytes, CommandOutcome
-                )
-            if len(cached) == len(commands):
-                return cached
-            _, session, seq, ack, _ = commands[len(cached)]
-            outcome = outcomes[len(cached)]
+        for (_, session, seq, ack, _), outcome in zip(commands, outcomes, strict=True):
             if session:
-                entry = sessions.get(session)
-                if entry is None or seq < entry.floor or seq < ack or (session, seq) in stored:
-                    return cached
+                entry = self._sessions.get(session)
+                if entry is None or seq < entry.floor or seq < ack or (session, seq) in self._outcomes:
+                    break
                 self._mark_used(session, entry, now_ms)
                 self._discard_outcomes_below(session, entry, ack)
                 self.cache_outcome(session, seq, outcome)
             cached.append(new_tuple(CommandOutcome, (session, seq, outcome)))
+        return cached
+
+    def select_new(self, commands: list[LogCommand], first: int, kinds: Container[int]) -> list[LogCommand]:
+        """Returns the commands of these kinds from `first` on, as long as they are certain to be new, whatever their
+        outcomes evict. That holds while the sequence numbers of each session ascend."""
+        last_seqs: dict[int, int] = {}
+        for position in range(first, len(commands)):
+            kind, session, seq, ack, _ = commands[position]
+            is_new = not session or (seq > last_seqs.get(session, 0) and self.are_commands_new(session, seq, ack))
+            if kind not in kinds or not is_new:
+                return commands[first:position]
+            last_seqs[session] = seq
+        return commands[first:]
 
     def expire(self, before_ms: int, now_ms: int) -> int:
         """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call

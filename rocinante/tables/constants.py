@@ -22,7 +22,7 @@ FLOW_RELEASE_STEP_BYTES: Final = 4 * MIB
 FLOW_CHUNK_RECORDS: Final = 2048
 """Number of records that a reader scans before it briefly releases the state machine's lock (about 1 ms)."""
 FLOW_SEARCH_ROWS: Final = 65_536
-"""Number of rows that an address or port search in the C extension scans before the state machine's lock is released
+"""Number of rows that an address or port search scans before the state machine's lock is released
 (about 0.3 ms)."""
 FLOW_SEARCH_ROWS_PER_RECORD: Final = 8
 """Number of searched rows that count as one record toward `FLOW_SCAN_RECORDS_MAX`, so that a page takes about 10 ms.

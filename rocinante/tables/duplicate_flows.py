@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from rocinante import limits
-from rocinante.flows.batch import SLOT_BYTES
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import RawArray, RowStore

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowFilter
-from rocinante.flows.batch import SLOT_BYTES
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.filter import decode_filter, encode_filter
 from rocinante.tables import constants
 

@@ -7,6 +7,7 @@ the origin whose name sorts first, except among copies (`record_copies.py`)."""
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import repeat
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -14,14 +15,10 @@ from numpy.typing import NDArray
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowError, check_key
-from rocinante.flows.batch import (
-    SLOT_BYTES,
-    build_fixed_width_batch,
-    build_variable_length_batch,
-    find_invalid_keys,
-    view_value_fields,
-)
+from rocinante.flows import FlowError
+from rocinante.flows.batch import build_fixed_width_batch, build_variable_length_batch, view_value_fields
+from rocinante.flows.batch_bytes import check_keys
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.ipv4_mapped import find_mapped_keys, narrow_values, to_ipv4_keys, to_mapped_keys, widen_values
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.tables import constants
@@ -64,16 +61,11 @@ def parse_packed_keys(packed: bytes) -> RawArray:
         raise InvalidArgument(
             "packed_keys", f"has {count} keys, but a lookup accepts at most {limits.FLOW_LOOKUP_KEYS_MAX}"
         )
-    keys = np.frombuffer(packed, f"V{key_bytes}")
-    is_invalid = find_invalid_keys(keys)
-    if is_invalid.any():
-        index = int(is_invalid.argmax())
-        try:
-            check_key(keys[index].tobytes())
-        except FlowError as error:
-            raise InvalidArgument(f"packed_keys[{index}]", error.problem) from None
-        raise InvalidArgument(f"packed_keys[{index}]", "is not a valid flow key")
-    return keys
+    try:
+        check_keys(memoryview(packed), key_bytes)
+    except FlowError as error:
+        raise InvalidArgument(f"packed_keys[{error.index}]", error.problem) from None
+    return np.frombuffer(packed, f"V{key_bytes}")
 
 
 class _NewestRecords:
@@ -138,12 +130,9 @@ class BulkFlowLookup:
                     newest,
                 )
 
-    def mask_origin(self, origin: str) -> NDArray[np.bool_]:
-        """Returns a mask of the keys whose live record belongs to `origin`."""
-        is_match: NDArray[np.bool_] = self._statuses % VARIABLE_RECORD_FLAG == self._origins.get(
-            origin, VARIABLE_RECORD_FLAG
-        )
-        return is_match
+    @property
+    def has_variable_records(self) -> bool:
+        return bool(self._overflow)
 
     def get_alternate_keys(self, tables: Sequence[FlowTable]) -> tuple[I64, RawArray] | None:
         """Returns (positions, alternate keys) for flows that may be stored under the other address family, or None if
@@ -277,12 +266,14 @@ class BulkFlowLookup:
         return self._overflow.get(position) or bytes(self._slots[position].tobytes())
 
     def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:
-        """Yields (key, flow) for each flow that was found."""
-        origins = list(self._origins)
-        for position in np.flatnonzero(self._statuses).tolist():
-            key, status = self._keys[position].tobytes(), int(self._statuses[position])
-            value = self._overflow[position] if status & VARIABLE_RECORD_FLAG else self._slots[position].tobytes()
-            yield key, StoredFlow(origins[(status & ~VARIABLE_RECORD_FLAG) - 1], key, value)
+        """Iterates over (key, flow) for each flow that was found."""
+        positions = np.flatnonzero(self._statuses)
+        keys, values = self._keys[positions].tolist(), self._slots[positions].tolist()
+        if self._overflow:
+            values = list(map(self._overflow.get, positions.tolist(), values))
+        origins = map(["", *self._origins].__getitem__, (self._statuses[positions] % VARIABLE_RECORD_FLAG).tolist())
+        flows = map(tuple.__new__, repeat(StoredFlow), zip(origins, keys, values, strict=True))
+        return zip(keys, flows, strict=True)
 
     def build_result(self) -> BulkLookupResult:
         fixed = np.flatnonzero((self._statuses != 0) & (self._statuses < VARIABLE_RECORD_FLAG))

@@ -15,7 +15,7 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowFilter
-from rocinante.flows.batch import SLOT_BYTES
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.key import KEY_V6_BYTES, alternate_key, unmap_key
 from rocinante.tables import constants
 from rocinante.tables.aggregation import (
@@ -117,7 +117,8 @@ class FlowReadMixin:
         under one."""
         plain = [unmap_key(key) for key in keys]
         alternates = [key for key in map(alternate_key, plain) if key]
-        return plain + [entry.key for entry in self._get_flows(alternates, 0, origin) if entry is not None]
+        stored = self._get_flows(alternates, 0, origin) if alternates else []
+        return plain + [entry.key for entry in stored if entry is not None]
 
     def _get_flows(self, plain_keys: Sequence[bytes], now_ms: int, origin: str) -> list[StoredFlow | None]:
         if len(plain_keys) < _BULK_LOOKUP_KEYS_MIN:

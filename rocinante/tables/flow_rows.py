@@ -11,21 +11,15 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.flows import BatchInfo, FlowFilter, iter_pairs, validate_batch
-from rocinante.flows.batch import (
-    SLOT_BYTES,
-    BatchKind,
-    Buffer,
-    build_fixed_width_batch,
-    build_variable_length_batches,
-    split_batch,
-)
+from rocinante.flows.batch import BatchKind, Buffer, build_fixed_width_batch, build_variable_length_batches, split_batch
 from rocinante.flows.columnar import ColumnarBatch, parse_columnar_batch
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.matching import build_search_patterns, match_records
 from rocinante.flows.record import U64_MAX
-from rocinante.flows.session import is_status_key, mask_status_keys, may_contain_status_key
+from rocinante.flows.session import mask_status_keys, may_contain_status_key
 from rocinante.tables import constants
 from rocinante.tables.explicit_deadlines import (
     ExplicitDeadlines,
@@ -61,18 +55,12 @@ class FlowRowStore(RowStore):
         """Flags the rows to which a status record was written, so that these records are found without reading every
         key. A flag outlives its record until `find_status_rows`. None before the first such record."""
 
-    def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
+    def put(self, keys: RawArray, slots: RawArray) -> I64:
         live = self.live
-        rows = super()._write(write, keys, values)
+        rows = super().put(keys, slots)
         if self.live != live:  # an update keeps its row, and so its flag
             self._flag_status_keys(keys, rows)
         return rows
-
-    def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> int:
-        row = super().put_one(key, slot, deadline_ms)
-        if is_status_key(key):
-            self._flag_status_rows(np.array([row]))
-        return row
 
     def load(self, chunk: RowChunk) -> None:
         super().load(chunk)
@@ -105,10 +93,6 @@ class FlowRowStore(RowStore):
         if self._had_status is None or not (flagged := np.flatnonzero(self._had_status[rows])).size:
             return rows
         return np.delete(rows, flagged[mask_status_keys(self.keys[rows[flagged]])])
-
-    def put_columns(self, columns: ColumnarBatch) -> I64:
-        """Writes the flows of a batch in the compressed columnar encoding, and returns their rows."""
-        return self._write(native.compiled.write_packed, columns.unpack_keys(), columns.packed)
 
     def encode_batches(self, rows: I64) -> list[bytes]:
         """Encodes the flows in these rows as batches: one for the fixed-size records and others for the variable-length
@@ -189,9 +173,9 @@ class ParsedFlowBatch(NamedTuple):
     """The (key, value) records of a variable-length batch."""
 
 
-def parse_batch(raw_batch: Buffer) -> ParsedFlowBatch:
+def parse_batch(raw_batch: Buffer, records_max: int = limits.FLOW_BATCH_RECORDS_MAX) -> ParsedFlowBatch:
     """Decodes and validates a flow batch. Raises FlowError."""
-    batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+    batch_limits = {"records_max": records_max, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     packed = parse_columnar_batch(raw_batch, **batch_limits)
     if packed is not None:
         return ParsedFlowBatch(raw_batch, BatchInfo(packed.kind, packed.count), packed, None)

@@ -17,10 +17,9 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
-from rocinante.flows.batch import split_payload, view_value_fields
+from rocinante.flows import FlowFilter, TcpState, times_ms
+from rocinante.flows.batch import split_batch, view_value_fields
 from rocinante.flows.key import KEY_V6_BYTES
-from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
 from rocinante.tables.duplicate_flows import DuplicateFlowCounter
@@ -31,7 +30,6 @@ from rocinante.tables.flow_commands import (
     decode_delete,
     decode_delete_where,
     decode_expire,
-    decode_put,
 )
 from rocinante.tables.flow_rows import (
     FlowRowStore,
@@ -143,20 +141,6 @@ class FlowTables:
 
     # --- commands
 
-    def parse_put(self, body: bytes | memoryview) -> tuple[str, ParsedFlowBatch]:
-        """Decodes and validates a FLOW_PUT body for `write`. Raises InvalidArgument, ResourceExhausted (too many
-        origins or flows) or FailedPrecondition (linked origin)."""
-        origin, raw_batch = decode_put(body)
-        if not origin:
-            raise InvalidArgument("origin", "is empty")
-        try:
-            batch = parse_batch(raw_batch)
-        except FlowError as error:
-            raise InvalidArgument("batch", str(error)) from error
-        self.check_origin_writable(origin)
-        self.check_capacity(origin, [batch])
-        return origin, batch
-
     def check_origin_writable(self, origin: str) -> None:
         """Raises FailedPrecondition if the flows of `origin` are replicated from another datacenter, which alone may
         write them."""
@@ -199,21 +183,15 @@ class FlowTables:
         raw_batch, info, packed, pairs = batch
         if pairs is not None:
             table.put_variable_records(pairs, sources)
-        elif packed is not None:
-            store = table.get_or_create_store(packed.key_bytes)
-            store.explicit_deadlines.write(store.put_columns(packed), sources)
-        elif info.count == 1:
-            ((key, slot),) = iter_pairs(raw_batch, info)
-            store = table.get_or_create_store(len(key))
-            store.explicit_deadlines.write(store.put_one(key, slot, times_ms(slot)[0]), sources)
         else:
-            key_bytes = FIXED_KINDS[info.kind]
-            keys, slots = split_payload(payload(raw_batch), key_bytes)
-            store = table.get_or_create_store(key_bytes)
+            keys, slots = (
+                (packed.unpack_keys(), packed.unpack_values()) if packed else split_batch(raw_batch, info.kind)
+            )
+            store = table.get_or_create_store(keys.itemsize)
             store.explicit_deadlines.write(store.put(keys, slots), sources)
         for store in table.stores.values():
             if store.shortened_rows:
-                self.tombstones.add_rows(origin, store, np.unique(np.concatenate(store.shortened_rows)), self.entry)
+                self.tombstones.add_rows(origin, store, np.unique(store.shortened_rows), self.entry)
                 store.shortened_rows = []
         return FlowChangeEvent(FlowChangeKind.PUT, origin, raw_batch)
 
@@ -467,7 +445,7 @@ class FlowTables:
         newest: StoredFlow | None = None
         newest_value = b""
         newest_ms = -1
-        for table in self.select_tables(origin):
+        for table in self.tables.values() if len(self.tables) == 1 and not origin else self.select_tables(origin):
             entry = table.get_flow(key)
             if entry is None:
                 continue

@@ -8,7 +8,7 @@ Arrays use normal pages. Only the randomly accessed hash index of a large table 
 which cuts the time for inserts and updates by 10 to 20% with millions of flows. Huge pages for the entire table would
 make inserts, and updates during a snapshot, 50% more expensive, because the kernel zeroes 2 MiB on each first access.
 
-A row store (`rows.py`) also uses these arrays for its free list, its hash index (`native.compiled.Index`) and change
+A row store (`rows.py`) also uses these arrays for its free list, its hash index (`index.py`) and change
 tracking, which lets a reconnecting datacenter receive only the rows that changed. Each row stores the low 32 bits of
 the log index of its last change. This is ambiguous only for a row that has not changed for 4 billion entries, which may
 then be sent unnecessarily."""
@@ -25,9 +25,9 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from rocinante import native
 from rocinante.errors import ResourceExhausted
 from rocinante.limits import MIB
+from rocinante.tables.index import HashIndex, count_index_cells
 
 ArrayAllocator: TypeAlias = Callable[[int, DTypeLike], NDArray[Any]]
 """Allocator for a table's arrays, called with an item count and a dtype: either `reserve_array` or a function that
@@ -199,38 +199,14 @@ _HUGE_PAGE_START_BYTES: Final = 8 * MIB
 MiB huge page."""
 
 
-INDEX_PAGE_ROWS: Final = 552
-"""Average number of rows per hash index page. The fullest pages average 1 / ln 2 times as many, which fills 78% of
-their slots."""
-INDEX_PAGE_WORDS: Final = 2048
-_INDEX_PAGES_MIN: Final = 64
-"""Minimum page capacity of a hash index, which matters for small tables."""
-
-
-def count_index_words(capacity: int) -> int:
-    """Returns the size in words of the hash index array for `capacity` rows. It is twice the expected size, in case
-    pages must be split early."""
-    return 2 * (capacity // INDEX_PAGE_ROWS + _INDEX_PAGES_MIN) * INDEX_PAGE_WORDS
-
-
 def create_hash_index(
     keys: U64, capacity: int, allocate: ArrayAllocator, hash_secrets: Sequence[int]
-) -> tuple[U32, native.compiled.Index]:
+) -> tuple[U32, HashIndex]:
     """Creates a hash index and returns (bucket array, index). `keys` has the shape (capacity, words). Pass
     `hash_secrets` if another index shares the same arrays."""
-    buckets: U32 = allocate(count_index_words(capacity), np.uint32)
+    buckets: U32 = allocate(count_index_cells(capacity), np.uint32)
     if allocate is PRIVATE_ALLOCATOR:
         advise_huge_pages(buckets, _HUGE_PAGE_START_BYTES)
     key_bytes = keys.shape[1] * keys.itemsize
     secret = np.array(hash_secrets, np.uint64).tobytes() if hash_secrets else secrets.token_bytes(2 * key_bytes)
-    return buckets, native.compiled.Index(keys, buckets, key_bytes, secret, read_only=not keys.flags.writeable)
-
-
-def attach_hash_index(
-    arrays: tuple[NDArray[Any], NDArray[Any]], secret: bytes, counts: Sequence[int]
-) -> native.compiled.Index:
-    """Returns a read-only hash index over the (keys, buckets) arrays of another index, given that index's secret and
-    counters."""
-    index = native.compiled.Index(*arrays, len(secret) // 2, secret, read_only=True)
-    index.counts = tuple(counts)  # type: ignore[assignment]  # a tuple of six integers
-    return index
+    return buckets, HashIndex(keys, buckets, secret)

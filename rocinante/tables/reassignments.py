@@ -13,7 +13,6 @@ from typing import Final
 import numpy as np
 
 from rocinante.flows.batch import (
-    SLOT_BYTES,
     BatchKind,
     Mask,
     RawArray,
@@ -23,6 +22,7 @@ from rocinante.flows.batch import (
     view_value_fields,
 )
 from rocinante.flows.columnar import unpacked
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import KEY_V4_BYTES, unmap_address
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND

@@ -8,8 +8,8 @@ the value's prefix, so scans need only the slots.
 Row allocation depends only on the applied commands: the most recently freed rows are used first, then new rows at the
 end. Row numbers are therefore identical on all nodes and can be used in cursors and expiry commands.
 
-`rocinante.native` writes the values and looks up the keys. If a batch writes a row more than once, the last value
-wins."""
+`index.py` looks up the keys, and `slot_writer.py` writes the values. If a batch writes a row more than once, the last
+value wins."""
 
 from __future__ import annotations
 
@@ -20,11 +20,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from rocinante import native
 from rocinante.tables.mmap_array import (
     BLOCK_ROWS,
     I64,
-    INDEX_PAGE_WORDS,
     NO_ENTRY,
     U32,
     U64,
@@ -38,6 +36,7 @@ from rocinante.tables.mmap_array import (
     release_pages,
     reserve_array,
 )
+from rocinante.tables.slot_writer import SlotWriter
 
 FREE: Final = 0
 INLINE: Final = 1
@@ -96,6 +95,7 @@ class RowStore:
         "_index",
         "_last_appended_rows",
         "_prefaulted_rows",
+        "_writer",
         "change_indexes",
         "frozen_views",
         "key_bytes",
@@ -148,6 +148,8 @@ class RowStore:
         self.overflow_bytes = 0
         """Total size of the values in `overflow`."""
         self._buckets, self._index = create_hash_index(key_words, capacity, allocate, hash_secrets)
+        if self.slots.flags.writeable:
+            self._writer = SlotWriter(self.slots, self.states, self.change_indexes, self._block_deadlines)
         self.frozen_views: list[FrozenRowView] = []
         self.marks: NDArray[np.bool_] | None = None
         """Mark flag of each row. During a full sync from another datacenter, marks the rows that the sync has not sent
@@ -155,7 +157,7 @@ class RowStore:
         beyond the end of the array are unmarked."""
         self.superseded_count = 0
         """Number of `SUPERSEDED` rows."""
-        self.shortened_rows: list[I64] | None = None
+        self.shortened_rows: list[int] | None = None
         """Rows whose deadline was moved earlier. Collected only if this is not None and change tracking is enabled."""
 
     @property
@@ -167,20 +169,13 @@ class RowStore:
     @counts.setter
     def counts(self, counts: Sequence[int]) -> None:
         self.used, self.live, self._free.count, self.overflow_bytes, *index = counts
-        self._index.counts = tuple(index)  # type: ignore[assignment]  # a tuple of six integers
+        self._index.counts = index
 
     # --- lookups
 
-    @property
-    def lookup_arrays(self) -> tuple[native.compiled.Index, RawArray, RawArray]:
-        """The hash index, the slots and the states, with which the C extension looks up values."""
-        return self._index, self.slots, self.states
-
     def find(self, keys: RawArray) -> I64:
         """Returns the row number of each key, or -1 for a missing key."""
-        rows: I64 = np.empty(len(keys), np.int64)
-        self._index.find(keys, rows)
-        return rows
+        return self._index.find(keys.tobytes())
 
     def find_one(self, key: bytes) -> int:
         return self._index.find_one(key)
@@ -217,10 +212,8 @@ class RowStore:
 
     def search(self, first: int, stop: int, patterns: bytes) -> I64:
         """Returns the live rows from `first` to `stop` - 1 whose key matches one of the patterns
-        (`native.compiled.search`)."""
-        stop = max(first, min(stop, self.used))
-        buffer: I64 = np.empty(stop - first, np.int64)
-        matches = buffer[: native.compiled.search(self.keys, self.key_bytes, first, stop, patterns, buffer)]
+        (`HashIndex.search`)."""
+        matches = self._index.search(first, max(first, min(stop, self.used)), patterns)
         states = self.states[matches]
         live_rows: I64 = matches[(states != FREE) & (states != SUPERSEDED)]
         return live_rows
@@ -252,70 +245,22 @@ class RowStore:
     def put(self, keys: RawArray, slots: RawArray) -> I64:
         """Writes values that fit in their slots and returns their rows. If a key occurs more than once, the last value
         wins."""
-        return self._write(native.compiled.write_values, keys, slots)
-
-    def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
-        """Allocates rows for the keys, writes the values with a function from `native.compiled`, and returns the
-        rows."""
         rows = self._find_or_allocate_rows(keys)
         if self.overflow or self.superseded_count or self.marks is not None:
             self._clear_row_metadata(rows)
-        change_index = self._entry.change_index
-        shortened_rows = write(
-            rows, values, self.slots, self._block_deadlines, self.states, self.change_indexes, change_index
-        )
-        if shortened_rows and self.shortened_rows is not None:
-            self.shortened_rows.append(np.frombuffer(shortened_rows, np.int64))
-        return rows
-
-    def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> int:
-        """Writes a single flow and returns its row, five times as fast as `put` with its forty NumPy operations.
-
-        Do not use it to write a batch. If a key occurs twice in a batch, `put` temporarily allocates an extra row, so
-        the row numbers would diverge from those on other nodes."""
-        row = self._index.find_one(key)
-        if row >= 0:
-            if self.frozen_views:
-                self._copy_on_write(np.array([row]))
-        else:
-            row = self._allocate_row()
-            self._index.insert_one(row, key)
-            self.live += 1
+        values = np.ascontiguousarray(slots).data.cast("B")
         if (change_index := self._entry.change_index) is not None:
-            self.change_indexes[row] = change_index
-            if self.shortened_rows is not None and (deadline_ms or NEVER) < self._get_deadline(row):
-                self.shortened_rows.append(np.array([row]))
-        self.slots[row] = slot
-        if (deadline_ms or NEVER) < self._block_deadlines[row // BLOCK_ROWS]:
-            self._block_deadlines[row // BLOCK_ROWS] = deadline_ms or NEVER
-        if self.overflow or self.superseded_count or self.marks is not None:
-            self._clear_row_metadata(np.array([row]))
-        self.states[row] = INLINE
-        return row
-
-    def _get_deadline(self, row: int) -> int:
-        """Returns the deadline of a row, or 0 if it contains no live flow."""
-        if self.states[row] in {FREE, SUPERSEDED}:
-            return 0
-        return int.from_bytes(self.slots[row].tobytes()[:8]) or int(NEVER)
-
-    def _allocate_row(self) -> int:
-        """Allocates the most recently freed row, or a new row at the end."""
-        if not self._free.count:
-            self.used += 1
-            self._prefault(self.used)
-            return self.used - 1
-        row = int(self._free.peek(1)[0])
-        self._free.pop(1)
-        if self.frozen_views:
-            self._copy_on_write(np.array([row]))
-        return row
+            shortened_rows = self._writer.track_changes(rows, values, change_index)
+            if shortened_rows and self.shortened_rows is not None:
+                self.shortened_rows += shortened_rows
+        self._writer.write(rows, values)
+        return rows
 
     def put_overflow(self, values: Mapping[bytes, bytes]) -> I64:
         """Writes flows whose values are too large for their slots, and returns their rows. `values` is by key."""
         prefixes = b"".join(value[: self.slot_bytes] for value in values.values())
         keys = np.frombuffer(b"".join(values), f"V{self.key_bytes}")
-        rows = self._write(native.compiled.write_values, keys, np.frombuffer(prefixes, f"V{self.slot_bytes}"))
+        rows = self.put(keys, np.frombuffer(prefixes, f"V{self.slot_bytes}"))
         self.states[rows] = OVERFLOW
         self.overflow.update(zip(rows.tolist(), values.values(), strict=True))
         self.overflow_bytes += sum(map(len, values.values()))
@@ -334,12 +279,11 @@ class RowStore:
     def _find_or_allocate_rows(self, keys: RawArray) -> I64:
         """Returns the row of each key, inserting missing keys first into the most recently freed rows and then into new
         rows at the end."""
-        rows: I64 = np.empty(len(keys), np.int64)
         free = self._free.peek(len(keys))
         if self.frozen_views and free.size:
             self._copy_on_write(free.astype(np.int64))
         self._prefault(self.used + min(self._last_appended_rows, len(keys)))
-        allocated, unused_rows = self._index.find_or_add(keys, rows, free, self.used, self.states)
+        rows, allocated, surplus = self._index.find_or_add(keys.tobytes(), free, self.used)
         if self.frozen_views:
             self._copy_on_write(rows)
         reused = min(allocated, len(free))
@@ -347,9 +291,9 @@ class RowStore:
         if allocated:
             self._free.pop(reused)
             self.used += self._last_appended_rows
-            self.live += allocated - len(unused_rows) // 8
-            if unused_rows:
-                self._free.push(np.frombuffer(unused_rows, np.int64))
+            self.live += allocated - len(surplus)
+            if surplus:
+                self._free.push(np.array(surplus))
         return rows
 
     def mark_superseded(self, rows: I64, updated_ms: U64) -> None:
@@ -441,7 +385,7 @@ class RowStore:
         """Returns every array with the number of bytes that may have been written to it."""
         return [
             *self.get_row_regions(self.used),
-            (self._buckets, self._index.pages * INDEX_PAGE_WORDS * self._buckets.itemsize),
+            (self._buckets, self._index.used_bytes),
         ]
 
     def get_row_regions(self, rows: int) -> list[tuple[RawArray, int]]:
@@ -486,8 +430,8 @@ class RowStore:
         self.superseded_count += int(np.count_nonzero(chunk.states == SUPERSEDED))
         self.overflow.update(chunk.overflow)
         self.overflow_bytes += sum(map(len, chunk.overflow.values()))
-        found_rows: I64 = np.empty(len(rows), np.int64)
-        if self._index.find(chunk.keys, found_rows) or self._index.add(chunk.keys, found_rows, rows, stop):
+        _, allocated, surplus = self._index.find_or_add(chunk.keys.tobytes(), rows[::-1].astype(np.uint32), stop)
+        if allocated != len(rows) or surplus:
             raise ValueError("duplicate key in the loaded rows")
         self.live += len(rows)
 
@@ -573,16 +517,18 @@ class FrozenRowView:
     def save_rows(self, rows: I64) -> None:
         """Saves copies of rows that are about to be modified."""
         store = self._store
-        if self._marks is not None or store.overflow:
-            self._save_row_metadata(rows[(rows < self.used) & (rows >= self.read_position)])
+        positions = self._copy_positions
+        rows = rows[(rows < self.used) & (rows >= self.read_position)]
+        rows = rows[positions[rows] == 0]
+        if not rows.size:
+            return
+        positions[rows] = numbers = np.arange(1, len(rows) + 1)
+        rows = rows[positions[rows] == numbers]  # that keeps one occurrence of a repeated row, without sorting
+        first, self._saved_count = self._saved_count, self._saved_count + len(rows)
+        positions[rows] = numbers[: len(rows)] + first
         arrays: tuple[RawArray, ...] = (store.states, store.keys, store.slots, store.change_indexes)
-        self._saved_count = native.compiled.save_rows(
-            rows, self._copy_positions, self.read_position, self._saved_count, arrays, self._saved_arrays
-        )
-
-    def _save_row_metadata(self, rows: I64) -> None:
-        """Copies the mark-and-sweep flags and oversized values of rows that have not been copied yet."""
-        store, rows = self._store, rows[self._copy_positions[rows] == 0]
+        for array, copies in zip(arrays, self._saved_arrays, strict=True):
+            array.take(rows, out=copies[first : self._saved_count], mode="clip")
         if self._marks is not None:
             in_range = rows[rows < len(self._marks)]
             self._saved_marks[in_range] = self._marks[in_range]
@@ -592,7 +538,9 @@ class FrozenRowView:
 
     def _restore_rows(self, positions: U32, arrays: tuple[RawArray, ...]) -> None:
         """Overwrites the current content in `arrays` with the saved copies at `positions`."""
-        native.compiled.restore_rows(positions, self._saved_count, self._saved_arrays, arrays)
+        changed = np.flatnonzero(positions)
+        for array, copies in zip(arrays, self._saved_arrays, strict=True):
+            array.put(changed, copies.take(positions[changed] - 1))
 
     def read_chunk(self, first: int, stop: int) -> RowChunk:
         """Returns the frozen rows `first` to `stop` - 1, with keys and slots only for rows that contained a flow. The

@@ -55,8 +55,6 @@ BROAD_EXCEPTS: dict[str, str] = {
     "RequestBatcher._send_responses": "request batch entry point: logged, returns INTERNAL",
     "rocinante/server/api/grpc/etcd/kv.py: "
     "RequestBatcher._submit_batch": "request batch entry point: logged, returns INTERNAL",
-    "rocinante/server/api/grpc/flow_put.py: PutFastPath.try_accept": "request entry point: logged, returns INTERNAL",
-    "rocinante/server/api/grpc/flow_put.py: PutFastPath._respond": "request entry point: logged, returns INTERNAL",
     "rocinante/server/api/grpc/watch/broadcast.py: "
     "WatchBroadcast._send_round": "event loop callback: logged, and all watches end",
     "rocinante/server/api/grpc/watch/broadcast.py: "

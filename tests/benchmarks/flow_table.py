@@ -11,8 +11,8 @@ from typing import Final
 
 import psutil
 
-from rocinante.flows import packed
-from rocinante.tables.flow_rows import FlowRowStore, parse_batch
+from rocinante.flows.batch import BatchKind, split_batch
+from rocinante.tables.flow_rows import FlowRowStore
 from rocinante.tables.mmap_array import CurrentLogEntry
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 from rocinante.tools.bench.stats import describe_host
@@ -28,7 +28,7 @@ def measure_memory(flows: int) -> dict[str, float]:
     batches = BatchGenerator(FlowKind.IPV4, _BATCH_RECORDS, zone=1, deadline_ms=now_ms + 10**7, updated_ms=now_ms)
 
     def add_batch() -> int:
-        store.put_columns(parse_batch(bytes(packed(batches.build_batch(store.used, 1)))).packed)
+        store.put(*split_batch(batches.build_batch(store.used, 1), BatchKind.V4))
         if store.shortened_rows:
             store.shortened_rows.clear()
         return psutil.Process().memory_info().rss

@@ -269,7 +269,7 @@ class LocalNode:
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         """Prepares a flow batch as with `flows.timeouts: off`, so that tests read back the records that they wrote."""
-        return self._timeouts.fill_times_any_encoding(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
+        return self._timeouts.fill_times(batch, self.now_ms())
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         future: Future[ReadPoint] = Future()

@@ -22,7 +22,6 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import suppress
 from typing import Final
 
-from rocinante import native
 from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import (
     BackendLike,
@@ -236,8 +235,7 @@ class FlowAffinity(ClosingContext):
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Returns the flow's backend and marks the flow as in use. Never blocks. Returns None if this process does not
         know a backend for the flow yet."""
-        # `fast_ipv4_key` is inlined, because the call would cost a tenth of a lookup.
-        key = (native.compiled.flow_key(flow) if type(flow) is FlowTuple else None) or pack_flow_key(flow)
+        key = pack_flow_key(flow)
         assignment = self._get_assignment(key)
         now_s = self._now_s()
         if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:

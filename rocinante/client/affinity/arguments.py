@@ -17,7 +17,7 @@ from rocinante.client.affinity.stored import intern_backend
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key, selection_to_pb
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowTuple
-from rocinante.flows.key import ADDRESS_BYTES, BACKEND_NAME_HINT, fast_ipv4_key
+from rocinante.flows.key import ADDRESS_BYTES, BACKEND_NAME_HINT
 from rocinante.flows.record import U16_MAX, coerce_backend
 
 logger = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ def parse_flow(flow: FlowTuple | str) -> tuple[FlowTuple, bytes]:
             raise InvalidArgument(f"flow.{error.field}".rstrip("."), error.problem) from None
     if not isinstance(flow, FlowTuple):
         raise InvalidArgument("flow", f"must be a FlowTuple or its string form, not {type(flow).__name__}")
-    return flow, fast_ipv4_key(flow) or pack_flow_key(flow)
+    return flow, pack_flow_key(flow)
 
 
 def parse_backend(value: object, field: str = "choose") -> Backend:

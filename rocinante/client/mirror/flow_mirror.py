@@ -46,7 +46,7 @@ from rocinante.client.mirror.table import (
 )
 from rocinante.client.types import DeleteFlowsResult, FlowChange, FlowCount, FlowCounts, FlowEntry, PutFlowsResult
 from rocinante.flows import Backend, FlowColumns, FlowFilter, TcpState
-from rocinante.flows.key import alternate_key, fast_ipv4_key
+from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
@@ -241,7 +241,7 @@ class LocalFlowMirror(StreamingFlowMirror[MirrorTable], FlowMirror):
     # --- lookups
 
     def get(self, flow: Flow) -> MirroredFlow | None:
-        key = fast_ipv4_key(flow) or pack_flow_key(flow)
+        key = pack_flow_key(flow)
         sole_origin = self._table.sole_origin
         if sole_origin is not None:
             origin, get_value = sole_origin

@@ -39,8 +39,6 @@ from rocinante.flows.batch import (
     build_batch,
     build_variable_length_batch,
     encode_record,
-    is_valid_fixed,
-    peek_header,
 )
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import (
@@ -56,8 +54,6 @@ RECORD_BYTES_MAX: Final = PAIRS[BatchKind.V6].size
 """Size of the largest fixed-width record."""
 _KEY_BYTES: Final = {BatchKind.V4: KEY_V4_BYTES, BatchKind.V6: KEY_V6_BYTES}
 _KINDS: Final = tuple(BatchKind)
-_SMALL_BATCH_BYTES_MAX: Final = 4096
-"""A batch up to this size is within all limits, so one call of the C extension validates it."""
 _LENGTH_FIELDS_BYTES: Final = 3
 """Bytes that a variable-length record uses for its two length fields."""
 FlowInput = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
@@ -130,11 +126,6 @@ def _encode_record_objects(records: list[FlowRecord]) -> list[EncodedFlowRecords
 
 
 def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> EncodedFlowRecords:
-    if len(encoded) <= _SMALL_BATCH_BYTES_MAX and is_valid_fixed(encoded):
-        kind, count = peek_header(encoded)
-        return EncodedFlowRecords(
-            BatchKind(kind), dict(PAIRS[kind].iter_unpack(encoded[HEADER_BYTES:])), count, encoded
-        )
     batch = bytes(unpacked(encoded, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX))
     info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
     if not is_validated:

@@ -139,7 +139,7 @@ def find_record_keys(change: FlowChangeEvent) -> Sequence[bytes]:
     if kind == BatchKind.V6:
         return _select_keys(bytes(batch), HEADER_BYTES, PAIRS[kind].size)
     if kind == PACKED_V6:
-        return _select_keys(ColumnarBatch(batch, peek_header(batch).count).unpack_keys().tobytes(), 0, KEY_V6_BYTES)
+        return _select_keys(ColumnarBatch(batch).unpack_keys().tobytes(), 0, KEY_V6_BYTES)
     if kind == BatchKind.VARIABLE and SESSION_KEY_PREFIX in bytes(batch):
         pairs = iter_pairs(batch, BatchInfo(BatchKind.VARIABLE, peek_header(batch).count))
         return [key for key, _ in pairs if _is_record_key(key)]

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows import FlowRecord, TcpState, format_endpoint, unpack_record
-from rocinante.flows.batch import KEY_DTYPES, VALUE_DTYPES
+from rocinante.flows.dtypes import KEY_DTYPES, VALUE_DTYPES
 from rocinante.flows.key import PROTOCOL_NAMES, format_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.session import SESSION_PROTOCOL, label_session

@@ -287,13 +287,7 @@ class Node:
         return UpdateLifetimes.for_batch(batch, self._timeouts)
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
-        return self._timeouts.fill_times_any_encoding(
-            batch,
-            self.clock.now_ms(),
-            ahead_ms=self._state.links.max_skew_ms,
-            records_max=limits.FLOW_BATCH_RECORDS_MAX,
-            bytes_max=limits.FLOW_BATCH_BYTES_MAX,
-        )
+        return self._timeouts.fill_times(batch, self.clock.now_ms(), self._state.links.max_skew_ms)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         replica = self.replica

@@ -37,7 +37,7 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER, Buffer, Mask, RawArray
-from rocinante.flows.columnar import parse_columnar_batch
+from rocinante.flows.columnar import unpacked
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, encode_key_frame
 from rocinante.state.stick_tables.commands import StickTableChange
@@ -206,12 +206,10 @@ def sanitize_changes(changes: bytes) -> bytes:
 def _is_valid_batch(batch: memoryview) -> bool:
     bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     try:
-        columns = parse_columnar_batch(batch, **bounds)
-        if columns is not None:
-            return not columns.has_invalid_records()
+        fixed = unpacked(batch, **bounds)
         check_records(
-            batch,
-            validate_batch(batch, **bounds),
+            fixed,
+            validate_batch(fixed, **bounds),
             backend_name_bytes_max=limits.FLOW_BACKEND_NAME_BYTES_MAX,
             application_data_bytes_max=limits.FLOW_APPLICATION_DATA_BYTES_MAX,
         )

@@ -19,9 +19,9 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound, OutOfRange
 from rocinante.flows import packed, payload
-from rocinante.flows.batch import HEADER, SLOT_BYTES, BatchKind, Mask, build_fixed_width_batch, split_payload
+from rocinante.flows.batch import HEADER, BatchKind, Mask, build_fixed_width_batch, split_payload
 from rocinante.flows.columnar import is_columnar
-from rocinante.native.fallback.batch_dtypes import FIXED_KINDS, PACKED_KINDS
+from rocinante.flows.dtypes import FIXED_KINDS, PACKED_KINDS, SLOT_BYTES
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.state.constants import KV_CHUNK_KEYS
 from rocinante.state.datacenter_links.commands import (

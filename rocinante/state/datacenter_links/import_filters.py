@@ -11,13 +11,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.flows import times_ms, unpacked
-from rocinante.flows.batch import (
-    SLOT_BYTES,
-    build_fixed_width_batch,
-    build_variable_length_batch,
-    split_batch,
-    view_value_fields,
-)
+from rocinante.flows.batch import build_fixed_width_batch, build_variable_length_batch, split_batch, view_value_fields
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.state.datacenter_links.commands import LinkSourceState
 from rocinante.tables.flow_rows import ParsedFlowBatch, contains_keys, find_live_rows, group_by_key_length, parse_batch
 from rocinante.tables.flows import FlowTables

@@ -11,7 +11,7 @@ import numpy as np
 from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument
-from rocinante.flows.batch import SLOT_BYTES
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.state import constants
 from rocinante.state.auth_store import decode_auth_header, decode_auth_records
 from rocinante.state.cluster_versions import decode_cluster_version, get_cluster_version

@@ -26,7 +26,8 @@ from rocinante.flows import (
 )
 from rocinante.flows.key import IPV4_MAPPED_PREFIX, unmap_key
 from rocinante.formats.flow_json import record_from_json, record_to_json
-from rocinante.formats.flow_messages import filter_from_message, records_from_messages
+from rocinante.formats.flow_messages import encode_objects, filter_from_message, record_to_message
+from rocinante.formats.flow_objects import encode_message
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, RaftEntry
@@ -120,10 +121,12 @@ def fuzz_message(data: bytes) -> None:
             for key, value in _sample_pairs():
                 flow_filter.matches(key, value, "dc1")
             return
-        decoded = records_from_messages(flow_pb2.PutFlowsRequest.FromString(data[1:]).flows)
+        batch = encode_objects(flow_pb2.PutFlowsRequest.FromString(data[1:]))
     except (DecodeError, InvalidArgument):
         return
-    encode_batch(decoded)
+    pairs = iter_pairs(batch, validate_batch(batch, records_max=len(batch), bytes_max=len(batch)))
+    for (key, value), record in zip(pairs, decode_batch(batch), strict=True):
+        assert encode_message(key, value, "dc1") == record_to_message(record, "dc1").SerializeToString()
 
 
 def fuzz_json(data: bytes) -> None:

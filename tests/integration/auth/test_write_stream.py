@@ -19,7 +19,6 @@ from tests.integration.auth.principals import TOKENS, make_policy_store
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
 from tests.integration.grpc.write_stream import RawWriteStream, as_objects, claim, make_flow, release
-from tests.support.native_backends import require_c_extension
 from tests.support.polling import wait_until
 
 TOKEN = TOKENS["writes zone 7"]
@@ -46,7 +45,6 @@ def stream(server):
 @pytest.fixture
 def read_outcomes(stream, store, tmp_path):
     """Enables the audit log. Returns a function that closes it and returns the outcomes of its records."""
-    require_c_extension()
     assert stream.exchange(release(OWN)) == [0]
     store.audit.configure(to_log=False, file=tmp_path / "audit")
 

@@ -36,6 +36,17 @@ with Client(sys.argv[1]) as client, client.flows.mirror(shared=sys.argv[2]) as m
     print(len(mirror), flush=True)
     sys.stdin.read()
 """
+INTERPRETED_PROGRAM = """
+import sys
+from tests.support.interpreted import import_from_source
+import_from_source()
+from rocinante.client import Client
+from tests.integration.client.flow_helpers import tcp_record
+with Client(sys.argv[1]) as client, client.flows.mirror(shared=sys.argv[2]) as mirror:
+    assert all(tcp_record(number) in mirror for number in range(1_000))
+    print("found", flush=True)
+    sys.stdin.read()
+"""
 
 
 def file_suffixes(directory: Path) -> set[str]:
@@ -90,6 +101,18 @@ def test_shared_mirror_outlives_updater_process(single_node: InProcessCluster, c
         assert sorted_rows(mirror) == sorted_rows(client)
         assert mirror._header.version >> GENERATION_BITS == 1, "the takeover must reuse the existing table"  # type: ignore[attr-defined]
     assert file_suffixes(tmp_path) == set(), "the last process must remove the files"
+
+
+@pytest.mark.slow
+def test_compiled_and_interpreted_processes_share_a_mirror(single_node, client, tmp_path):
+    records = [tcp_record(number) for number in range(1_000)]
+    client.flows.put(records)
+    program = "-c", INTERPRETED_PROGRAM, single_node.endpoints[0], str(tmp_path)
+    with running_python(*program), client.flows.mirror(shared=tmp_path) as mirror:
+        assert mirror._updater is None, "the interpreted process is the updater"
+        assert all(record in mirror for record in records)
+    with client.flows.mirror(shared=tmp_path) as mirror, running_python(*program):
+        assert mirror._updater is not None
 
 
 def test_second_mirror_takes_over_updates_when_first_is_closed(single_node: InProcessCluster, tmp_path: Path) -> None:

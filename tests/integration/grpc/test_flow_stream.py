@@ -11,13 +11,14 @@ from copy import copy
 import grpc
 import pytest
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.errors import Unavailable
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.key import alternate_key
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import flow_pb2 as pb
+from rocinante.server.api.grpc.flow_writes import rounds
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.grpc.flow_writes.sources import WriteStream
 from rocinante.server.api.grpc.router import GrpcRouter
@@ -28,7 +29,6 @@ from tests.integration.grpc.transports import either_transport
 from tests.integration.grpc.write_stream import RawWriteStream, as_objects, claim, make_flow, release, summarize
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
-from tests.support.native_backends import require_c_extension
 from tests.support.polling import wait_until
 
 A, B = make_flow(1), make_flow(2)
@@ -107,16 +107,13 @@ def test_stream_and_unary_calls_match_general_handlers(serve, monkeypatch, tmp_p
             return responses, sorted(node.state.list_flows(FlowFilter(), 999, b"", 0).flows), records
 
     streamed, unary = run(is_streamed=True), run(is_streamed=False)
-    monkeypatch.setattr(native.compiled, "parse_flow_request", lambda _message: None)
-    monkeypatch.setattr(native.compiled, "parse_flow_objects", lambda *_arguments: None)
-    monkeypatch.setattr(native.compiled, "expand_flow_results", lambda _response: None)
+    monkeypatch.setattr(rounds, "parse_request", lambda _message: None)
     assert len(streamed[2]) > 200
     assert streamed == unary == run(is_streamed=False)
     assert {0, 1, 2, "INVALID_ARGUMENT"} <= set(map(summarize, streamed[0]))
 
 
 def test_audited_objects_never_reach_general_handlers(node, serve, monkeypatch, tmp_path):
-    require_c_extension()
     store = PolicyStore()
     store.audit.configure(to_log=False, file=tmp_path / "audit")
     with closing(RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=store).port}")) as client:

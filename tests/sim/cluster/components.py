@@ -79,7 +79,8 @@ class CheckedStateMachine(StateMachine):
         def record_flow_write_run(commands: Sequence[LogCommand], outcomes: Sequence[bytes], now_ms: int) -> Any:
             cached = cache_while_new(commands, outcomes, now_ms)
             for command, outcome in zip(commands, cached, strict=False):
-                self._executed.append((command.session, command.seq, command.kind, bytes(command.body), outcome.result))
+                if not isinstance(result := outcome.result, RocinanteError):
+                    self._executed.append((command.session, command.seq, command.kind, bytes(command.body), result))
             return cached
 
         applier._state.sessions.cache_while_new = record_flow_write_run

@@ -31,6 +31,8 @@ from tests.unit.flows.sample_batches import (
 )
 from tests.unit.flows.strategies import flow_records
 
+pytestmark = pytest.mark.kernel
+
 
 def validate(batch: bytes) -> BatchInfo:
     return validate_batch(batch, records_max=65_536, bytes_max=8 << 20)

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante import native
 from rocinante.flows import (
     BatchKind,
     FlowError,
@@ -22,11 +21,12 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.batch import payload, split_payload
-from rocinante.flows.columnar import column_min, is_columnar, parse_columnar_batch
-from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX
+from rocinante.flows.columnar import COMPRESSION_RATIO_MAX, column_min, is_columnar, parse_columnar_batch
 from tests.unit.flows import reference_encoder
 from tests.unit.flows.random_batches import field_widths, random_batch
 from tests.unit.flows.strategies import flow_records
+
+pytestmark = pytest.mark.kernel
 
 DEADLINE_OFFSETS = {1: 16, 2: 40}
 """Offset of the deadline in a record, by batch kind."""
@@ -158,7 +158,7 @@ def test_bit_flip_is_rejected_or_round_trips(offset: int, bit: int) -> None:
 @pytest.mark.slow
 @given(flows=st.lists(flow_records(), min_size=1, max_size=8), data=st.data())
 def test_packed_columns_match_unpacked_batch(flows: list[FlowRecord], data: st.DataObject) -> None:
-    """Keys, values and validation results agree between both forms, for valid records and after random bit flips."""
+    """Keys and values agree between both forms, for valid records and after random bit flips."""
     for batch in encode_batch(flows * 20):
         if batch[5] == BatchKind.VARIABLE:
             continue
@@ -170,8 +170,5 @@ def test_packed_columns_match_unpacked_batch(flows: list[FlowRecord], data: st.D
             continue  # not worth packing
         key_bytes = {1: 16, 2: 40}[mutated[5]]
         keys, values = split_payload(payload(bytes(mutated)), key_bytes)
-        assert columns.has_invalid_records() == (native.compiled.find_invalid_record(bytes(mutated)) >= 0)
         assert columns.unpack_keys().tobytes() == keys.tobytes()
-        slots = np.empty(len(values), values.dtype)
-        native.compiled.unpack_values(columns.packed, slots)
-        assert slots.tobytes() == values.tobytes()
+        assert columns.unpack_values().tobytes() == values.tobytes()

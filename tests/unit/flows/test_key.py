@@ -5,6 +5,7 @@ An endpoint that is ambiguous or lacks a port must be rejected with an error tha
 from __future__ import annotations
 
 import ipaddress
+import struct
 
 import pytest
 from hypothesis import example, given
@@ -12,9 +13,11 @@ from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowTuple, check_key, parse_endpoint, unpack_key
-from rocinante.flows.key import GROUP_ZONES, format_address, parse_address, zone_for_group
+from rocinante.flows.key import GROUP_ZONES, IPV4_MAPPED_PREFIX, format_address, parse_address, zone_for_group
 from rocinante.formats.flow_json import record_from_json
 from tests.unit.flows.strategies import flow_tuples
+
+pytestmark = pytest.mark.kernel
 
 
 @given(st.lists(st.sampled_from([b"\0\0", b"\0\1", b"\xff\xff", b"\x0a\xb0"]), min_size=8, max_size=8).map(b"".join))
@@ -187,3 +190,21 @@ def test_group_zones_spread_within_reserved_range() -> None:
 def test_invalid_group_name_is_rejected(name: str) -> None:
     with pytest.raises(FlowError, match="is not a valid group name: use at most 63 letters, digits"):
         zone_for_group(name)
+
+
+ADDRESSES = st.one_of(
+    st.binary(min_size=4, max_size=4),
+    st.sampled_from([b"\n\0\0\1", bytes(16), b"\1" * 16, IPV4_MAPPED_PREFIX + b"\n\0\0\1", b"", b"12345"]),
+)
+NUMBERS = st.one_of(st.integers(0, 65_535), st.sampled_from([443, -1, 65_536]))
+
+
+@given(st.builds(FlowTuple, NUMBERS, st.sampled_from([1, 6, 58, 256]), ADDRESSES, NUMBERS, ADDRESSES, NUMBERS))
+def test_only_a_valid_tuple_has_a_key(flow):
+    try:
+        flow.plain().check()
+    except FlowError:
+        with pytest.raises((FlowError, struct.error)):
+            flow.key()
+    else:
+        assert unpack_key(flow.key(), reverse=flow.reversed) == flow.plain()

@@ -19,10 +19,11 @@ from rocinante.flows import (
     encode_batch,
     packed,
     unpacked,
-    validate_batch,
 )
 from rocinante.flows.timeouts import NO_DEADLINE, TIMEOUT_NAMES, TimeoutTable
 from tests.unit.flows.strategies import flow_records
+
+pytestmark = pytest.mark.kernel
 
 NOW_MS = 1_800_000_000_000
 DEFAULT = {name: 100 + number for number, name in enumerate(TIMEOUT_NAMES)}
@@ -39,8 +40,7 @@ def with_times_filled(*flows: FlowRecord, timeouts: TimeoutTable = TIMEOUTS) -> 
     """Fills in the times of flows of any kind, and returns the flows in the order of `encode_batch`."""
     result = []
     for batch in encode_batch(flows):
-        info = validate_batch(batch, records_max=65_536, bytes_max=1 << 23)
-        result += decode_batch(timeouts.fill_times(batch, info, NOW_MS))
+        result += decode_batch(timeouts.fill_times(batch, NOW_MS))
     return result
 
 
@@ -113,8 +113,7 @@ def test_deadline_starts_at_update_time_or_now(updated_ms: int, expected_s: int)
 def test_explicit_deadline_is_preserved() -> None:
     explicit = [replace(make_flow("udp"), deadline_ms=deadline) for deadline in (1, NOW_MS + 5, NO_DEADLINE)]
     (batch,) = encode_batch(explicit)
-    info = validate_batch(batch, records_max=9, bytes_max=9999)
-    assert TIMEOUTS.fill_times(batch, info, NOW_MS) is batch, "a complete batch must not be copied"
+    assert TIMEOUTS.fill_times(batch, NOW_MS) is batch, "a complete batch must not be copied"
     mixed = [explicit[0], make_flow("udp"), explicit[1], make_flow("icmp"), explicit[2]]
     assert [record.deadline_ms - NOW_MS for record in with_times_filled(*mixed)] == [
         1 - NOW_MS,
@@ -129,9 +128,8 @@ def test_explicit_deadline_is_preserved() -> None:
 @given(st.lists(flow_records(), min_size=1, max_size=40))
 def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):
-        info = validate_batch(batch, records_max=65_536, bytes_max=1 << 23)
         before = decode_batch(batch)
-        for original_record, filled in zip(before, decode_batch(TIMEOUTS.fill_times(batch, info, NOW_MS)), strict=True):
+        for original_record, filled in zip(before, decode_batch(TIMEOUTS.fill_times(batch, NOW_MS)), strict=True):
             timeout_ms = TIMEOUTS.timeout_ms(
                 original_record.original.zone,
                 original_record.original.protocol,
@@ -151,18 +149,15 @@ def test_batch_timeouts_agree_with_per_record_lookup(flows: list[FlowRecord]) ->
 @given(st.lists(flow_records(), min_size=1, max_size=40))
 def test_only_update_time_is_filled_when_no_timeouts_are_configured(flows: list[FlowRecord]) -> None:
     for batch in encode_batch(flows):
-        filled = TimeoutTable(None).fill_times_any_encoding(batch, NOW_MS, records_max=65_536, bytes_max=1 << 23)
+        filled = TimeoutTable(None).fill_times(batch, NOW_MS)
         assert decode_batch(filled) == [
             replace(original_record, updated_ms=original_record.updated_ms or NOW_MS)
             for original_record in decode_batch(batch)
         ]
-        assert (
-            TimeoutTable(None).fill_times_any_encoding(filled, NOW_MS, records_max=65_536, bytes_max=1 << 23) is filled
-        )
+        assert TimeoutTable(None).fill_times(filled, NOW_MS) is filled
 
 
 def test_packed_batch_gets_same_times_as_unpacked() -> None:
-    batch_limits = {"records_max": 65_536, "bytes_max": 1 << 23}
     for address in ("192.0.2.1", "2001:db8::1"):
         flows = [
             make_flow("udp", address=address, zone=zone, mark=zone << 20, bytes_reply=zone << 30) for zone in range(40)
@@ -171,9 +166,7 @@ def test_packed_batch_gets_same_times_as_unpacked() -> None:
         (fixed,) = encode_batch(flows)
         packed_batch = packed(fixed)
         assert packed_batch is not fixed
-        filled = TIMEOUTS.fill_times_any_encoding(packed_batch, NOW_MS, **batch_limits)
-        assert filled == packed(TIMEOUTS.fill_times(fixed, validate_batch(fixed, **batch_limits), NOW_MS))
-        assert unpacked(filled) == TIMEOUTS.fill_times_any_encoding(fixed, NOW_MS, **batch_limits)
-        assert TIMEOUTS.fill_times_any_encoding(filled, NOW_MS, **batch_limits) is filled, (
-            "a complete batch must not be copied"
-        )
+        filled = TIMEOUTS.fill_times(packed_batch, NOW_MS)
+        assert filled == packed(TIMEOUTS.fill_times(fixed, NOW_MS))
+        assert unpacked(filled) == TIMEOUTS.fill_times(fixed, NOW_MS)
+        assert TIMEOUTS.fill_times(filled, NOW_MS) is filled, "a complete batch must not be copied"

@@ -49,9 +49,7 @@ class Site:
     @property
     def node(self) -> SimpleNamespace:
         def prepare_flows(batch: bytes) -> bytes:
-            return TimeoutTable(None).fill_times_any_encoding(
-                batch, self.clock.now_ms, records_max=10, bytes_max=10_000
-            )
+            return TimeoutTable(None).fill_times(batch, self.clock.now_ms)
 
         return SimpleNamespace(
             state=self.cluster.machine,

@@ -15,7 +15,6 @@ from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from tests.support.limits import find_limit_module
-from tests.support.native_backends import use_backend
 from tests.unit.state.harness import copy_machine, state_digest
 from tests.unit.state.scenario import EntryGenerator
 
@@ -60,8 +59,7 @@ def read_all_events(machine: StateMachine) -> object:
 def test_replicas_stay_identical_across_snapshots_and_restores(seed: int, cluster_version: int) -> None:
     rng, generator = random.Random(seed), EntryGenerator(seed)
     reference, busy = StateMachine(), StateMachine()
-    with use_backend("fallback"):  # compares the Python fallback with the C extension, if that is available
-        restored = StateMachine()
+    restored = StateMachine()
     for machine in (reference, restored, busy):
         machine.upgrade_cluster_version(1, 1, encode_cluster_version(cluster_version))
     frozen_states: list[tuple[FrozenState, bytes]] = []
@@ -69,14 +67,12 @@ def test_replicas_stay_identical_across_snapshots_and_restores(seed: int, cluste
     for index, data in enumerate(generator.entries(500), 2):
         expected = apply_and_encode(reference, index, data)
         context = f"seed {seed}, entry {index}"
-        with use_backend("fallback"):
-            assert apply_and_encode(restored, index, data) == expected, context
+        assert apply_and_encode(restored, index, data) == expected, context
         assert apply_and_encode(busy, index, data) == expected, context
         errors += sum(outcome[2][0] >= 64 for outcome in expected)
         generator.observe(reference)
         if rng.random() < 0.05:
-            with use_backend("fallback"):
-                restored = copy_machine(restored)
+            restored = copy_machine(restored)
         if rng.random() < 0.1 and len(frozen_states) < constants.FROZEN_STATES_MAX - 1:
             frozen_states.append((busy.freeze(), state_digest(reference)))
         if frozen_states and rng.random() < 0.1:

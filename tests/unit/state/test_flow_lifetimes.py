@@ -44,7 +44,7 @@ def make_node(cluster, timeouts=TIMEOUTS):
         state=cluster.machine,
         now_ms=lambda: NOW_MS,
         collect_flow_timeouts=partial(UpdateLifetimes.for_batch, timeouts=timeouts),
-        prepare_flows=partial(timeouts.fill_times_any_encoding, now_ms=NOW_MS, records_max=100, bytes_max=1 << 20),
+        prepare_flows=partial(timeouts.fill_times, now_ms=NOW_MS),
     )
 
 

@@ -13,7 +13,6 @@ from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, 
 from rocinante.flows.field_mask import FIELD_NAMES, parse_fields
 from rocinante.flows.filter import BackendMatch
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
-from rocinante.state import flow_update
 from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
@@ -176,14 +175,8 @@ def model_update(table, options, backend, names, records):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_random_updates_match_model(seed, monkeypatch):
+def test_random_updates_match_model(seed):
     rng, cluster, table = random.Random(seed), new_cluster(), {}
-    vectorized, apply_vectorized = [], flow_update._FlowUpdater.apply_vectorized
-    monkeypatch.setattr(
-        flow_update._FlowUpdater,
-        "apply_vectorized",
-        lambda *args: vectorized.append(apply_vectorized(*args)) or vectorized[-1],
-    )
     for step in range(60):
         family, is_fixed = rng.choice([4, 6]), seed % 2 == 0 or step < 30 or rng.random() < 0.5
         numbers = rng.sample(range(120), 40) if rng.random() < 0.7 else rng.choices(range(20), k=rng.choice([1, 30]))
@@ -201,8 +194,6 @@ def test_random_updates_match_model(seed, monkeypatch):
         results = apply_update(cluster, options, bytes(packed(batch)) if is_fixed and step % 2 else batch)
         expected = model_update(table, options, backend, names, records)
         assert [(applied, record) for applied, _, record in results] == expected
-    assert any(vectorized)
-    assert not all(vectorized)
 
 
 @pytest.mark.parametrize("count", [1, 100])

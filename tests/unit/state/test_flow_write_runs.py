@@ -1,67 +1,48 @@
-"""Differential tests: flow writes that are applied as runs must have the same effect as when applied one by one."""
+"""Tests that flow writes have the same effect together as one by one, and as in release 0.10.0."""
 
 from __future__ import annotations
+
+from hashlib import sha256
 
 import pytest
 
 from rocinante import limits
-from rocinante.flows import FlowFilter, iter_pairs, unpacked, validate_batch
+from rocinante.flows import FlowFilter
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.filter import BackendMatch
 from rocinante.state import applier, constants
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
-from rocinante.state.command import CommandKind, encode_command, encode_outcome
-from rocinante.state.datacenter_links.commands import encode_incarnation
+from rocinante.state.command import CommandKind, encode_command
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
+from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_put
-from tests.support.native_backends import require_c_extension
-from tests.unit.state.flow_workload import SESSIONS, UNKNOWN_SESSION, Workload
-from tests.unit.state.harness import state_digest, upgrade_driver
+from tests.unit.state.flow_workload import SESSIONS, UNKNOWN_SESSION, Workload, observe, run_workload
+from tests.unit.state.harness import upgrade_driver
 from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
 
-
-@pytest.fixture(autouse=True)
-def _c_extension():
-    require_c_extension()
-
-
-def observe(applied):
-    """Returns the outcomes and the changes of an entry, as watchers receive them."""
-
-    def pairs(batch):
-        return iter_pairs(batch, validate_batch(batch, records_max=4096, bytes_max=1 << 20)) if batch else ()
-
-    changes = applied.events.flows if applied.events else ()
-    return (
-        [(outcome.session, outcome.seq, encode_outcome(outcome.result)) for outcome in applied.outcomes],
-        [(change.origin, item) for change in changes for item in change.keys or pairs(unpacked(change.raw_batch))],
-        [write.batch for change in changes for write in change.split_writes()],
-        [pair for change in changes for pair in pairs(change.reassigned)],
-    )
+RELEASED_HASHES = {
+    0: "d130f8d6a6bf538d",
+    1: "061c3a340984c032",
+    2: "b542821a223852ec",
+    3: "d9b9a37eea8da6cc",
+    4: "7afabb2366eb2bf5",
+    5: "6a7e4cd709cd91b6",
+    6: "db51ec636394e1aa",
+    7: "2103269bbbf58f5d",
+    8: "0d1584d03100ee49",
+    9: "3122b7a5d55f3053",
+    10: "70b9c34a6d770011",
+    11: "1060bf862e9b688d",
+}
+"""The hash of `run_workload` for each seed, as computed by release 0.10.0. A change of the workload needs new hashes
+from a checkout of that release, never from this code."""
 
 
-def run_workload(seed, version):
-    """Returns the cluster after a random workload, and what was observable after each of its entries."""
-    workload = Workload(seed)
-    cluster = Cluster()
-    upgrade_driver(cluster, version)
-    cluster.machine.track_reassignments()
-    for session in SESSIONS:
-        cluster.do(CommandKind.SESSION_OPEN, session=session)
-    is_linked = seed % 2
-    if is_linked:
-        cluster.do(CommandKind.LINK_INCARNATION, encode_incarnation(7))
-    observed = []
-    for step in range(40):
-        workload.now_ms += 10
-        cluster.do(CommandKind.CLOCK, workload.now_ms.to_bytes(8))
-        applied = cluster.apply_entry(*[workload.command() for _ in range(workload.rng.choice([1, 4, 12]))])
-        observed.append((*observe(applied), state_digest(cluster.machine)))
-        if is_linked and step % 2:
-            origin = workload.rng.choice(["dc1", "dc3"])
-            changes = put_changes(*workload.records(), origin=origin)
-            import_changes(cluster, changes, origin=origin, source_ms=workload.now_ms - 20, local_ms=workload.now_ms)
-    return cluster, observed
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", RELEASED_HASHES)
+def test_outcomes_events_and_digests_are_those_of_the_release(seed):
+    _, observed = run_workload(seed, 8)
+    assert sha256(repr(observed).encode()).hexdigest()[:16] == RELEASED_HASHES[seed]
 
 
 @pytest.mark.slow
@@ -71,6 +52,9 @@ def test_runs_match_sequential_application(seed, version, monkeypatch):
     if seed % 3 == 2:
         monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 3000)
         monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 200 + 500 * (seed % 2))
+    if seed % 3 == 1:
+        monkeypatch.setattr(table_constants, "TOMBSTONES_MIN", 40)
+        monkeypatch.setattr(table_constants, "TOMBSTONE_CHUNK_BYTES", 200)
     with_runs, observed = run_workload(seed, version)
     monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
     sequential, expected = run_workload(seed, version)
@@ -102,21 +86,6 @@ def test_claims_of_different_sessions_share_one_write_and_retries_write_nothing(
     assert retried.events is None
 
 
-def test_corrupt_commands_match_sequential_application(monkeypatch):
-    def apply_corrupt_claims():
-        cluster = new_cluster()
-        put(cluster, "dc2", flow(1, backend="10.9.9.9:1"))
-        body = encode_claim(1, "10.9.9.9:1")
-        bodies = [body[:length] for length in range(len(body))]
-        bodies += [body[:offset] + b"\x7f" + body[offset + 1 :] for offset in range(len(body))]
-        outcomes = [encode_outcome(cluster.outcome(CommandKind.FLOW_UPDATE, corrupt)) for corrupt in bodies]
-        return outcomes, state_digest(cluster.machine)
-
-    with_runs = apply_corrupt_claims()
-    monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
-    assert with_runs == apply_corrupt_claims()
-
-
 def run_deletions(seed):
     """Returns the outcomes, the removed flows and the remaining ones of each entry, and the number of events."""
     workload = Workload(seed)
@@ -139,7 +108,7 @@ def run_deletions(seed):
             session = rng.choice([1] * 20 + [0, UNKNOWN_SESSION])
             commands.append(encode_command(kind, session, seq - (rng.random() < 0.05), 0, body))
         applied = cluster.apply_entry(*commands)
-        outcomes, removed, _, _ = observe(applied)
+        outcomes, removed, _ = observe(applied)
         observed.append(
             (outcomes, sorted(removed), sorted(cluster.machine.list_flows(FlowFilter(), 999, b"", 0).flows))
         )

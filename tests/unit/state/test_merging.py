@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, packed, times_ms
-from rocinante.flows.batch import KEY_DTYPES, build_fixed_width_batch
+from rocinante.flows.batch import build_fixed_width_batch
 from rocinante.flows.columnar import is_columnar
+from rocinante.flows.dtypes import KEY_DTYPES
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.flows.value import WIDE_BYTES
 from rocinante.state.datacenter_links.export import coalesce_flow_changes

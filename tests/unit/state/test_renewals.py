@@ -23,7 +23,6 @@ from rocinante.tables.flow_commands import (
     encode_flow_end,
     encode_put,
 )
-from tests.support.native_backends import each_backend
 from tests.unit.state.harness import copy_machine, upgrade_driver
 from tests.unit.state.link_helpers import (
     Cluster,
@@ -40,9 +39,6 @@ from tests.unit.state.link_helpers import (
     put,
     put_changes,
 )
-
-__all__ = ["each_backend"]
-pytestmark = pytest.mark.usefixtures("each_backend")
 
 OLD = "10.0.0.1:80"
 NEW = "10.0.0.2:80"

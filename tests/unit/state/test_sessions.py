@@ -15,7 +15,6 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.command import CommandKind, LogCommand
 from rocinante.state.sessions import SessionTable
-from tests.support.native_backends import require_c_extension, use_backend
 from tests.unit.state.harness import Driver, copy_machine, state_digest
 
 SESSION = 0x51
@@ -272,13 +271,10 @@ def test_batched_outcomes_are_cached_like_single_ones(seed: int, monkeypatch: py
     assert paths_taken == {False, True}
 
 
-@pytest.mark.parametrize("backend", ["compiled", "fallback"])
 @pytest.mark.parametrize("outcomes_max", [6, 1000])
 def test_runs_are_cached_like_single_commands_after_a_restore(
-    backend: str, outcomes_max: int, monkeypatch: pytest.MonkeyPatch
+    outcomes_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if backend == "compiled":
-        require_c_extension()
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 4)
     monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", outcomes_max * constants.SESSION_OUTCOME_OVERHEAD_BYTES)
     rng, batched, single = Random(1), SessionTable(), SessionTable()
@@ -294,8 +290,7 @@ def test_runs_are_cached_like_single_commands_after_a_restore(
             for _ in range(4)
         ]
         outcome = b"%d" % now_ms
-        with use_backend(backend):
-            cached = batched.cache_while_new(commands, [outcome] * len(commands), now_ms)
+        cached = batched.cache_while_new(commands, [outcome] * len(commands), now_ms)
         cached_count += len(cached)
         for _, session, seq, ack, _ in commands[: len(cached)]:
             single = SessionTable.load(*single.export())

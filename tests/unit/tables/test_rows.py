@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from rocinante.tables.mmap_array import RowFreeList, reserve_array
 from rocinante.tables.rows import FREE, NEVER, FrozenRowView, RowStore, get_slot_deadlines
-from tests.support.native_backends import BACKENDS, use_backend
 
+pytestmark = pytest.mark.kernel
 KEY, SLOT = 16, 74
 CAPACITY = 200_000
 
@@ -37,10 +37,6 @@ class CheckedStore:
         slots = np.frombuffer(b"".join(value for _, value in flows), f"V{SLOT}")
         self.store.put(np.frombuffer(b"".join(key for key, _ in flows), f"V{KEY}"), slots)
         self.expected.update(flows)
-
-    def put_one(self, key: bytes, value: bytes) -> None:
-        self.store.put_one(key, value, int.from_bytes(value[:8]))
-        self.expected[key] = value
 
     def put_overflow(self, values: dict[bytes, bytes]) -> None:
         self.store.put_overflow(values)
@@ -86,7 +82,6 @@ def read_frozen(frozen: FrozenRowView, rows: int = 7) -> dict[bytes, bytes]:
 KEYS = st.sampled_from(make_keys(range(60)))
 STEP = st.one_of(
     st.tuples(st.just("put"), st.lists(st.tuples(KEYS, st.integers(0, 255)), min_size=1, max_size=40)),
-    st.tuples(st.just("one"), st.tuples(KEYS, st.integers(0, 255))),
     st.tuples(st.just("outside"), st.dictionaries(KEYS, st.integers(0, 255), min_size=1, max_size=5)),
     st.tuples(st.just("delete"), st.lists(KEYS, max_size=40)),
     st.tuples(st.just("freeze"), st.none()),
@@ -104,9 +99,6 @@ def test_store_and_frozen_views_match_dict(steps: list[tuple[str, object]]) -> N
         if operation == "put":
             assert isinstance(argument, list)
             model.put([(key, make_slot(value)) for key, value in argument])
-        elif operation == "one":
-            assert isinstance(argument, tuple)
-            model.put_one(argument[0], make_slot(argument[1]))
         elif operation == "outside":
             assert isinstance(argument, dict)
             model.put_overflow({key: make_slot(value) + b"more" for key, value in argument.items()})
@@ -123,6 +115,7 @@ def test_store_and_frozen_views_match_dict(steps: list[tuple[str, object]]) -> N
     assert len(model.store.frozen_views) == len(views)
 
 
+@pytest.mark.slow
 def test_large_store_matches_dict() -> None:
     rng, model = random.Random(3), CheckedStore()
     for _ in range(60):
@@ -155,31 +148,6 @@ def test_row_assignment_is_deterministic() -> None:
     assert first.freeze().free.tolist() == second.freeze().free.tolist()
 
 
-def test_single_put_and_batch_of_one_produce_identical_rows() -> None:
-    """Nodes must end up with the same rows regardless of which method they use."""
-    single, batch = CheckedStore(), CheckedStore()
-    rng = random.Random(9)
-    for step in range(400):
-        ((key,), deadline) = make_keys([rng.randrange(700)]), rng.choice((0, 5, 1_700_000_000_000))
-        flow = (key, make_slot(rng.randrange(99), deadline))
-        single.put_one(*flow)
-        batch.put([flow])
-        for model in (single, batch):
-            if step % 50 == 10:
-                model.delete(make_keys(range(step % 7, 700, 9)))
-            if step % 90 == 20:
-                model.put_overflow({make_keys([step % 11])[0]: make_slot(1) + b"more"})
-            if step == 200:
-                model.store.freeze()
-    for model in (single, batch):
-        model.check(make_keys(range(720)))
-    first, second = single.store, batch.store
-    for name in ("states", "keys", "slots"):
-        assert getattr(first, name)[: first.used].tolist() == getattr(second, name)[: second.used].tolist()
-    assert first.freeze().free.tolist() == second.freeze().free.tolist()
-    assert read_frozen(first.frozen_views[0]) == read_frozen(second.frozen_views[0])
-
-
 def test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never() -> None:
     deadlines = [0, 1, 5, (1 << 64) - 1, 1_700_000_000_000]
     slots = np.frombuffer(b"".join(make_slot(3, deadline) for deadline in deadlines), f"V{SLOT}")
@@ -192,32 +160,28 @@ def test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_find_expired_matches_full_scan(backend: str) -> None:
+def test_find_expired_matches_full_scan() -> None:
     """Covers deadlines that move earlier or later after a scan. A superseded flow is kept until the deadline in its
     slot."""
     rng, last_expiry = random.Random(6), 0
-    with use_backend(backend):
-        model = CheckedStore()
-        for now in range(1, 300):
-            flows = [
-                (key, make_slot(1, rng.choice((0, now + rng.randrange(90)))))
-                for key in make_keys(rng.randrange(3_000) for _ in range(rng.choice((1, 80))))
-            ]
-            (model.put_one(*flows[0]) if len(flows) == 1 else model.put(flows))
-            store = model.store
-            if now % 20 == 0:
-                store.mark_superseded(store.find_live(0, store.used)[:5], np.arange(5, dtype=np.uint64))
-            first, stop = sorted((rng.randrange(store.used + 1), rng.randrange(store.used + 90)))
-            deadlines = get_slot_deadlines(store.slots[: store.used])
-            deadlines[store.states[: store.used] == FREE] = NEVER
-            expired = np.flatnonzero(deadlines <= np.uint64(now))
-            assert store.find_expired(first, stop, now).tolist() == [
-                row for row in expired.tolist() if first <= row < stop
-            ]
-            if rng.random() < 0.3 and expired.size:
-                store.delete(store.find_expired(0, store.used, now))
-                last_expiry = now
+    model = CheckedStore()
+    for now in range(1, 300):
+        flows = [
+            (key, make_slot(1, rng.choice((0, now + rng.randrange(90)))))
+            for key in make_keys(rng.randrange(3_000) for _ in range(rng.choice((1, 80))))
+        ]
+        model.put(flows)
+        store = model.store
+        if now % 20 == 0:
+            store.mark_superseded(store.find_live(0, store.used)[:5], np.arange(5, dtype=np.uint64))
+        first, stop = sorted((rng.randrange(store.used + 1), rng.randrange(store.used + 90)))
+        deadlines = get_slot_deadlines(store.slots[: store.used])
+        deadlines[store.states[: store.used] == FREE] = NEVER
+        expired = np.flatnonzero(deadlines <= np.uint64(now))
+        assert store.find_expired(first, stop, now).tolist() == [row for row in expired.tolist() if first <= row < stop]
+        if rng.random() < 0.3 and expired.size:
+            store.delete(store.find_expired(0, store.used, now))
+            last_expiry = now
     assert last_expiry > 250
 
 
@@ -236,5 +200,5 @@ def test_store_supports_other_record_layouts(monkeypatch: pytest.MonkeyPatch, ke
     """A store relies only on the record properties that `rows.py` documents, not on the flow format."""
     monkeypatch.setitem(globals(), "KEY", key_bytes)
     monkeypatch.setitem(globals(), "SLOT", slot_bytes)
-    test_single_put_and_batch_of_one_produce_identical_rows()
+    test_row_assignment_is_deterministic()
     test_expiry_scan_reads_row_deadlines_and_treats_zero_as_never()

@@ -35,7 +35,7 @@ from rocinante.flows.value import NARROW_BYTES
 from rocinante.tables.flow_reads import AppliedPosition
 from rocinante.tables.flow_rows import FlowTable
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.mmap_array import attach_hash_index
+from rocinante.tables.index import HashIndex
 from rocinante.tables.rows import INLINE
 
 _BUFFER_COUNT: Final = 2
@@ -233,7 +233,8 @@ class Ipv4FastPath:
         self._mapping = layout.mapping
         self._slots_offset = layout.offsets.slots
         self._states_offset = layout.offsets.states
-        self._index = attach_hash_index(layout.index_arrays, layout.secrets, manifest.counts[-_INDEX_COUNTER_COUNT:])
+        self._index = HashIndex(*layout.index_arrays, layout.secrets)
+        self._index.counts = manifest.counts[-_INDEX_COUNTER_COUNT:]
 
     def find(self, key: bytes) -> bytes | None:
         """Returns the binary value for a flow key, None if the key is absent, or empty bytes if the value is not stored

@@ -29,11 +29,12 @@ from numpy.typing import DTypeLike, NDArray
 
 from rocinante.client.mirror.shared.header import GENERATION_MASK, memory_barrier
 from rocinante.errors import ResourceExhausted
-from rocinante.flows.batch import SLOT_BYTES
+from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, MIB
 from rocinante.tables.constants import FLOW_OVERFLOW_BYTES_MAX
 from rocinante.tables.flow_rows import ROWS_MAX, FlowRowStore
-from rocinante.tables.mmap_array import I64, INDEX_PAGE_ROWS, INDEX_PAGE_WORDS, reserve_array
+from rocinante.tables.index import estimate_index_bytes
+from rocinante.tables.mmap_array import I64, reserve_array
 from rocinante.tables.rows import ROW_OVERHEAD_BYTES
 
 RawArray = NDArray[Any]
@@ -156,11 +157,6 @@ class SharedRowStore(FlowRowStore):
     def _prefault(self, stop: int) -> None:
         """Does nothing, because `_allocate_row_memory` already preallocates memory."""
 
-    def _allocate_row(self) -> int:
-        if not self._free.count and self.used >= self._allocated_rows:
-            self._allocate_row_memory(self.used + 1)
-        return super()._allocate_row()
-
     def _find_or_allocate_rows(self, keys: RawArray) -> I64:
         if self.used + len(keys) > self._allocated_rows:
             self._allocate_row_memory(min(self.used + len(keys), len(self.states)))
@@ -184,8 +180,8 @@ class SharedRowStore(FlowRowStore):
             self.extent.allocate_range(array, allocated_bytes, required_bytes)
         self.extent.allocate_range(
             self._buckets,
-            _compute_index_bytes(self._allocated_rows) if self._allocated_rows else 0,
-            _compute_index_bytes(rows),
+            estimate_index_bytes(self._allocated_rows) if self._allocated_rows else 0,
+            estimate_index_bytes(rows),
         )
         self._allocated_rows = rows
 
@@ -201,11 +197,6 @@ class SharedRowStore(FlowRowStore):
 
     def get_all_memory_regions(self) -> list[tuple[RawArray, int]]:
         return [*self.get_memory_regions(), *self.overflow_values.get_memory_regions()]
-
-
-def _compute_index_bytes(rows: int) -> int:
-    """Returns the size of the hash index for this many rows, with one page more than it strictly needs."""
-    return (rows // INDEX_PAGE_ROWS + 2) * INDEX_PAGE_WORDS * 4
 
 
 class OverflowHeap(MutableMapping[int, bytes]):

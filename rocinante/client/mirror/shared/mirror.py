@@ -52,7 +52,6 @@ from rocinante.client.mirror.shared.layout import SharedMemoryFull, SharedTableF
 from rocinante.client.mirror.table import MirroredFlow
 from rocinante.client.retry import Deadline
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError
-from rocinante.flows.key import fast_ipv4_key
 from rocinante.version import __version__
 
 DEFAULT_DIRECTORY: Final = Path("/dev/shm")
@@ -289,7 +288,7 @@ class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
         self._loading_table = None
 
 
-_LAYOUT_VERSION: Final = 3
+_LAYOUT_VERSION: Final = 4
 """Version of the file format. Processes with a different format or release use separate mirrors."""
 _RECHECK_INTERVAL_S: Final = 0.5
 """Interval at which a waiting reader rechecks the header even without a wakeup."""
@@ -413,7 +412,7 @@ class SharedFlowMirror(FlowMirror):
     # --- lookups, position and age
 
     def get(self, flow: Flow) -> MirroredFlow | None:
-        key = fast_ipv4_key(flow) or pack_flow_key(flow)
+        key = pack_flow_key(flow)
         return self._table.find(key)
 
     @property

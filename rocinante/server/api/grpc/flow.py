@@ -4,14 +4,15 @@ watches of `watch/`."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
-from rocinante.flows import FlowError, check_key, unpack_record
+from rocinante.flows import FlowError, check_key
+from rocinante.flows.batch_bytes import mark_deadlines
 from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
 from rocinante.flows.session import SESSION_ZONE
@@ -19,8 +20,7 @@ from rocinante.formats import flow_messages, flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
-from rocinante.server.api.grpc.flow_put import PutFastPath
-from rocinante.server.api.grpc.flow_results import expand_results
+from rocinante.server.api.grpc.flow_results import encode_found_flows, encode_listed_flows, expand_results
 from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
@@ -63,7 +63,6 @@ class FlowService(GrpcService):
                 self.put_flows,
                 has_leading_bytes=True,
                 check_oversized=check_flow_count,
-                fast_path=PutFastPath(self._shared, self._publish_before_commit).try_accept,
                 runs_without_task=True,
             ),
             "Update": RpcMethod(
@@ -94,16 +93,16 @@ class FlowService(GrpcService):
         publish = partial(self._publish_before_commit, request.reader) if request.early else None
         if batch and request.flows:
             raise InvalidArgument("flows", "specify either batch or flows, not both")
-        parsed = None if batch else flow_objects.parse_objects(ctx.raw_request, self._node.now_ms())
+        content = batch or flow_messages.encode_objects(request)
+        ended = 0 if batch else mark_deadlines(content, self._node.now_ms()).count(1)
         result = await flows.put(
             ctx,
-            batch or _select_objects(parsed, request.flows),
+            content,
             size_bytes=len(ctx.raw_request),
             origin=request.origin,
             field_name="batch" if batch else "flows",
             on_validated=publish,
         )
-        ended = result.ended if parsed is None else parsed.expired_count
         return pb.PutFlowsResponse(
             records=result.records, index=result.index, ended=ended, leader=self._status().leader
         )
@@ -116,7 +115,7 @@ class FlowService(GrpcService):
             raise InvalidArgument("flows", "specify either batch or flows, not both")
         flow_updates.check_flow_count(len(request.flows), "flows")
         options = flow_updates.UpdateFlowsRequestOptions.from_message(request)
-        batch = encoded_batch or _select_objects(flow_objects.parse_objects(ctx.raw_request, 0), request.flows)
+        batch = encoded_batch or flow_messages.encode_objects(request)
         field_name = "batch" if encoded_batch else "flows"
         response = await flow_updates.update(
             ctx,
@@ -171,13 +170,8 @@ class FlowService(GrpcService):
         leader, is_linearizable = self._status().leader, wants_linearizable(request.consistency)
 
         def encode_flows_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> bytes:
-            results = [
-                pb.GetFlowsResponse.Found(found=entry is not None, flow=flow_entry_to_message(entry) if entry else None)
-                for entry in entries
-            ]
-            return pb.GetFlowsResponse(
-                results=results, leader=leader, **_read_position_fields(point)
-            ).SerializeToString()
+            response = pb.GetFlowsResponse(leader=leader, **_read_position_fields(point))
+            return encode_found_flows(entries) + response.SerializeToString()
 
         if not request.packed_keys:
             return await flows.get(
@@ -311,21 +305,8 @@ def _read_position_fields(point: ReadPoint) -> dict[str, Any]:
 
 
 def _encode_flow_page(leader: int, page: flows.FlowListPage) -> bytes:
-    messages = map(flow_entry_to_message, page.flows)
-    response = pb.ListFlowsResponse(
-        flows=messages, cursor=page.cursor, leader=leader, **_read_position_fields(page.point)
-    )
-    return response.SerializeToString()
-
-
-def flow_entry_to_message(entry: StoredFlow) -> pb.FlowRecord:
-    return flow_messages.record_to_message(unpack_record(entry.key, entry.value), entry.origin)
-
-
-def _select_objects(
-    parsed: flow_objects.ParsedObjects | None, messages: Iterable[pb.FlowRecord]
-) -> flow_updates.BatchSource:
-    return partial(flow_messages.records_from_messages, messages) if parsed is None else parsed.batch
+    response = pb.ListFlowsResponse(cursor=page.cursor, leader=leader, **_read_position_fields(page.point))
+    return encode_listed_flows(page.flows) + response.SerializeToString()
 
 
 def _flow_count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:
@@ -337,17 +318,11 @@ def _flow_count_to_message(group: FlowGroup, count: int) -> pb.FlowCount:
 
 def _collect_flow_keys(request: pb.GetFlowsRequest | pb.DeleteFlowsRequest) -> list[bytes]:
     """Returns the keys of the flows that a request specifies by tuple or by key."""
-    return [*_tuples_to_flow_keys(request.tuples), *_validate_flow_keys(request.keys)]
-
-
-def _tuples_to_flow_keys(tuples: Iterable[pb.Tuple]) -> list[bytes]:
-    keys: list[bytes] = []
-    for index, message in enumerate(tuples):
-        try:
-            keys.append(flow_messages.tuple_from_message(message).key())
-        except FlowError as error:
-            raise flow_messages.to_invalid_argument(error.at(index), "tuples") from None
-    return keys
+    try:
+        tuple_keys = flow_objects.encode_keys(request) if request.tuples else []
+    except FlowError as error:
+        raise flow_messages.to_invalid_argument(error, "tuples") from None
+    return [*tuple_keys, *_validate_flow_keys(request.keys)]
 
 
 def _validate_flow_keys(keys: Sequence[bytes]) -> Sequence[bytes]:

@@ -1,54 +1,56 @@
-"""Builds the response of `Flow.Update` for a client that has sent `flows` instead of a batch."""
+"""Builds the responses that have flows as objects, from their serialized parts."""
 
 from __future__ import annotations
 
-import itertools
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
-from rocinante import native
-from rocinante.formats import flow_objects, protobuf_wire
+from rocinante.formats.flow_objects import encode_message
+from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
+from rocinante.server.api.handlers.flow_updates import iter_live_entries
+from rocinante.tables.flow_rows import StoredFlow
 
-_RESULT_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse, "results")
-_RESULT_FLOW_TAG: Final = protobuf_wire.encode_tag(pb.UpdateFlowsResponse.Result, "flow")
+_UPDATE_RESULTS_TAG: Final = encode_tag(pb.UpdateFlowsResponse, "results")
+_GET_RESULTS_TAG: Final = encode_tag(pb.GetFlowsResponse, "results")
+_LIST_FLOWS_TAG: Final = encode_tag(pb.ListFlowsResponse, "flows")
+# The results of Update and Get have the same layout: a flag, and a flow.
+_RESULT_FLAG: Final = pb.GetFlowsResponse.Found(found=True).SerializeToString()
+_RESULT_FLOW_TAG: Final = encode_tag(pb.GetFlowsResponse.Found, "flow")
 
 
-def expand_results(response: bytes) -> bytes:
+def expand_results(serialized: bytes) -> bytes:
     """Returns a serialized UpdateFlowsResponse with one result message per flow, in place of its batches."""
-    return native.compiled.expand_flow_results(response) or _expand_message(pb.UpdateFlowsResponse.FromString(response))
+    response = pb.UpdateFlowsResponse.FromString(serialized)
+    results = _encode_results(_UPDATE_RESULTS_TAG, response.applied, iter_live_entries(response))
+    response.ClearField("applied")
+    response.ClearField("packed")
+    return response.SerializeToString() + results
 
 
-def _expand_message(response: pb.UpdateFlowsResponse) -> bytes:
-    packed = response.packed
-    # A marker selects a batch and an origin. Nearly all responses have a single marker.
-    encoded = {
-        marker: flow_objects.encode_objects(
-            packed.variable if marker & VARIABLE_RECORD_FLAG else packed.batch,
-            packed.origins[(marker & ~VARIABLE_RECORD_FLAG) - 1],
-        )
-        for marker in set(packed.found) - {0}
-    }
-    positions = {0: itertools.count(), VARIABLE_RECORD_FLAG: itertools.count()}
-    header = pb.UpdateFlowsResponse(
-        index=response.index,
-        records=response.records,
-        leader=response.leader,
-        decisions_checked=response.decisions_checked,
-        history=response.history,
-    )
-    parts = [header.SerializeToString()]
-    for applied, marker in zip(response.applied, packed.found, strict=True):
-        flow = encoded[marker][next(positions[marker & VARIABLE_RECORD_FLAG])] if marker else b""
-        parts += _encode_result_prefix(applied, len(flow)), flow
+def encode_found_flows(flows: Iterable[StoredFlow | None]) -> bytes:
+    """Returns the `results` of a GetFlowsResponse."""
+    flows = list(flows)
+    return _encode_results(_GET_RESULTS_TAG, [flow is not None for flow in flows], flows)
+
+
+def encode_listed_flows(flows: Iterable[StoredFlow]) -> bytes:
+    """Returns the `flows` of a ListFlowsResponse."""
+    messages = [encode_message(key, value, origin) for origin, key, value in flows]
+    return b"".join([_LIST_FLOWS_TAG + encode_varint(len(message)) + message for message in messages])
+
+
+def _encode_results(tag: bytes, flags: Iterable[int], flows: Iterable[StoredFlow | None]) -> bytes:
+    parts: list[bytes] = []
+    for flag, flow in zip(flags, flows, strict=True):
+        message = b"" if flow is None else encode_message(flow.key, flow.value, flow.origin)
+        parts += _encode_result_start(tag, flag, len(message)), message
     return b"".join(parts)
 
 
 @lru_cache(maxsize=1024)
-def _encode_result_prefix(applied: int, flow_bytes: int) -> bytes:
-    """Returns the part of an element of `results` that precedes its length-prefixed flow."""
-    fields = pb.UpdateFlowsResponse.Result(applied=bool(applied)).SerializeToString()
-    if flow_bytes:
-        fields += _RESULT_FLOW_TAG
-    return _RESULT_TAG + protobuf_wire.encode_varint(len(fields) + flow_bytes) + fields
+def _encode_result_start(tag: bytes, flag: int, flow_bytes: int) -> bytes:
+    """Returns the part of a result that precedes the fields of its flow."""
+    fields = (_RESULT_FLAG if flag else b"") + (_RESULT_FLOW_TAG + encode_varint(flow_bytes) if flow_bytes else b"")
+    return tag + encode_varint(len(fields) + flow_bytes) + fields

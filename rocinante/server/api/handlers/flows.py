@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord
-from rocinante.flows.batch import BatchKind, Buffer, is_valid_fixed, peek_header
+from rocinante.flows.batch import BatchKind, Buffer, peek_header
 from rocinante.flows.columnar import column_min, is_columnar
 from rocinante.flows.extensions import build_cut_batch
 from rocinante.flows.key import unmap_key
@@ -145,8 +145,6 @@ def validate_write(
         for record in records:
             expired_count += 0 < record.deadline_ms <= now_ms
         valid_batch: Buffer = flow_messages.encode_put_batch(records, field_name)
-    elif len(batch) <= INLINE_BYTES_MAX and is_valid_fixed(batch):
-        valid_batch = batch  # this size implies a record count below the limit
     else:
         valid_batch = flow_messages.sanitize_batch(batch, field_name)
     flow_access.check_batch(ctx.principal, valid_batch, is_local=origin == ctx.datacenter)

@@ -11,11 +11,12 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import starmap
 from random import Random
 from threading import Condition, RLock
 from typing import Any, Final, Protocol, TypeVar
 
-from rocinante import error_fragments, limits, native
+from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig
 from rocinante.errors import Reason, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
@@ -213,7 +214,7 @@ class Proposal:
     def for_group(cls, commands: Sequence[SessionCommand], deadline: float) -> Proposal:
         """Creates the proposal for flow writes that have their request IDs."""
         group = cls(CommandKind.FLOW_UPDATE, (), deadline, uses_node_session=False)
-        group.frames = native.compiled.frame_commands(commands)
+        group.frames = list(starmap(encode_framed_command, commands))
         group.group_ids = tuple(zip(*commands, strict=True))[1:3]
         group.request_id = commands[0][1:3]
         group.command_count = len(commands)

@@ -50,7 +50,7 @@ class Leader(StatusNode):
         return self.role is RaftRole.LEADER and self.serves_version
 
     def prepare_flows(self, batch):
-        return TimeoutTable(None).fill_times_any_encoding(batch, self.now_ms(), records_max=1000, bytes_max=1 << 20)
+        return TimeoutTable(None).fill_times(batch, self.now_ms())
 
     def propose_internal(self, kind, body, _timeout_s):
         self.attempts += 1

@@ -6,7 +6,8 @@ deduplication and results are the same as for any other write.
 
 - `sources.py`: a stream or a unary call, with its queue of requests and its form of response.
 - `messages.py`: the encoding of the stream's messages.
-- `commands.py`: converts the usual requests to commands.
+- `requests.py`: parses the usual requests.
+- `commands.py`: converts them to commands.
 - `audit.py`: writes their audit records.
 - `rounds.py`: proposes them, and passes every other request to the general handler of Update or Delete."""
 

@@ -10,8 +10,8 @@ from rocinante.errors import OutcomeUnknown
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.audit_subjects import describe_change
 from rocinante.server.api.grpc.call import TransportCall
-from rocinante.server.api.grpc.flow_writes.commands import LANE_PATHS
 from rocinante.server.api.grpc.flow_writes.messages import UPDATE_PATH
+from rocinante.server.api.grpc.flow_writes.requests import LANE_PATHS
 from rocinante.server.api.grpc.flow_writes.sources import QueuedRequest
 from rocinante.server.auth.audit import AuditLog, AuditRecord
 from rocinante.server.auth.permissions import WRITE_SESSIONS

@@ -13,10 +13,12 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.flows.batch_bytes import TimeFiller
 from rocinante.identity import is_valid_name
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_results import expand_results
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
+from rocinante.server.api.grpc.flow_writes.requests import LANE_PATHS
 from rocinante.server.api.handlers import flow_updates, flows
 from rocinante.server.auth import flow_access
 from rocinante.server.auth.principal import Principal
@@ -24,20 +26,15 @@ from rocinante.server.interfaces import NodeInterface
 from rocinante.state.command import UPDATE_OUTCOME_TAG, CommandKind, CommandResult, decode_outcome_if_encoded
 from rocinante.tables.flow_commands import decode_keys, encode_keys, encode_origin
 
-LANE_PATHS: Final = (DELETE_PATH, DELETE_PATH, UPDATE_PATH, UPDATE_PATH)
-"""The method of each *lane*, for IPv4 and IPv6. The state machine applies consecutive commands of a lane together."""
 _CACHED_OPTIONS_MAX: Final = 1024
+_fill_update_times: Final = TimeFiller().fill
 _AWAIT_LINKS_OPTION: Final = pb.DeleteFlowsRequest(await_links=True).SerializeToString()
 
 
 class CommandTemplate(NamedTuple):
     kind: int
-    prefix: bytes = b""
-    """The body up to the flows."""
-    updated_ms: int = 0
-    """The update time for records that have none."""
-    encode_body: Callable[[bytes], bytes] | None = None
-    """Converts the flows to the body, if that needs more than the previous fields."""
+    encode_body: Callable[[bytes], bytes]
+    """Converts the flows of a request to the body."""
     is_local: bool = True
     """Whether the request names no other origin than this datacenter."""
 
@@ -66,10 +63,13 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
             return None
         if parsed.awaits_links:
             node.links.check_caught_up()
-        prefix = parsed.encoder.encode_prefix(node, parsed.encoded_origin)
-        encode_body = None if prefix else partial(parsed.encoder.encode, node, parsed.encoded_origin)
+        if not (prefix := parsed.encoder.encode_prefix(node, parsed.encoded_origin)):
+            encode_body = partial(parsed.encoder.encode, node, parsed.encoded_origin)
+            return CommandTemplate(CommandKind.FLOW_UPDATE, encode_body, parsed.is_local)
         updated_ms = node.now_ms() + node.state.links.max_skew_ms
-        return CommandTemplate(CommandKind.FLOW_UPDATE, prefix, updated_ms, encode_body, parsed.is_local)
+        return CommandTemplate(
+            CommandKind.FLOW_UPDATE, lambda batch: prefix + _fill_update_times(batch, 0, updated_ms), parsed.is_local
+        )
 
     def _build_deletion(self, options: bytes) -> CommandTemplate | None:
         if options == _AWAIT_LINKS_OPTION:
@@ -79,10 +79,10 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
         state = self._node.state
         kind, prefix, origin = flows.plan_deletion(self._node, "", self._datacenter)
         if not state.has_ipv6_flows():
-            return CommandTemplate(kind, prefix)
+            return CommandTemplate(kind, prefix.__add__)
         return CommandTemplate(
             kind,
-            encode_body=lambda keys: prefix + encode_keys(state.resolve_stored_flow_keys(decode_keys(keys), origin)),
+            lambda keys: prefix + encode_keys(state.resolve_stored_flow_keys(decode_keys(keys), origin)),
         )
 
 
@@ -119,16 +119,15 @@ class ResponseEncoder:
     """Serializes the responses to the commands of one log entry."""
 
     def __init__(self, index: int, leader: int, history: bytes) -> None:
-        self.update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
+        self._update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
         self._new_deletion = partial(pb.DeleteFlowsResponse, index=index, leader=leader, history=history)
-        self.deletion_fields = self._new_deletion().SerializeToString()
         self._deletions: dict[bytes, bytes] = {}
 
-    def encode(self, path: str, outcome: CommandResult, *, has_objects: bool) -> bytes:
+    def encode(self, path: str, outcome: CommandResult, has_objects: bool) -> bytes:
         """Returns the response of the method `path`, in the form of the request. Raises the command's error."""
         if isinstance(outcome, bytes):
             if path is UPDATE_PATH and outcome[0] == UPDATE_OUTCOME_TAG:
-                response = outcome[1:] + self.update_fields
+                response = outcome[1:] + self._update_fields
                 return expand_results(response) if has_objects else response
             if path is DELETE_PATH:
                 if outcome not in self._deletions:
@@ -142,7 +141,7 @@ class ResponseEncoder:
         if isinstance(value, RocinanteError):
             raise value
         if path is UPDATE_PATH and isinstance(value, pb.UpdateFlowsResponse):
-            return value.SerializeToString() + self.update_fields
+            return value.SerializeToString() + self._update_fields
         if path is DELETE_PATH and isinstance(value, int):
             return self._new_deletion(deleted=value).SerializeToString()
         raise InvalidArgument(*flows.REUSED_SEQ_ERROR)

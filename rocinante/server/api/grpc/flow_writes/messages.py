@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from typing import Final, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -19,11 +20,13 @@ UPDATE_PATH: Final = "/rocinante.v1.Flow/Update"
 DELETE_PATH: Final = "/rocinante.v1.Flow/Delete"
 _FIELD_NAMES: Final = {UPDATE_PATH: "update", DELETE_PATH: "delete"}
 _REQUEST_TAGS: Final = {path: encode_tag(pb.WriteFlowsRequest, name) for path, name in _FIELD_NAMES.items()}
-RESPONSE_TAGS: Final = {path: encode_tag(pb.WriteFlowsResponse, name)[0] for path, name in _FIELD_NAMES.items()}
+_RESPONSE_TAGS: Final = {path: encode_tag(pb.WriteFlowsResponse, name) for path, name in _FIELD_NAMES.items()}
 _PATHS: Final = {tag[0]: path for path, tag in _REQUEST_TAGS.items()}
 _NUMBER_TAGS: Final = (0x09, 0x11, 0x19, 0x20)
 """The tags of `session`, `seq`, `ack` and `timeout_ms`."""
 _FIELDS_MAX: Final = 32
+_SEQ_FIELD: Final = struct.Struct("<BQ")
+_SEQ_TAG: Final = 0x09
 
 
 class WrappedRequest(NamedTuple):
@@ -61,6 +64,12 @@ class WrappedRequest(NamedTuple):
                 path = _PATHS[tag]
         session, seq, ack, timeout_ms = numbers.values()
         return cls(path, request, SessionRequestId(session, seq, ack), timeout_ms)
+
+
+def wrap_response(seq: int, path: str, response: bytes, leader_field: bytes) -> bytes:
+    """Returns a WriteFlowsResponse with the serialized response of the unary method `path`."""
+    header = _SEQ_FIELD.pack(_SEQ_TAG, seq)
+    return b"".join((header, _RESPONSE_TAGS[path], encode_varint(len(response)), response, leader_field))
 
 
 def wrap_error(seq: int, status: GrpcStatus, text: str, reason: str, leader_field: bytes) -> bytes:

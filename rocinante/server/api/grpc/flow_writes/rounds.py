@@ -13,11 +13,11 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import cycle, islice
-from math import ceil
+from math import ceil, inf
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.identity import format_id
 from rocinante.net.codes import GrpcStatus
@@ -27,13 +27,13 @@ from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, TransportCall, session_from_metadata
 from rocinante.server.api.grpc.flow_writes.audit import RoundAuditor
 from rocinante.server.api.grpc.flow_writes.commands import (
-    LANE_PATHS,
     CommandTemplate,
     CommandTemplates,
     ResponseEncoder,
     is_permitted,
 )
 from rocinante.server.api.grpc.flow_writes.messages import WrappedRequest
+from rocinante.server.api.grpc.flow_writes.requests import LANE_PATHS, UsualRequest, parse_request
 from rocinante.server.api.grpc.flow_writes.sources import (
     QueuedRequest,
     ResponseTrailer,
@@ -45,13 +45,14 @@ from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.handlers.context import SESSION_KEYS
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.server.interfaces import ProposalOutcome
-from rocinante.state.command import CommandResult, SessionCommand
+from rocinante.state.command import SessionCommand
 
 _PASS_PATHS: Final = tuple(islice(cycle(LANE_PATHS), constants.FLOW_ROUND_PASSES + len(LANE_PATHS) - 1))
 """The method of each *pass*, a group of consecutive commands of one lane."""
-_Member = tuple[WriteSource, QueuedRequest, SessionCommand]
+_Member = tuple[WriteSource, QueuedRequest, UsualRequest, SessionCommand]
+_Guard = Callable[[QueuedRequest, UsualRequest, CommandTemplate], bool]
 _get_request: Final = itemgetter(1)
-_get_command: Final = itemgetter(2)
+_get_command: Final = itemgetter(3)
 
 
 class _Round(NamedTuple):
@@ -63,6 +64,45 @@ class _Round(NamedTuple):
     sources: list[WriteSource]
     first_arrival_s: float
     is_audited: bool
+
+
+class _RoundBuilder:
+    """Collects the commands of one round."""
+
+    def __init__(self, shared: GrpcSharedResources, now_s: float) -> None:
+        self.passes: list[list[_Member]] = [[] for _ in _PASS_PATHS]
+        self.size_bytes = 0
+        self.first_arrival_s = self.deadline_s = inf
+        """The earliest arrival and deadline of the members."""
+        self._templates = CommandTemplates(shared.node, shared.leader.status().datacenter)
+        self._default_timeout_s = shared.node.request_timeout_s
+        self._deadline_s_min = now_s + constants.FLOW_ROUND_TIMEOUT_S_MIN
+
+    def take(self, source: WriteSource, guard: _Guard | None) -> bool:
+        """Takes the leading requests of a source, and returns whether it had any. It stops at one that is unusual, has
+        no template, is about to expire, or that the guard rejects."""
+        queue = source.queue
+        position = size_bytes = 0
+        while queue and size_bytes < constants.FLOW_ROUND_SOURCE_BYTES and position < constants.FLOW_ROUND_PASSES:
+            usual, message, arrival_s = request = queue[0]
+            if usual is None:
+                break
+            lane, session, seq, ack, timeout_ms, flows, options, _ = usual
+            deadline_s = arrival_s + (timeout_ms / 1000 or self._default_timeout_s)
+            if deadline_s < self._deadline_s_min or (template := self._templates[lane, options]) is None:
+                break
+            if guard is not None and not guard(request, usual, template):
+                break
+            position += (lane - position) % len(LANE_PATHS)
+            command = template.kind, session, seq, ack, template.encode_body(flows)
+            self.passes[position].append((source, queue.popleft(), usual, command))
+            size_bytes += max(len(flows), len(message)) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES
+            if arrival_s < self.first_arrival_s:  # a call of `min` is slower
+                self.first_arrival_s = arrival_s
+            if deadline_s < self.deadline_s:
+                self.deadline_s = deadline_s
+        self.size_bytes += size_bytes
+        return size_bytes > 0
 
 
 class _EmbeddedCall(RecordingCall):
@@ -118,7 +158,7 @@ class FlowWriteScheduler:
             return False
         timeout_ms = max(1, ceil(1000 * shared.timeout_s(call, uses_client_deadline=True)))
         message = WrappedRequest(call.path, request, request_id, timeout_ms).encode()
-        if (parsed := native.compiled.parse_flow_request(message)) is None:
+        if (parsed := parse_request(message)) is None:
             return False
         source = UnaryWrite(call)
         source.queue.append((parsed, message, shared.now_s()))
@@ -167,37 +207,26 @@ class FlowWriteScheduler:
         shared = self._shared
         is_audited = shared.policy_store.audit.is_enabled
         needs_guards = is_audited or not shared.policy_store.policy.is_open
-        passes: tuple[list[_Member], ...] = tuple([[] for _ in _PASS_PATHS])
         now_s = shared.now_s()
-        sources, skipped, first_arrival_s, deadline_s = native.compiled.take_flow_requests(
-            self._ready,
-            passes,
-            CommandTemplates(shared.node, shared.leader.status().datacenter),
-            partial(self._get_guard, is_audited) if needs_guards else None,
-            (
-                constants.FLOW_ROUND_BYTES,
-                constants.FLOW_ROUND_SOURCE_BYTES,
-                constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES,
-            ),
-            shared.node.request_timeout_s,
-            now_s + constants.FLOW_ROUND_TIMEOUT_S_MIN,
-        )
+        builder = _RoundBuilder(shared, now_s)
+        sources: list[WriteSource] = []
+        skipped: list[WriteSource] = []
+        while self._ready and builder.size_bytes < constants.FLOW_ROUND_BYTES:
+            source = self._ready.popleft()
+            is_taken = builder.take(source, self._get_guard(is_audited, source) if needs_guards else None)
+            (sources if is_taken else skipped).append(source)
         if sources:
             members: list[_Member] = []
             counts: dict[str, int] = {}
-            for path, own in zip(_PASS_PATHS, passes, strict=True):
+            for path, own in zip(_PASS_PATHS, builder.passes, strict=True):
                 if own:
                     members += own
                     counts[path] = counts.get(path, 0) + len(own)
-            timeout_s = min(deadline_s - now_s, limits.REQUEST_TIMEOUT_S_MAX)
-            self._propose(_Round(members, counts, sources, first_arrival_s, is_audited), timeout_s)
+            timeout_s = min(builder.deadline_s - now_s, limits.REQUEST_TIMEOUT_S_MAX)
+            self._propose(_Round(members, counts, sources, builder.first_arrival_s, is_audited), timeout_s)
         return skipped
 
-    def _get_guard(
-        self,
-        is_audited: bool,
-        source: WriteSource,
-    ) -> Callable[[QueuedRequest, CommandTemplate], bool] | None:
+    def _get_guard(self, is_audited: bool, source: WriteSource) -> _Guard | None:
         """Returns the function that admits each request of a source to a round, or None if they need none."""
         principal = self._shared.authenticate(source.call)
         is_restricted = not principal.has_zone(None, write=True)
@@ -205,9 +234,8 @@ class FlowWriteScheduler:
             return None
         caller = self._auditor.describe_caller(source.call, principal) if is_audited else None
 
-        def admit(request: QueuedRequest, template: CommandTemplate) -> bool:
-            parsed: Any = request[0]
-            lane, _, _, _, _, flows, options, _ = parsed
+        def admit(request: QueuedRequest, usual: UsualRequest, template: CommandTemplate) -> bool:
+            lane, _, _, _, _, flows, options, _ = usual
             if is_restricted and not is_permitted(principal, lane, flows, is_local=template.is_local):
                 return False
             if caller is not None:
@@ -247,38 +275,24 @@ class FlowWriteScheduler:
             self._trailer = ResponseTrailer.from_metadata(metadata)
         history = shared.node.state.history_token(outcome.index)
         encoder = ResponseEncoder(outcome.index, shared.leader.status().leader, history)
-        fields = encoder.update_fields, encoder.deletion_fields, self._trailer.leader_field
         results: Any = outcome.result
         members, succeeded = finished.members, finished.counts.copy()
-        position = 0
-        while (position := native.compiled.append_flow_responses(members, results, position, *fields)) < len(members):
-            if failed_path := self._respond_to_member(members[position], results[position], encoder, latency_s):
-                succeeded[failed_path] -= 1
-            position += 1
+        for (source, request, (lane, _, seq, _, _, _, _, has_objects), _), result in zip(members, results, strict=True):
+            path = LANE_PATHS[lane]
+            try:
+                source.respond(seq, path, encoder.encode(path, result, has_objects), self._trailer)
+            except RocinanteError as error:
+                if (pending := self._auditor.remove(request)) and error.may_have_happened:
+                    self._auditor.record_unknown_outcome(pending)
+                self._stats[path].record_completion(error.code.value, latency_s)
+                self._fail(source, seq, error)
+                succeeded[path] -= 1
         for path, count in succeeded.items():
             self._stats[path].record_completion(GrpcStatus.OK.name, latency_s, count)
         if finished.is_audited:
             self._auditor.record_outcomes(zip(map(_get_request, members), results, strict=True))
         for source in finished.sources:
             source.resume()
-
-    def _respond_to_member(
-        self, member: _Member, result: CommandResult, encoder: ResponseEncoder, latency_s: float
-    ) -> str | None:
-        """Completes a unary call, or a request with an unusual outcome. Returns its method if it has failed."""
-        source, request, _ = member
-        parsed: Any = request[0]
-        lane, _, seq, _, _, _, _, has_objects = parsed
-        path = LANE_PATHS[lane]
-        try:
-            source.respond(seq, path, encoder.encode(path, result, has_objects=has_objects), self._trailer)
-        except RocinanteError as error:
-            if (pending := self._auditor.remove(request)) and error.may_have_happened:
-                self._auditor.record_unknown_outcome(pending)
-            self._stats[path].record_completion(error.code.value, latency_s)
-            self._fail(source, seq, error)
-            return path
-        return None
 
     def _fail(self, source: WriteSource, seq: int, error: RocinanteError) -> None:
         trailer = ResponseTrailer.from_metadata(self._shared.leader.leader_metadata() + reason_metadata(error.reason))
@@ -288,7 +302,7 @@ class FlowWriteScheduler:
 
     def _dissolve(self, failed: _Round, error: RocinanteError) -> None:
         requests: defaultdict[WriteSource, list[QueuedRequest]] = defaultdict(list)
-        for source, request, _ in failed.members:
+        for source, request, _, _ in failed.members:
             requests[source].append(request)
             if not error.may_have_happened:
                 self._auditor.remove(request)

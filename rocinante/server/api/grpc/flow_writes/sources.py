@@ -11,17 +11,16 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple
 
-from rocinante import limits, native
+from rocinante import limits
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.http2_frames import FRAME_BYTES_MAX
 from rocinante.net.metadata import Metadata, reason_from_metadata
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
-from rocinante.server.api.grpc.flow_writes.messages import RESPONSE_TAGS, wrap_error
+from rocinante.server.api.grpc.flow_writes.messages import wrap_error, wrap_response
+from rocinante.server.api.grpc.flow_writes.requests import UsualRequest, parse_request
 
-ParsedRequest = tuple[int, int, int, int, int, bytes, bytes, bool]
-"""The result of `parse_flow_request` (`native/_compiled.pyi`)."""
-QueuedRequest = tuple[ParsedRequest | None, bytes, float]
+QueuedRequest = tuple[UsualRequest | None, bytes, float]
 """A WriteFlowsRequest: its fields if it has the usual form, the message, and its arrival time."""
 
 
@@ -41,8 +40,6 @@ class WriteSource(ABC):
     """A call with requests to apply in order. Used on the event loop only."""
 
     __slots__ = ("call", "queue")
-    responses: list[bytes] | None = None
-    """For a stream, the list to which `respond` appends. A round appends its responses directly."""
 
     def __init__(self, call: TransportCall) -> None:
         self.call = call
@@ -147,15 +144,14 @@ class WriteStream(WriteSource):
                 await has_space.wait()
 
     def _enqueue(self, message: bytes) -> None:
-        parsed = native.compiled.parse_flow_request(message)
+        parsed = parse_request(message)
         if not (self._is_busy or self._unsent):
             self._is_busy = True
             self._schedule(self)
         self.queue.append((parsed, message, self._now_s()))
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
-        message = native.compiled.wrap_flow_response(seq, RESPONSE_TAGS[path], response, trailer.leader_field)
-        self.responses.append(message)
+        self.responses.append(wrap_response(seq, path, response, trailer.leader_field))
 
     def fail(self, seq: int, status: GrpcStatus, text: str, trailer: ResponseTrailer) -> None:
         self.responses.append(

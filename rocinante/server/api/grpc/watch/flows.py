@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Final
 
 from rocinante import limits
-from rocinante.flows import FlowFilter, columnar
+from rocinante.flows import FlowFilter, columnar, iter_pairs
 from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
 from rocinante.flows.matching import filter_batch, filter_keys, may_contain_status_records
 from rocinante.flows.value import NARROW_BYTES, widen_value
@@ -174,7 +174,9 @@ class FlowView:
                 yield EncodedFlowEvent.from_batch(index, origin, bytes(part), early=early)
             return
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
-        messages = flow_objects.encode_objects(batch, origin)
+        pairs = iter_pairs(batch, _describe_batch(batch))
+        messages = [flow_objects.encode_message(key, value, origin) for key, value in pairs]
+        messages = [protobuf_wire.encode_varint(len(message)) + message for message in messages]
         step = constants.FLOW_WATCH_RECORDS_MAX
         for start in range(0, len(messages), step):
             yield EncodedFlowEvent(header, _FLOWS_TAG, _FLOWS_TAG.join(messages[start : start + step]))

@@ -9,7 +9,7 @@ from itertools import chain, groupby
 from typing import Final
 
 from rocinante.flows.batch import HEADER_BYTES, PAIRS, Buffer, build_batch, peek_header
-from rocinante.native.fallback.batch_dtypes import FIXED_KINDS
+from rocinante.flows.dtypes import FIXED_KINDS
 from rocinante.server.api.grpc import constants
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer

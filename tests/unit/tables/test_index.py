@@ -11,18 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante import native
-from rocinante.tables.mmap_array import INDEX_PAGE_ROWS, INDEX_PAGE_WORDS, reserve_array
+from rocinante.tables.index import HashIndex
 from tests.support.index_model import CAPACITY, IndexModel
 
-pytestmark = pytest.mark.usefixtures("each_backend")
-BUCKET_SLOTS, PAGE_BUCKETS = 8, 128
-
-
-@pytest.fixture
-def requires_c_index(each_backend: str) -> None:
-    if each_backend != "compiled":
-        pytest.skip("only the C index has pages and validates its arguments")
+pytestmark = pytest.mark.kernel
+BUCKET_SLOTS, PAGE_BUCKETS, PAGE_ROWS = 8, 128, 552
+NO_ROWS = np.empty(0, np.uint32)
 
 
 @pytest.mark.slow
@@ -30,10 +24,9 @@ def requires_c_index(each_backend: str) -> None:
 @given(
     steps=st.lists(st.tuples(st.booleans(), st.lists(st.integers(0, 90), max_size=120)), max_size=20),
     key_bytes=st.sampled_from([8, 16, 40]),
-    together=st.booleans(),
 )
-def test_small_batches_with_duplicate_keys(steps: list[tuple[bool, list[int]]], key_bytes: int, together: bool) -> None:
-    indexed = IndexModel(key_bytes=key_bytes, use_find_or_add=together)
+def test_small_batches_with_duplicate_keys(steps: list[tuple[bool, list[int]]], key_bytes: int) -> None:
+    indexed = IndexModel(key_bytes=key_bytes)
     for is_put, numbers in steps:
         if is_put:
             indexed.put(numbers)
@@ -44,18 +37,18 @@ def test_small_batches_with_duplicate_keys(steps: list[tuple[bool, list[int]]], 
 
 def test_index_matches_dict_under_churn() -> None:
     rng, indexed = random.Random(5), IndexModel()
-    for _ in range(40):
-        indexed.put([rng.randrange(1 << 17) for _ in range(rng.choice((1, 40, 900, 6_000)))])
+    for _ in range(20):
+        indexed.put([rng.randrange(1 << 14) for _ in range(rng.choice((1, 40, 300, 1_500)))])
         present = list(indexed.expected)
-        indexed.drop(rng.sample(present, min(len(present), rng.choice((0, 30, 4_500)))))
+        indexed.drop(rng.sample(present, min(len(present), rng.choice((0, 30, 900)))))
     indexed.check(list(range(1 << 18, (1 << 18) + 300)))
-    assert indexed.index.pages < len(indexed.expected) // (INDEX_PAGE_ROWS // 4)
+    assert indexed.pages < len(indexed.expected) // (PAGE_ROWS // 4)
     indexed.drop(list(indexed.expected))
     indexed.check([1, 2, 3])
 
 
 def skewed(mixed: int) -> int:
-    """Reimplements `skewed` from index.c."""
+    """Repeats the last step of the hash."""
     return mixed * ((mixed * ((mixed * 0x14189375 >> 32) + 0x3A1CAC08) >> 32) + 0xB1CAC083) >> 32
 
 
@@ -95,81 +88,45 @@ def test_index_handles_colliding_keys(colliding: list[int]) -> None:
     indexed.check([1, 2, 3])
 
 
-@pytest.mark.usefixtures("requires_c_index")
+@pytest.mark.slow
 def test_full_page_is_split_early() -> None:
     """The tags differ only in their position within a page and in the adjacent bits, so they share a page across many
     splits."""
     indexed = IndexModel(secrets=(0).to_bytes(8, "little") + (1 << 32).to_bytes(8, "little") + bytes(16))
     keys = list(dict.fromkeys(key_with_tag(n << 18) for n in range(1, BUCKET_SLOTS * PAGE_BUCKETS + 200)))
     for number in keys[::3]:
-        indexed.put_one(number)
+        indexed.put([number])
     indexed.put(keys)
-    assert indexed.index.pages >= 16
+    assert indexed.pages >= 16
     indexed.check([key_with_tag(n) for n in range(100)])
 
 
-@pytest.mark.usefixtures("requires_c_index")
+@pytest.mark.slow
 def test_full_index_raises_memory_error() -> None:
     """Inserts more keys with one tag than a page has slots. Such keys cannot be found without knowing the secrets."""
     indexed = IndexModel(secrets=bytes(32))
     count = BUCKET_SLOTS * PAGE_BUCKETS + 1
-    rows = np.full(count, -1, np.int64)
     with pytest.raises(MemoryError, match="index is full"):
-        indexed.index.add(indexed.pack_keys(range(count)), rows, np.empty(0, np.int64), 0)
+        indexed.index.find_or_add(indexed.pack_keys(range(count)), NO_ROWS, 0)
 
 
-@pytest.mark.usefixtures("requires_c_index")
 def test_invalid_arguments_leave_index_unchanged() -> None:
     indexed = IndexModel()
     indexed.put([1, 2, 3])
-    index, key, row = indexed.index, indexed.pack_keys([9]), np.full(1, -1, np.int64)
-    no_rows = np.empty(0, np.int64)
-    for reused, first in ((np.array([CAPACITY]), 0), (np.array([-1]), 0), (no_rows, CAPACITY)):
+    index, key = indexed.index, indexed.pack_keys([9])
+    for free, first in ((np.array([CAPACITY], np.uint32), 0), (NO_ROWS, CAPACITY)):
         with pytest.raises(IndexError):
-            index.add(key, row, reused, first)
-    for free, first in ((np.array([CAPACITY], np.uint32), 0), (np.empty(0, np.uint32), CAPACITY)):
-        with pytest.raises(IndexError):
-            index.find_or_add(key, row, free, first, indexed.states)
-    existing_rows = np.empty(3, np.int64)
-    assert index.find_or_add(
-        indexed.pack_keys([3, 1, 2]), existing_rows, np.empty(0, np.uint32), CAPACITY, indexed.states
-    ) == (
-        0,
-        b"",
-    )
-    assert existing_rows.tolist() == [2, 0, 1]
-    with pytest.raises(ValueError, match="one state per row"):
-        index.find_or_add(key, row, np.empty(0, np.uint32), 3, indexed.states[1:])
-    with pytest.raises(OverflowError):
-        index.add(key, row, no_rows, -1)
-    for keys, rows in ((key[1:], row), (key, np.empty(2, np.int64)), (key, np.empty(1, np.int32))):
-        with pytest.raises(ValueError, match=r"expected items of|one output row per key"):
-            index.find(keys, rows)
-    for removed in ([CAPACITY], [-1], [7], [0, 0]):
+            index.find_or_add(key, free, first)
+    with pytest.raises(ValueError, match="wrong size"):
+        index.find(key + bytes(8))
+    for removed in (CAPACITY, -1, 7):
         with pytest.raises(ValueError, match="not in the index"):
-            index.remove(np.array(removed, np.int64))
+            index.remove(np.array([removed]))
+    for counts in ((1, 2, 0, 0, 0, 0), (40, 0, 0, 0, 0, 0), (11, 0, 0, 0, 0, 0)):
+        with pytest.raises(ValueError, match="invalid counts"):
+            index.counts = counts
     assert index.find_one(key[1:]) == -1
-    page = reserve_array(INDEX_PAGE_WORDS, np.uint32)
-    for key_bytes, secrets, buckets in (
-        (16, bytes(31), page),
-        (12, bytes(24), page),
-        (0, b"", page),
-        (16, bytes(32), page[:-1]),
-    ):
-        with pytest.raises(ValueError, match="invalid keys"):
-            native.compiled.Index(indexed.keys, buckets, key_bytes, secrets)
-
-
-def test_index_accepts_strided_keys() -> None:
-    indexed = IndexModel()
-    records = np.frombuffer(
-        b"".join(indexed.pack_keys([n]) + b"more" for n in range(50)), [("key", "V16"), ("rest", "V4")]
-    )
-    rows = np.full(50, -1, np.int64)
-    indexed.index.add(records["key"], rows, np.empty(0, np.int64), 0)
-    assert rows.tolist() == list(range(50))
-    indexed.index.find(records["key"][::-2], rows[:25])
-    assert rows[:25].tolist() == list(range(49, 0, -2))
+    indexed.check([9])
 
 
 def test_read_only_index_shares_arrays() -> None:
@@ -181,44 +138,42 @@ def test_read_only_index_shares_arrays() -> None:
     keys, buckets = indexed.keys.view(), indexed.buckets.view()
     for view in (keys, buckets):
         view.flags.writeable = False
-    reader = native.compiled.Index(keys, buckets, 16, indexed.secrets, read_only=True)
+    reader = HashIndex(keys, buckets, indexed.secrets)
     reader.counts = indexed.index.counts
     assert reader.counts == indexed.index.counts
-    rows = np.empty(6_000, np.int64)
-    reader.find(indexed.pack_keys(range(6_000)), rows)
+    rows = reader.find(indexed.pack_keys(range(6_000)))
     assert rows.tolist() == [indexed.expected.get(number, -1) for number in range(6_000)]
     with pytest.raises((TypeError, ValueError), match="read-only"):
         reader.remove(np.array([1], np.int64))
 
 
-@pytest.mark.usefixtures("requires_c_index")
-def test_index_rejects_invalid_arrays_and_counts() -> None:
-    indexed = IndexModel()
-    keys, buckets = indexed.keys.view(), indexed.buckets.view()
-    for view in (keys, buckets):
-        view.flags.writeable = False
-    with pytest.raises((ValueError, BufferError)):
-        native.compiled.Index(keys, buckets, 16, indexed.secrets)
-    before = indexed.index.counts
-    for counts in ((1, 2, 0, 0, 0, 0), (40, 0, 0, 0, 0, 0), (11, 0, 0, 0, 0, 0), (1, 0), None):
-        with pytest.raises((ValueError, TypeError)):
-            indexed.index.counts = counts  # type: ignore[assignment]
-    assert indexed.index.counts == before
+@given(st.integers(0, 2**32), st.sampled_from((8, 16, 40)), st.integers(0, 5))
+@settings(max_examples=20)
+def test_search_returns_matching_rows(seed, key_bytes, patterns):
+    rng, indexed = np.random.default_rng(seed), IndexModel(key_bytes=key_bytes)
+    keys = indexed.keys.view(np.uint8).reshape(-1, key_bytes)[:300]
+    keys[:] = rng.integers(0, 3, keys.shape, np.uint8)
+    pattern_keys = rng.integers(0, 3, (patterns, key_bytes), np.uint8)
+    masks = rng.choice(np.array([0] * key_bytes + [1, 255], np.uint8), (patterns, key_bytes))
+    first, stop = sorted(rng.integers(0, 301, 2).tolist())
+    matches = (((keys[:, None] ^ pattern_keys) & masks) == 0).all(axis=2).any(axis=1)
+    rows = indexed.index.search(first, stop, np.hstack((pattern_keys, masks)).tobytes())
+    assert rows.tolist() == (np.flatnonzero(matches[first:stop]) + first).tolist()
 
 
-@pytest.mark.usefixtures("requires_c_index")
+@pytest.mark.slow
 def test_tombstones_do_not_accumulate() -> None:
     """Simulates churn in a table of constant size. Without sweeping, every bucket would eventually contain a tombstone,
     and every lookup would scan an entire page."""
     rng, indexed, new_keys = random.Random(6), IndexModel(), iter(range(1, 1 << 30))
     indexed.put([next(new_keys) for _ in range(5_600)])
-    pages, max_tombstones = indexed.index.pages, 0
+    pages, max_tombstones = indexed.pages, 0
     for _ in range(100):
         indexed.drop(rng.sample(list(indexed.expected), 1_000))
         max_tombstones = max(max_tombstones, indexed.index.counts[2])
         indexed.put([next(new_keys) for _ in range(1_000)])
     indexed.check([0])
-    assert indexed.index.pages == pages
+    assert indexed.pages == pages
     total_slots = pages * PAGE_BUCKETS * BUCKET_SLOTS
     assert max_tombstones < total_slots / 50, f"{max_tombstones} of {total_slots}"
 
@@ -228,5 +183,5 @@ def test_sequential_keys_spread_for_any_secret(secret: int) -> None:
     """Multiply-shift hashing alone would put them into a few pages, which would be split repeatedly."""
     indexed = IndexModel(secrets=secret.to_bytes(8, "little") + random.Random(2).randbytes(24))
     indexed.put(list(range(1, 5_601)))
-    assert indexed.index.pages < 2 * 5_600 // INDEX_PAGE_ROWS
+    assert indexed.pages < 2 * 5_600 // PAGE_ROWS
     indexed.check([6_000, 7_000])

@@ -1,5 +1,4 @@
-"""Tests that filtered flow lists and counts agree between the C extension, the numpy fallback and
-`FlowFilter.matches`."""
+"""Tests that filtered flow lists and counts agree with `FlowFilter.matches`."""
 
 from __future__ import annotations
 
@@ -12,7 +11,6 @@ from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.tables import constants
 from rocinante.tables.flow_commands import encode_put
-from tests.support.native_backends import compare_backends
 from tests.unit.state.harness import Driver
 
 pytestmark = pytest.mark.slow
@@ -51,7 +49,7 @@ def list_keys(machine: StateMachine, flow_filter: FlowFilter) -> list[bytes]:
             return keys
 
 
-def test_backends_agree_with_filter_semantics(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lists_and_counts_match_the_filter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "FLOW_CHUNK_RECORDS", 5)
     monkeypatch.setattr(constants, "FLOW_SEARCH_ROWS", 60)
     rng = random.Random(3)
@@ -62,12 +60,10 @@ def test_backends_agree_with_filter_semantics(monkeypatch: pytest.MonkeyPatch) -
     hits = 0
     for _ in range(200):
         flow_filter = random_filter(rng)
-        keys = compare_backends(lambda flow_filter=flow_filter: list_keys(driver.machine, flow_filter))
+        keys = list_keys(driver.machine, flow_filter)
         assert keys == [entry.key for entry in all_flows if flow_filter.matches(entry.key, entry.value, "dc1")]
-        count = compare_backends(lambda flow_filter=flow_filter: driver.machine.count_matching_flows(flow_filter, 9))
-        group_counts = compare_backends(
-            lambda flow_filter=flow_filter: driver.machine.count_flows_by_group(flow_filter, 9)
-        )
+        count = driver.machine.count_matching_flows(flow_filter, 9)
+        group_counts = driver.machine.count_flows_by_group(flow_filter, 9)
         assert count == group_counts.total() == len(keys)
         hits += len(keys)
     assert hits > 1000

@@ -1,25 +1,15 @@
-"""Tests that small flow writes behave the same on the fast path as in the general handlers."""
+"""Tests small unary flow writes. Those of `Flow.Update` join the rounds of the write streams."""
 
 from __future__ import annotations
 
-from contextlib import closing
-from itertools import product
-
-import grpc
 import pytest
 
 from rocinante.errors import ResourceExhausted, Unavailable
-from rocinante.flows import FlowFilter, FlowRecord
 from rocinante.flows.batch import encode_single_batch
 from rocinante.pb.v1 import cluster_pb2
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc.flow import FlowService
-from rocinante.server.api.grpc.flow_put import PutFastPath
 from rocinante.server.api.grpc.router import GrpcRouter
-from tests.integration.grpc.flow_calls import DELETE, PUT, make_record, make_record_v6
-from tests.integration.grpc.raw_client import RawGrpcClient
-from tests.support.local_node import LocalNode
-from tests.support.native_backends import require_c_extension
+from tests.integration.grpc.flow_calls import DELETE, PUT, make_record
 
 UPDATE = "/rocinante.v1.Flow/Update"
 BATCH = encode_single_batch([make_record(1)])
@@ -29,8 +19,7 @@ WRITES = [(UPDATE, CLAIM, pb.UpdateFlowsResponse), (PUT, pb.PutFlowsRequest(batc
 
 @pytest.fixture
 def lean():
-    """Selects the built-in transport, because only it has fast paths."""
-    require_c_extension()
+    """Selects the built-in transport, because only its unary calls join rounds."""
     return True
 
 
@@ -39,44 +28,13 @@ def test_retry_returns_first_response_without_writing(grpc_client, node, monkeyp
     opened = grpc_client.call("/rocinante.v1.Cluster/OpenSession", b"", cluster_pb2.OpenSessionResponse)
     metadata = (("rocinante-session", f"{opened.session:x}"), ("rocinante-seq", "1"))
     with monkeypatch.context() as patch:
-        patch.delattr(GrpcRouter, "dispatch")
+        if path == UPDATE:
+            patch.delattr(GrpcRouter, "dispatch")
         first = grpc_client.call(path, message, response_type, metadata=metadata)
     assert (first.records, first.leader) == (1, node.member.id)
     grpc_client.call(DELETE, pb.DeleteFlowsRequest(keys=[make_record(1).key]), pb.DeleteFlowsResponse)
     assert grpc_client.call(path, message, response_type, metadata=metadata).records == 1
     assert node.state.count_flow_records() == 0
-
-
-def test_puts_match_general_handler(serve, monkeypatch):
-    monkeypatch.setattr(LocalNode, "now_ms", lambda _node: 4 * 10**12)
-    record_lists = [
-        [make_record(1), make_record(2, deadline_ms=5), make_record(1, mark=7)],
-        [FlowRecord(make_record(3).original)],
-        [make_record_v6(1)],
-        [make_record(4, backend_name="web")],
-    ]
-    batches = [*map(encode_single_batch, record_lists), BATCH[:-1], b""]
-    options = [{}, {"origin": "dc2"}, {"origin": "a b"}, {"early": True, "reader": "me"}, {"flows": [{}]}]
-    requests = [pb.PutFlowsRequest(batch=batch, **fields) for batch, fields in product(batches, options)]
-
-    def run():
-        results = []
-        monkeypatch.setattr(FlowService, "_publish_before_commit", lambda _service, *event: results.append(event))
-        with LocalNode() as node, closing(RawGrpcClient(f"127.0.0.1:{serve(node).port}")) as client:
-            for request in requests:
-                try:
-                    results.append(client.call(PUT, request, pb.PutFlowsResponse))
-                except grpc.RpcError as error:
-                    results.append((error.code(), error.details()))
-            return results, sorted(node.state.list_flows(FlowFilter(), 99, b"", 0).flows)
-
-    responded = []
-    respond = PutFastPath._respond
-    monkeypatch.setattr(PutFastPath, "_respond", lambda *arguments: responded.append(respond(*arguments)))
-    fast = run()
-    monkeypatch.setattr(PutFastPath, "try_accept", lambda *_arguments: False)
-    assert fast == run()
-    assert len(responded) == 9
 
 
 @pytest.mark.parametrize(("path", "message"), [write[:2] for write in WRITES])

@@ -1,0 +1,163 @@
+"""Decides what a FLOW_UPDATE command writes (`flow_update.py`), without changing any table.
+
+Each record is compared with the flow's live record: the one that a read would return, which may belong to a linked
+datacenter. A record that meets the condition is written. If a key occurs twice, the second occurrence sees the effect
+of the first. From cluster version 6, a *renewal*, which selects only the deadline, keeps the timestamp of a live record
+(`tables/record_copies.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from typing import Final, NamedTuple
+
+from rocinante.flows.field_mask import FieldMask, merge_value
+from rocinante.flows.filter import unpack_backend
+from rocinante.flows.key import KEY_V6_BYTES, alternate_key
+from rocinante.flows.record import U64_MAX
+from rocinante.flows.value import times_ms
+from rocinante.state.command import new_tuple
+from rocinante.state.flow_decisions import DecisionTimes, find_release_times
+from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions
+from rocinante.tables.flow_rows import StoredFlow
+from rocinante.tables.flows import FlowTables
+from rocinante.tables.reassignments import have_same_backend
+
+LiveRecords = dict[bytes, StoredFlow | None]
+_NO_DEADLINE: Final = bytes(8)
+# A value starts with its deadline and its update time. Both are big-endian, so their bytes compare like the numbers.
+
+
+class UpdateEffect(NamedTuple):
+    """What one command writes. The values are by key."""
+
+    applied: bytes
+    """One byte per record: 1 if it met the condition."""
+    renewed: dict[bytes, bytes]
+    written: dict[bytes, bytes]
+    """The values that are not renewals. They are written last, and their timestamps may still be raised."""
+    is_explicit: dict[bytes, bool]
+    """Whether each deadline is explicit (`tables/explicit_deadlines.py`)."""
+    live: LiveRecords
+    """The live records afterward, provided that reads return what was written."""
+    has_expired: bool
+    """Whether a flow was written with a deadline in the past, which can uncover another origin's record."""
+    has_held_deadline: bool
+    """Whether a replacement would have kept or set a past deadline on a flow that a link may hold."""
+
+
+class UpdateRules:
+    """The rules of the commands that have the same options. They are valid until a row store is added or removed."""
+
+    def __init__(self, tables: FlowTables, origin: str, options: FlowUpdateOptions, now_ms: int) -> None:
+        self.options = options
+        self.now_ms = max(now_ms, options.now_ms)
+        self.links = links = copy(tables.links) if tables.links.imports else tables.links
+        if links.imports:
+            links.hold_ms, links.started_ms = options.hold_ms, options.node_start_ms
+        existence, fields = options.existence.value, options.fields.value
+        self.if_absent = bool(existence & ExistenceCondition.ABSENT.value)
+        self._if_present = bool(existence & ExistenceCondition.PRESENT.value)
+        self._if_unassigned = bool(existence & ExistenceCondition.UNASSIGNED.value)
+        self.can_replace = self._if_present or self._if_unassigned or options.if_backend is not None
+        self.is_renewal = links.neutral_renewals and fields == FieldMask.DEADLINE_MS.value
+        self._writes_deadline = not fields or bool(fields & FieldMask.DEADLINE_MS.value)
+        self._converts_held_deadlines = (
+            links.neutral_renewals and bool(links.imports) and not (options.deadline_ms or self.is_renewal)
+        )
+        self._tables, self._origin = tables, origin
+        self._deadline = options.deadline_ms.to_bytes(8) if options.deadline_ms else b""
+        self._now = self.now_ms.to_bytes(8)
+        self._has_ipv6 = any([KEY_V6_BYTES in table.stores for table in tables.tables.values()])  # noqa: C419
+
+    def read(self, keys: Sequence[bytes]) -> LiveRecords:
+        """Returns the live records. An IPv4 flow may be stored under IPv4-mapped addresses."""
+        get, now_ms, links = self._tables.get, self.now_ms, self.links
+        live = {}
+        for key in keys:
+            flow = get(key, now_ms, "", links)
+            if flow is None and self._has_ipv6 and (mapped := alternate_key(key)):
+                flow = get(mapped, now_ms, "", links)
+            live[key] = flow
+        return live
+
+    def decide(
+        self,
+        records: Sequence[tuple[bytes, bytes]],
+        sources: bytes,
+        live: LiveRecords,
+        is_same_backend: Callable[[bytes, bytes], bool] = have_same_backend,
+    ) -> UpdateEffect:
+        """Evaluates the records of a command against `live`, which it updates. `sources` has the deadline source of
+        each record."""
+        decisions, lifetimes = self.options.decisions, self.options.lifetimes
+        released_ms = find_release_times(self._tables, live) if decisions else {}
+        applied = bytearray(len(records))
+        renewed: dict[bytes, bytes] = {}
+        written: dict[bytes, bytes] = {}
+        is_explicit: dict[bytes, bool] = {}
+        has_held_deadline = False
+        for position, (key, requested) in enumerate(records):
+            old = live[key]
+            if not (self.if_absent if old is None else self._if_present or self._is_replaceable(old.value)):
+                continue
+            value = _date(requested, decisions[position], old, released_ms.get(key, 0)) if decisions else requested
+            if not value:
+                continue
+            applied[position] = 1
+            if self._deadline:
+                value = self._deadline + value[8:]
+            sets_explicit = bool(sources[position]) and (old is None or self._writes_deadline)
+            if old is not None:
+                was_explicit = not sets_explicit and (
+                    is_explicit[key] if key in is_explicit else self._is_explicit(old)
+                )
+                value = value[:8] + old.value[8:] if self.is_renewal else self._replace(old.value, value)
+                if lifetimes is not None:
+                    deadline_ms = lifetimes.derive_deadline(
+                        self.options.fields, position, old.value, value, self.now_ms, was_explicit, is_same_backend
+                    )
+                    value = deadline_ms.to_bytes(8) + value[8:]
+                if self._converts_held_deadlines and _NO_DEADLINE < value[:8] <= self._now:
+                    has_held_deadline = True
+                    value = self._convert_held_deadline(old, value)
+                sets_explicit = sets_explicit or (was_explicit and value[:8] == old.value[:8])
+            is_explicit[key] = sets_explicit
+            (renewed if self.is_renewal and old is not None and key not in written else written)[key] = value
+            is_past = _NO_DEADLINE < value[:8] <= self._now
+            live[key] = None if is_past else new_tuple(StoredFlow, (self._origin, key, value))
+        has_expired = None in map(live.get, is_explicit)
+        fields = bytes(applied), renewed, written, is_explicit, live, has_expired, has_held_deadline
+        effect: UpdateEffect = new_tuple(UpdateEffect, fields)
+        return effect
+
+    def _is_replaceable(self, live: bytes) -> bool:
+        if self._if_unassigned and unpack_backend(live) is None:
+            return True
+        return self.options.if_backend is not None and self.options.if_backend.matches(live)
+
+    def _is_explicit(self, live: StoredFlow) -> bool:
+        store = self._tables.get_store(self._origin, len(live.key)) if live.origin == self._origin else None
+        return store is not None and store.explicit_deadlines.read_one(store.find_one(live.key))
+
+    def _replace(self, old: bytes, new: bytes) -> bytes:
+        if new[8:16] <= old[8:16]:  # the new record must be newer, so that reads return it
+            new = new[:8] + min(times_ms(old)[1] + 1, U64_MAX).to_bytes(8) + new[16:]
+        return merge_value(self.options.fields, old, new) if self.options.fields else new
+
+    def _convert_held_deadline(self, old: StoredFlow, value: bytes) -> bytes:
+        """Converts a kept deadline to the local clock. The record is live only because its origin's clock is held or
+        behind, so the write would otherwise end the flow."""
+        if value[:8] != old.value[:8]:
+            return value
+        remaining_ms = times_ms(value)[0] - self.links.get_origin_time_ms(old.origin, self.now_ms)
+        return min(self.now_ms + remaining_ms, U64_MAX).to_bytes(8) + value[8:]
+
+
+def _date(value: bytes, times: DecisionTimes, live: StoredFlow | None, released_ms: int) -> bytes:
+    """Returns the value of a delayed write with its timestamp, or b"" if the flow was assigned or released later."""
+    latest_ms = times_ms(live.value)[1] if live is not None and unpack_backend(live.value) else released_ms
+    if latest_ms > times.decided_ms:
+        return b""
+    stamp_ms = max(times.stamp_ms, min(released_ms + 1, times.decided_ms))
+    return value[:8] + stamp_ms.to_bytes(8) + value[16:]
