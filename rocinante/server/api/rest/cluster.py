@@ -445,7 +445,10 @@ def history(ctx: RestContext) -> JsonObject:
 
 
 @traffic_routes(
-    "GET /v1/backends", READ_FLOWS, responses=response_spec("The top 100 backends, by number of flows", "Backends")
+    "GET /v1/backends",
+    READ_FLOWS,
+    responses=response_spec("The top 100 backends, by number of flows", "Backends"),
+    errors=(503,),
 )
 def backends(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each backend."""
@@ -455,7 +458,10 @@ def backends(ctx: RestContext) -> JsonObject:
 
 
 @traffic_routes(
-    "GET /v1/services", READ_FLOWS, responses=response_spec("The top 100 services, by number of flows", "Services")
+    "GET /v1/services",
+    READ_FLOWS,
+    responses=response_spec("The top 100 services, by number of flows", "Services"),
+    errors=(503,),
 )
 def services(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each service (the address and port that clients connect to)."""
