@@ -143,7 +143,8 @@ def overload(lab, gateway):
             wait_for_cause(
                 lab.nodes[1], "gateway12", "gateway11 in dc1 is degraded: the agent is more than", FAULT_NAMED_S
             )
-            status = gateway.status
+            status = {}
+            wait_until(lambda: status.update(gateway.status) or "lag_s" in status, "a response of the throttled agent")
         finally:
             is_over.set()
             flood.kill()
