@@ -19,6 +19,7 @@ _LINE_CHARACTERS_MAX: Final = 88
 @cache
 def load_module(name: str) -> griffe.Module:
     path = Path(inspect.getfile(import_module(name)))
+    path = path.with_name(f"{path.name.partition('.')[0]}.py")  # a compiled module has its source beside it
     return griffe.visit(name, path, path.read_text())
 
 
