@@ -35,7 +35,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz sanitize mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -80,7 +80,7 @@ docs: setup ## Build the searchable manual into site/
 wheel: setup ## Build the Python packages into dist/
 	@$(BOOTSTRAP) compiler
 	@rm -rf build packaging/client/build
-	ROCINANTE_COMPILED=yes $$(packaging/uv.sh) build --quiet --no-build-isolation --python $(PY) --out-dir dist
+	$$(packaging/uv.sh) build --quiet --no-build-isolation --python $(PY) --out-dir dist
 	@$(PY) -m pip --disable-pip-version-check wheel --quiet --no-deps --no-build-isolation --wheel-dir dist packaging/client
 	@ls -l dist/*.tar.gz dist/*.whl
 
@@ -198,10 +198,6 @@ fuzz: setup-dev ## Fuzz the decoders and APIs (SECONDS=60 per decoder)
 	ROCINANTE_TEST_SEED=$(SEED) ROCINANTE_FUZZ_FACTOR=$$(( $(SECONDS) / 6 + 1 )) nice $(PY) -m pytest -q -p no:cacheprovider --timeout 7200 --hypothesis-seed=$(SEED) tests/fuzz $(ARGS)
 	ROCINANTE_TEST_SEED=$(SEED) nice $(PY) -m tests.fuzz --seconds $(SECONDS)
 
-sanitize: setup-dev ## Test the C extension under AddressSanitizer
-	@$(BOOTSTRAP) compiler
-	nice $(PY) -m tests.unit.native.sanitized $(ARGS)
-
 soak: setup-dev ## Check that memory and disk usage stay flat under sustained writes
 	$(PY) -m tests.benchmarks.soak $(ARGS)
 
@@ -295,7 +291,7 @@ distributions: setup-dev ## Test on Debian 12, Debian 13 and Ubuntu 24.04 (root;
 	@$(BOOTSTRAP) apt debootstrap
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_distributions.py $(ARGS)
 
-wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Build a wheel with each of Python 3.11 to 3.14, and test it on all four
+wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Run a node on Python 3.11 to 3.14, from a wheel that another of them built
 	@$(BOOTSTRAP) apt g++ libleveldb-dev
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_wheels.py $(ARGS)
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Sets up the environment for the Makefile's targets. Requires only python3, make and git.
 #
-#   bootstrap.sh run        .venv with the runtime dependencies (requirements.lock) and the `rocinante` command; compiles rocinante/native
+#   bootstrap.sh run        .venv with the runtime dependencies (requirements.lock) and the `rocinante` command; compiles the modules of rocinante/compiled.py
 #   bootstrap.sh dev        like run, plus the test and lint dependencies (requirements-dev.lock)
-#   bootstrap.sh compiler   the toolchain for rocinante/native, for packages that require the C extension
+#   bootstrap.sh compiler   a C compiler and Python's header files, which the packages must be built with
 #   bootstrap.sh add LOCK   the packages of this lock file, added to the existing .venv
 #   bootstrap.sh apt-test   the Debian packages of packaging/apt-test.txt; with `fast`, only those of `make test`
 #   bootstrap.sh apt NAME…  these Debian packages
@@ -20,7 +20,7 @@ module=rocinante/native/_compiled.abi3.so
 
 report() { printf '%s\n' "$*" >&2; }
 # Reports the progress of the first setup, which takes about a minute.
-step() { report "step $1 of 4: $2"; }
+step() { report "step $1 of 3: $2"; }
 die() { report "error: $*"; exit 1; }
 
 # Runs a command, and prints its output only if it fails.
@@ -129,7 +129,7 @@ compile_native() {
     if [ "$(cat "$logs/native" 2>/dev/null)" = "$stamp" ] && { [ -e $module ] || [ -e "$logs/native-failed" ]; }; then
         return
     fi
-    step 4 "compiling the C extension rocinante/native, which speeds up flow batches"
+    report "compiling the C extension rocinante/native, which speeds up flow batches"
     rm -rf $module "$logs/native-failed" "$logs/native-build"
     if ! ROCINANTE_COMPILED=native quietly "$venv/bin/python" setup.py --quiet build_ext --inplace --build-lib "$logs/native-build" --build-temp "$logs/native-build" ||
         ! [ -e $module ]; then
@@ -141,6 +141,7 @@ compile_native() {
 
 # Brings the modules of rocinante/compiled.py up to date. Without a compiler, they run interpreted.
 compile_modules() { "$venv/bin/python" -P packaging/extensions.py; }
+can_compile() { "$venv/bin/python" -P packaging/extensions.py --can-compile; }
 
 stamp_of() {
     { echo "$PWD"; "$venv/bin/python" -VV; cat requirements.lock "$1" pyproject.toml; } | sha256sum
@@ -196,8 +197,9 @@ case ${1:-} in
 run) set_up run requirements.lock && compile_native && compile_modules ;;
 dev) set_up dev requirements-dev.lock && compile_native && compile_modules ;;
 compiler)
-    [ -e $module ] || { apt_install gcc libc6-dev $(missing_python_headers) && rm -f "$logs/native" && compile_native; }
-    [ -e $module ] || die "rocinante/native cannot be compiled: see .deps/last-command.log"
+    can_compile || apt_install gcc libc6-dev $(missing_python_headers)
+    can_compile || die "${CC:-the C compiler} cannot compile modules for $("$venv/bin/python" -VV)"
+    compile_modules
     ;;
 add)
     quietly packaging/install-lock.sh "$venv/bin/python" "${2:?which lock file?}"

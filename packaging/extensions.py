@@ -1,7 +1,7 @@
 """Compiles the modules that rocinante/compiled.py lists, with Cython, for the stable ABI of Python 3.11 and later.
 
 The setup.py of each distribution uses `define_extensions` and `BuildWithCython`. Run as a script, as `make` does, it
-brings the compiled modules in the source tree up to date."""
+brings the compiled modules in the source tree up to date. With `--can-compile`, it only tests the compiler."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def define_extensions(modules: tuple[str, ...] = MODULES, prefix: str = "") -> l
             [os.path.relpath(locate(module))],
             define_macros=[("Py_LIMITED_API", "0x030B0000")],
             extra_compile_args=["-O3", "-g0"],
-            extra_link_args=["-Wl,--strip-all"],
+            extra_link_args=["-s"],
             py_limited_api=True,
         )
         for module in modules
@@ -84,7 +84,7 @@ class BuildWithCython(build_ext):
             translated = Path(self.build_temp, f"{ext.name}.c")
             translated.parent.mkdir(parents=True, exist_ok=True)
             cython = [sys.executable, "-m", "cython", "-3", "--directive", DIRECTIVES]
-            self.spawn(["env", "-C", str(ROOT), *cython, "--output-file", str(translated.resolve()), str(source)])
+            subprocess.run([*cython, "--output-file", translated.resolve(), source], cwd=ROOT, check=True)
             ext.sources = [str(translated)]
         super().build_extension(ext)
 
@@ -104,7 +104,10 @@ def update_source_tree() -> None:
         if path.parent.name != "native":
             path.unlink()
     missing = tuple(module for module in MODULES if not locate(module, SUFFIX).exists())
-    if not missing or not (extensions := define_extensions(missing)):
+    if not missing:
+        return
+    if not (extensions := define_extensions(missing)):
+        print("found no C compiler or no Python.h, so some modules will run interpreted", file=sys.stderr)
         return
     print(f"compiling {', '.join(missing)}", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="rocinante-build-") as directory:
@@ -118,5 +121,7 @@ def update_source_tree() -> None:
 
 
 if __name__ == "__main__":
+    if sys.argv[1:] == ["--can-compile"]:
+        sys.exit(not can_compile())
     os.chdir(ROOT)
     update_source_tree()

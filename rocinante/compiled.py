@@ -5,6 +5,8 @@ Without one, it runs the source, which gives the same results more slowly."""
 
 from __future__ import annotations
 
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
 from typing import Final
 
 COMPILED_MODULES: Final[tuple[str, ...]] = (
@@ -14,3 +16,19 @@ COMPILED_MODULES: Final[tuple[str, ...]] = (
     "rocinante.tables.index",
     "rocinante.tables.slot_writer",
 )
+
+
+def describe_interpreted() -> str:
+    """Returns a message that names the modules that are not compiled, or an empty string if all are."""
+    root = Path(__file__).parents[1]
+    interpreted = [
+        module
+        for module in COMPILED_MODULES
+        if not any((root / (module.replace(".", "/") + suffix)).exists() for suffix in EXTENSION_SUFFIXES)
+    ]
+    if not interpreted:
+        return ""
+    return (
+        f"These modules run interpreted, and need much more CPU time: {', '.join(interpreted)}. To compile them, "
+        "install a C compiler and Python's header files (on Debian: gcc python3-dev), then install Rocinante again."
+    )

@@ -49,9 +49,9 @@ def main() -> int:
         print(f"{builder} does not work: {probe.stderr.strip()}", file=sys.stderr)
         print("start its daemon, or use a builder that needs none: apt-get install podman", file=sys.stderr)
         return 1
-    wheels = sorted((ROOT / "dist").glob("rocinante-*.whl"), key=lambda path: path.stat().st_mtime)
+    wheels = sorted((ROOT / "dist").glob("rocinante-*-abi3-*.whl"), key=lambda path: path.stat().st_mtime)
     if not wheels:
-        print("no wheel found in dist/: run `make wheel`", file=sys.stderr)
+        print("no compiled wheel found in dist/: run `make wheel`", file=sys.stderr)
         return 1
     base = build_base_image(builder) if options.base == DEBOOTSTRAP_BASE else options.base
     tags = options.tag or [f"rocinante:{wheels[-1].name.split('-')[1]}", "rocinante:latest"]

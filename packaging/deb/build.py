@@ -6,11 +6,11 @@ One package serves the Python versions of all supported distributions (`PYTHONS`
     bin/python3 -> /usr/bin/python3   with pyvenv.cfg, makes python3 load libraries only from here
     lib/pythonX.Y/site-packages       modules compiled for that version, and a .pth file for lib/python3
     lib/python3                       shared by all versions: pure Python dependencies and Rocinante itself,
-                                      whose C extension supports Python 3.11 and later
+                                      whose compiled modules support Python 3.11 and later
 
 plyvel has no wheel for Python 3.13, so that version's site-packages links to the distribution's python3-plyvel.
 
-The same commit produces the same bytes on any build host, apart from the compiler used for rocinante/native. Wheels are
+The same commit produces the same bytes on any build host, apart from the output of its C compiler. Wheels are
 pinned by hash in requirements.lock and target glibc 2.28, timestamps are those of the commit (SOURCE_DATE_EPOCH), files
 are owned by root, and bytecode is compiled at install time.
 
@@ -49,7 +49,7 @@ SOURCES: Final = ("LICENSE", "MANIFEST.in", "README.md", "pyproject.toml", "setu
 PROGRAM_DIRECTORIES: Final = ("DEBIAN", "bin", "system-generators")
 SOURCE_TREES: Final = ("rocinante", "www", "proto", "docs", "packaging", "systemd")
 BUILD_ONLY: Final = ("cython", "setuptools", "wheel", "packaging")
-"""Packages in requirements.lock that are needed only at build time."""
+"""Packages in requirements.lock that are needed only at build time. A compiled module does not import `cython`."""
 SDISTS: Final = ("sdnotify",)
 """Pure Python packages that have no wheel. They are built with the setuptools in .venv."""
 COMPLETIONS: Final = {
@@ -121,11 +121,10 @@ class PackageBuilder:
         self._run_command(*dpkg_command, str(self.tree), str(package))
         return package
 
-    def _run_command(self, *command: str, **extra_env: str) -> None:
-        """Runs a build command in a reproducible environment and exits if it fails. `extra_env` adds environment
-        variables."""
+    def _run_command(self, *command: str) -> None:
+        """Runs a build command in a reproducible environment and exits if it fails."""
         environment = {
-            **os.environ, **extra_env,
+            **os.environ,
             "SOURCE_DATE_EPOCH": str(self.epoch), "PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "1",
             "LC_ALL": "C.UTF-8", "PYTHONPATH": str(self.source), "NO_COLOR": "1", "COLUMNS": "80", "TZ": "UTC",
         }  # fmt: skip
@@ -171,8 +170,10 @@ class PackageBuilder:
         wheels = self.work / "wheel"
         pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--no-index", "--no-deps"]
         build = [*pip, "--no-build-isolation", "--wheel-dir", str(wheels), str(self.source)]
-        self._run_command(*build, ROCINANTE_COMPILED="yes")
+        self._run_command(*build)
         (wheel,) = wheels.glob("*.whl")
+        if "-abi3-" not in wheel.name:
+            raise SystemExit("the package must be compiled: apt-get install gcc python3-dev")
         shutil.unpack_archive(wheel, self.tree / SHARED, "zip")
         (info,) = (self.tree / SHARED).glob("rocinante-*.dist-info")
         remove_path(info / "RECORD")

@@ -12,11 +12,11 @@ from typing import Annotated
 
 import typer
 
-from rocinante import native
 from rocinante.cli import credentials
 from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
 from rocinante.cli.help import CliCommand, CliGroup, argument, option
 from rocinante.cli.output import print_error, print_json
+from rocinante.compiled import describe_interpreted
 from rocinante.errors import EXIT_USAGE, ConfigError
 from rocinante.identity import format_endpoint, format_id, server_id
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
@@ -109,6 +109,7 @@ def show_version(
     from rocinante.net import http2
 
     python = platform.python_version()
+    interpreted = describe_interpreted()
     transport = _read_transport(get_settings(ctx).config)
     libraries = http2.get_library_versions()
     if transport == "grpcio":
@@ -120,7 +121,7 @@ def show_version(
         "protocol_version": PROTOCOL_VERSION,
         "data_format": DATA_FORMAT,
         "python": python,
-        "compiled": native.in_use,
+        "compiled": not interpreted,
     }
     if with_transport:
         document |= {"transport": transport, "http2_library": http2.library, "libraries": libraries}
@@ -129,8 +130,8 @@ def show_version(
     text = [
         f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python}) [{details}]"
     ]
-    if not native.in_use:
-        text.append(f"The C extension is not in use, so flow processing is slower: {native.fallback_reason}")
+    if interpreted:
+        text.append(interpreted)
     print_result(ctx, document, text)
 
 

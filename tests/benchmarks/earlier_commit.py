@@ -16,7 +16,7 @@ _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "builds"
 
 
 def build_commit(commit: str) -> Path:
-    """Returns the directory from which `python -m rocinante` runs that commit, with its own C extension."""
+    """Returns the directory from which `python -m rocinante` runs that commit, with its own compiled modules."""
     name = subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--verify", f"{commit}^{{commit}}"], text=True)
     tree = _CACHE_DIR / name.strip()
     if tree.exists():
@@ -27,6 +27,7 @@ def build_commit(commit: str) -> Path:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", tree.name, ":!tests", ":!ansible"])
         subprocess.run(["tar", "-x", "-C", staging], input=archive, check=True)
         command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        # The variable makes 0.10.0 fail if its C extension cannot be built.
         subprocess.run(
             command, cwd=staging, env=os.environ | {"ROCINANTE_COMPILED": "yes"}, stdout=sys.stderr, check=True
         )

@@ -10,15 +10,19 @@ from __future__ import annotations
 
 import importlib
 import logging
+import os
 import sys
 
 import atheris
 
 from tests.fuzz.targets import FuzzTarget
+from tests.support import interpreted
 
 
 def main() -> None:
     module, name, *options = sys.argv[1:]
+    if interpreted.ENV_VAR in os.environ:
+        interpreted.import_from_source()
     with atheris.instrument_imports(include=["rocinante", "dpkt"], enable_loader_override=False):
         targets: list[FuzzTarget] = importlib.import_module(module).TARGETS
     logging.disable(logging.CRITICAL)

@@ -33,7 +33,6 @@ _CLONE_NEWNET: Final = 0x40000000
 MUTANT_VARIABLE: Final = "TEST_BUG"
 """Environment variable that names the mutant to apply to a node (see tests/mutation)."""
 _STARTUP_VARIABLE_PREFIXES: Final = (
-    "ROCINANTE_COMPILED",
     "ROCINANTE_HTTP2",
     "LD_",
     "PYTHON",

@@ -39,7 +39,6 @@ SCENARIOS: Final = {
     "permissions": "integration/auth",
     "invalid input": "fuzz/test_targets.py",
     "generated files": "golden",
-    "the C extension's calls": "e2e/platforms/test_compiled_calls.py",
     "Kubernetes": "integration/kubernetes/test_pod.py",
     "packages and units": "e2e/packaging",
     "the collection": "e2e/ansible/test_collection.py",

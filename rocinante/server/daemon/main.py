@@ -21,7 +21,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from rocinante import limits, native
+from rocinante import limits
+from rocinante.compiled import describe_interpreted
 from rocinante.config import (
     AuditTarget,
     ClusterConfig,
@@ -198,8 +199,8 @@ class NodeDaemon:
             node_config.endpoint,
             node_config.rest_endpoint,
         )
-        if not native.in_use:
-            logger.info("C extension not in use, so flow processing will be slower: %s", native.fallback_reason)
+        if interpreted := describe_interpreted():
+            logger.warning("%s", interpreted)
         if self.config.storage.engine is StorageEngine.MEMORY:
             logger.warning(
                 "using in-memory storage: nothing is written to disk, and the node loses all its data on restart"

@@ -26,15 +26,17 @@ from tests.support.leaks import netns_name
 ROOT: Final = Path(__file__).resolve().parents[3]
 READY_TIMEOUT_S: Final = 120.0
 NODES: Final = ("node1", "node2", "node3")
+FLOW: Final = ("tcp", "192.0.2.1:41234", "198.51.100.7:443")
 
 
 class Installation:
     """The `rocinante` command in a virtual environment outside the checkout, installed with pip from `requirement`."""
 
-    def __init__(self, directory: Path, namespace: str, requirement: str) -> None:
+    def __init__(self, directory: Path, namespace: str, requirement: str, *variables: str) -> None:
         uv, path = run_command(ROOT / "packaging" / "uv.sh").strip(), directory / "venv"
         run_command(uv, "venv", "--quiet", "--python", sys.executable, path)
-        run_command(uv, "pip", "install", "--quiet", "--python", path / "bin" / "python", requirement)
+        # The cache may have a wheel of this commit that was built with another compiler.
+        run_command("env", *variables, uv, "pip", "install", "--quiet", "--no-cache", "--python", path, requirement)
         self._command: tuple[str, ...] = ("nsenter", f"--net=/run/netns/{namespace}", str(path / "bin" / "rocinante"))
 
     def build_command(self, _name: str, options: Sequence[str]) -> Sequence[str]:
@@ -74,7 +76,16 @@ def install_from_git(directory: Path, namespace: str) -> Installation:
     return Installation(directory, namespace, f"rocinante @ git+file://{ROOT}")
 
 
-INSTALL_METHODS: Final = {"wheel": install_from_wheel, "git": install_from_git, "image": ImageInstallation}
+def install_without_compiler(directory: Path, namespace: str) -> Installation:
+    return Installation(directory, namespace, f"rocinante @ git+file://{ROOT}", "CC=no-such-compiler")
+
+
+INSTALL_METHODS: Final = {
+    "wheel": install_from_wheel,
+    "git": install_from_git,
+    "no-compiler": install_without_compiler,
+    "image": ImageInstallation,
+}
 
 
 class InstalledCluster:
@@ -144,6 +155,8 @@ def check_failover(cluster: InstalledCluster) -> None:
         lambda: [node.get("keys") for node in cluster.node_statuses()] == [2, 2, 2], "all nodes have both keys"
     )
     cluster.wait(lambda: cluster.run_cli("kv", "get", "--raw", "second").strip() == "2", "the second key is readable")
+    cluster.wait(lambda: cluster.run_cli("flow", "put", *FLOW, "--backend", "10.0.0.5:8443"), "a flow is written")
+    cluster.wait(lambda: "10.0.0.5:8443" in cluster.run_cli("flow", "get", *FLOW), "the flow is readable")
 
 
 def main() -> int:
@@ -163,6 +176,8 @@ def main() -> int:
                 run_command("ip", "-netns", namespace, "link", "set", "lo", "up")
                 cluster = InstalledCluster(directory, INSTALL_METHODS[method](directory, namespace))
                 try:
+                    version = json.loads(cluster.run_cli("version", "-o", "json"))
+                    assert version["compiled"] == (method != "no-compiler"), version
                     check_failover(cluster)
                 finally:
                     cluster.close()

@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from rocinante.compiled import COMPILED_MODULES
 from tests.e2e.packaging.commands import run_checked
 from tests.support.cluster import Cluster
-from tests.support.tools import ROOT
+from tests.support.tools import ROOT, requires
 
 CLIENT_PYPROJECT = ROOT / "packaging" / "client" / "pyproject.toml"
 SITE_PACKAGES = [Path(sysconfig.get_path("purelib"))]
@@ -63,17 +64,32 @@ with Client(ENDPOINT, timeout_s=60) as client:
 """
 
 
-@pytest.fixture(scope="module")
-def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def build_client(directory: Path, compiler: str | None = None) -> Path:
     """Returns the unpacked wheel. It is built from a copy, so the source tree stays clean."""
-    source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
+    source, out = directory / "source", directory
     shutil.copytree(ROOT / "rocinante", source / "rocinante", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     shutil.copytree(CLIENT_PYPROJECT.parent, source / "packaging" / "client")
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--no-index", "--no-deps"]
+    shutil.copy(ROOT / "packaging" / "extensions.py", source / "packaging")
+    pip = [
+        "env",
+        *([f"CC={compiler}"] if compiler else []),
+        sys.executable,
+        "-m",
+        "pip",
+        "--disable-pip-version-check",
+        "wheel",
+        "--no-index",
+        "--no-deps",
+    ]
     run_checked([*pip, "--no-build-isolation", "--wheel-dir", str(out), str(source / "packaging" / "client")], out)
     with zipfile.ZipFile(next(out.glob("rocinante_client-*.whl"))) as wheel:
         wheel.extractall(out / "files")
     return out / "files"
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_client(tmp_path_factory.mktemp("client"))
 
 
 @pytest.mark.slow
@@ -108,7 +124,7 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pending += dist.requires or []
         for top in {path.parts[0] for path in dist.files or [] if path.parts[0] not in ("..", "__pycache__")}:
             (directory / top).symlink_to(Path(str(dist.locate_file(top))))
-    assert len(seen) <= 6
+    assert len(seen) <= 7
     return directory
 
 
@@ -117,6 +133,24 @@ def run_python(program: str, *path: Path) -> str:
     result = subprocess.run([sys.executable, "-I", "-S", "-c", prelude + program], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()
+
+
+@pytest.mark.slow
+@requires("gcc")
+def test_client_is_compiled_if_compiler_is_available(unpacked: Path, libraries: Path) -> None:
+    for module in COMPILED_MODULES:
+        if not module.startswith("rocinante.agents."):
+            assert run_python(f"import {module} as m; print(m.__file__)", unpacked, libraries).endswith(".abi3.so")
+
+
+@pytest.mark.slow
+def test_client_works_without_compiler(libraries: Path, tmp_path: Path) -> None:
+    unpacked = build_client(tmp_path, "no-such-compiler")
+    assert not list(unpacked.rglob("*.so"))
+    with Cluster(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.start()
+        script = f"ENDPOINT = {cluster.endpoint(1)!r}\n{CLIENT_SCRIPT}"
+        assert run_python(script, unpacked, libraries) == "a b c 10.0.0.5:8443 1"
 
 
 @pytest.mark.slow

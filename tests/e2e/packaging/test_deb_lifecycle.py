@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.compiled import COMPILED_MODULES
 from rocinante.version import __version__
 from tests.e2e.packaging.debian_package import build_deb
 
@@ -46,11 +47,12 @@ def test_package_contains_expected_files(names: list[str]) -> None:
         "/opt/rocinante/lib/python3/rocinante/www/index.html",
         "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/scripts/relay.lua",
         "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/templates/nginx/router.conf.j2",
-        "/opt/rocinante/lib/python3/rocinante/native/_compiled.abi3.so",
+        *(f"/opt/rocinante/lib/python3/{module.replace('.', '/')}.abi3.so" for module in COMPILED_MODULES),
     ):
         assert path in names, path
     for version in ("311", "312", "313"):
         assert re.search(rf"^/opt/rocinante/lib/python3.../site-packages/.*cpython-{version}-x86_64.*\.so$", text, re.M)
+    assert "/Cython/" not in text
     assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), (
         "the package must not contain bytecode or library tests"
     )

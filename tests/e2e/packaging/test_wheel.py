@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.compiled import COMPILED_MODULES
 from tests.e2e.packaging.commands import run_checked
 from tests.support import tools
 from tests.support.tools import ROOT
@@ -103,20 +104,15 @@ def test_wheel_contains_web_ui_types_and_license(wheel: Path) -> None:
     assert not [name for name in names if name.startswith(("tests/", "www/", "proto/"))]
 
 
-def test_wheel_contains_abi3_extension_if_compiled(wheel: Path) -> None:
-    """One abi3 extension covers Python 3.11 and later. Without a compiler, the wheel is pure Python and has none."""
-    native = {name.partition("/native/")[2] for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name}
-    is_compiled = wheel.name.partition("-py3-")[0] == wheel.name
-    sources = ROOT / "rocinante/native"
-    python_files = {str(path.relative_to(sources)) for pattern in ("*.py", "*.pyi") for path in sources.rglob(pattern)}
-    assert native == python_files | ({"_compiled.abi3.so"} if is_compiled else set())
-    assert "-cp311-abi3-linux_" in wheel.name or not is_compiled
-    assert is_compiled or not tools.in_ci()
-    if is_compiled:
-        module = zipfile.ZipFile(wheel).read("rocinante/native/_compiled.abi3.so")
-        assert max(int(minor) for minor in re.findall(rb"GLIBC_2\.(\d+)", module)) <= 28, (
-            "must not need a newer glibc than the dependencies' wheels"
-        )
+@tools.requires("gcc")
+@pytest.mark.parametrize("module", COMPILED_MODULES)
+def test_wheel_contains_compiled_module(wheel: Path, module: str) -> None:
+    """One abi3 module covers Python 3.11 and later."""
+    assert "-cp311-abi3-linux_" in wheel.name
+    library = zipfile.ZipFile(wheel).read(f"{module.replace('.', '/')}.abi3.so")
+    assert max(int(minor) for minor in re.findall(rb"GLIBC_2\.(\d+)", library)) <= 28, (
+        "must not need a newer glibc than the dependencies' wheels"
+    )
 
 
 def test_wheel_contains_every_module(wheel: Path) -> None:

@@ -20,7 +20,7 @@ CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
 
 def run_isolated(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
     """Runs a command without this checkout on its Python path, and returns its stdout."""
-    inherited = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "ROCINANTE_COMPILED")}
+    inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     result = subprocess.run(
         command, cwd=cwd, env=inherited | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True
     )
@@ -84,10 +84,10 @@ class VirtualEnv:
         lines = run_isolated(find_uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
         return dict(line.split("==") for line in lines)
 
-    def build_wheel(self, project: Path, output_dir: Path, **variables: str) -> Path:
+    def build_wheel(self, project: Path, output_dir: Path) -> Path:
         """Builds a project's wheel with this environment's setuptools, and returns its path."""
         script = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
-        run_isolated(self.python, "-I", "-c", script, output_dir, cwd=project, **variables)
+        run_isolated(self.python, "-I", "-c", script, output_dir, cwd=project)
         (wheel,) = output_dir.glob("*.whl")
         return wheel
 

@@ -140,7 +140,6 @@ def test_package_installs_and_runs_node(
     host.run("apt-get -q -y install --no-install-recommends /srv/rocinante.deb")
     python = "/opt/rocinante/bin/python3"
     as_service = f"setpriv --reuid rocinante --regid rocinante --clear-groups {python} -I"
-    host.run(f"{as_service} /srv/compiled_calls.py", network=False)
     host.run(f"{as_service} /srv/smoke.py /usr/bin/rocinante {python} 35001 8001", network=False)
     host.run("dpkg --purge rocinante; [ ! -e /opt/rocinante ]")
 

@@ -72,7 +72,7 @@ def install_oldest(directory: Path, project: Path, *extra: Requirement) -> Virtu
     resolved = {req.name: Version(installed[req.name]) for req in requirements}
     assert resolved == {req.name: lower_bound(req) for req in requirements}, "a lower bound cannot be installed"
     source = copy_checkout(directory / "source") / project.relative_to(ROOT)
-    environment.install("--no-deps", environment.build_wheel(source, directory / "dist", ROCINANTE_COMPILED="yes"))
+    environment.install("--no-deps", environment.build_wheel(source, directory / "dist"))
     return environment
 
 

@@ -1,28 +1,30 @@
-"""Tests a cluster in which some nodes use the C extension and one uses the Python fallback."""
+"""Tests a cluster in which one node runs the compiled modules from their source."""
 
 from __future__ import annotations
 
 import random
+import shutil
 import time
 from pathlib import Path
 
 import pytest
 
-from rocinante import native
 from rocinante.client import Client
 from rocinante.flows import FlowTuple, packed, unpack_key
 from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
+from tests.support.tools import ROOT, requires
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, requires("gcc")]
 
 
-def test_c_extension_and_python_fallback_nodes_reach_same_state(tmp_path: Path) -> None:
+def test_compiled_and_interpreted_nodes_reach_same_state(tmp_path: Path) -> None:
     now_ms = time.time_ns() // 10**6
     rng = random.Random(7)
+    shutil.copytree(ROOT / "rocinante", tmp_path / "source" / "rocinante", ignore=shutil.ignore_patterns("*.so"))
     with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
-        cluster.nodes[2].environment = {native.ENV_VAR: "no"}
+        cluster.nodes[2].environment = {"PYTHONPATH": f"{tmp_path}/source:{ROOT}", "PYTHONSAFEPATH": "1"}
         cluster.start()
         with Client(cluster.endpoints(), timeout_s=60) as client:
             for kind, records, use_packed in (
@@ -38,8 +40,8 @@ def test_c_extension_and_python_fallback_nodes_reach_same_state(tmp_path: Path) 
                     keys = pattern.pack_keys(deleted)
                     client.flows.delete([unpack_tuple_at(keys, index, pattern.key_bytes) for index in range(300)])
         cluster.wait_equal_digests()
-        uses_fallback = [b"C extension not in use" in node.log.read_bytes() for node in cluster.nodes.values()]
-        assert uses_fallback == [False, True, False]
+        is_interpreted = [b"modules run interpreted" in node.log.read_bytes() for node in cluster.nodes.values()]
+        assert is_interpreted == [False, True, False]
 
 
 def unpack_tuple_at(keys: bytes, number: int, key_bytes: int) -> FlowTuple:
