@@ -16,6 +16,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -28,7 +29,6 @@ from rocinante.flows.batch import (
     PAIRS,
     BatchInfo,
     BatchKind,
-    Buffer,
     build_batch,
     frame_key_value,
     payload,
@@ -53,10 +53,13 @@ from rocinante.tables.rows import get_slot_deadlines
 
 _PUT: Final = int(CommandKind.FLOW_PUT)
 RUN_KINDS: Final = frozenset({_PUT, int(CommandKind.FLOW_UPDATE)})
+_V4, _VARIABLE = BatchKind.V4, BatchKind.VARIABLE  # reading a member from its enum takes 0.1 µs
 _SHARED_PUT_RECORDS_MAX: Final = 64
 """A larger put gains less from sharing a write than it costs to list its keys."""
 _SHARED_RECORDS_MAX: Final = 4_096
 _PREFIXES_PER_SIZE_MAX: Final = 8
+_has_raised_timestamps: Final = attrgetter("has_raised_timestamps")
+_get_key: Final = itemgetter(0)
 _KINDS_BY_WIDTHS: Final = {
     (KEY_V4_BYTES, SLOT_BYTES[KEY_V4_BYTES]): BatchKind.V4,
     (KEY_V6_BYTES, SLOT_BYTES[KEY_V6_BYTES]): BatchKind.V6,
@@ -84,7 +87,7 @@ class _Write:
 
     __slots__ = ("batch", "has_raised_timestamps", "is_renewal", "kind", "records", "sources")
 
-    def __init__(self, kind: BatchKind, records: Buffer, sources: bytes, is_renewal: bool = False) -> None:
+    def __init__(self, kind: BatchKind, records: bytearray, sources: bytearray, is_renewal: bool = False) -> None:
         self.kind, self.records, self.sources, self.is_renewal = kind, records, sources, is_renewal
         self.batch: ParsedFlowBatch | None = None
         """Replaces `records` for a put that shares no write, so that its batch is neither unpacked nor copied."""
@@ -136,8 +139,7 @@ class FlowWriteRun:
             for writes in self._split_after_shortened_deadlines(self._writes):
                 self._write(writes)
         for position, update, writes in self._updates:
-            is_raised = any([write.has_raised_timestamps for write in writes])  # noqa: C419
-            self.outcomes[position] = update.encode_outcome(is_raised)
+            self.outcomes[position] = update.encode_outcome(any(map(_has_raised_timestamps, writes)))
         self._keys.clear()
         self._updates, self._writes, self._room, self._write_ms = [], [], 0, 0
 
@@ -163,16 +165,17 @@ class FlowWriteRun:
             records = list(PAIRS[kind].iter_unpack(body[len(command.prefix) :]))
         else:
             records = list(command.batch.pairs or iter_pairs(unpacked(command.batch.raw_batch), command.info))
-        if kind is not BatchKind.V4:
+        if kind is not _V4:
             records = unmap_keys(records)
-        keys = [key for key, _ in records]
+        keys = list(map(_get_key, records))
         if not self._keys.isdisjoint(keys):
             self.flush()
         return keys, records
 
     def _execute_put(self, command: _Command, body: memoryview) -> None:
         count = command.info.count
-        write = _Write(command.info.kind, body[len(command.prefix) :], command.sources)
+        records = bytearray(body[len(command.prefix) :] if command.prefix else b"")
+        write = _Write(command.info.kind, records, bytearray(command.sources))
         keys = set(self._read_records(command, body)[0] if command.prefix else ())
         if len(keys) == count and self._make_room(command.origin, write):
             self._keys |= keys
@@ -248,7 +251,7 @@ class FlowWriteRun:
         ordered = order_local_batch(self._tables, self._origin, batch) if is_ordered else batch
         if ordered is not batch and len(writes) > 1:
             for write, (start, stop) in zip(writes, pairwise(starts), strict=True):
-                records = bytes(payload(ordered.raw_batch)[start:stop])
+                records = bytearray(payload(ordered.raw_batch)[start:stop])
                 if records != write.records and not write.is_renewal:
                     write.records, write.has_raised_timestamps = records, True
             batch = _join(writes)
@@ -285,19 +288,20 @@ def _decode_command(tables: FlowTables, kind: int, body: memoryview, now_ms: int
 
 def _list_writes(values: dict[bytes, bytes], is_explicit: dict[bytes, bool], is_renewal: bool) -> list[_Write]:
     """Returns one write for each layout of the values: the fixed kinds in order of appearance, then the variable."""
-    groups: dict[BatchKind, tuple[list[bytes], bytearray]] = {}
+    writes: dict[BatchKind, _Write] = {}
     for key, value in values.items():
-        kind = _KINDS_BY_WIDTHS.get((len(key), len(value)), BatchKind.VARIABLE)
-        records, sources = groups.get(kind) or groups.setdefault(kind, ([], bytearray()))
-        records.append(frame_key_value(key, value) if kind is BatchKind.VARIABLE else key + value)
-        sources.append(is_explicit[key])
-    if len(groups) > 1 and BatchKind.VARIABLE in groups:
-        groups[BatchKind.VARIABLE] = groups.pop(BatchKind.VARIABLE)
-    return [_Write(kind, b"".join(records), bytes(sources), is_renewal) for kind, (records, sources) in groups.items()]
+        kind = _KINDS_BY_WIDTHS.get((len(key), len(value)), _VARIABLE)
+        if (write := writes.get(kind)) is None:
+            write = writes[kind] = _Write(kind, bytearray(), bytearray(), is_renewal)
+        write.records += frame_key_value(key, value) if kind is _VARIABLE else key + value
+        write.sources.append(is_explicit[key])
+    if len(writes) > 1 and _VARIABLE in writes:
+        writes[_VARIABLE] = writes.pop(_VARIABLE)
+    return list(writes.values())
 
 
 def _join(writes: Sequence[_Write]) -> ParsedFlowBatch:
     if writes[0].batch is not None:
         return writes[0].batch
     count = sum([len(write.sources) for write in writes])
-    return parse_batch(build_batch(writes[0].kind, count, [write.records for write in writes]))
+    return parse_batch(build_batch(writes[0].kind, count, [b"".join([write.records for write in writes])]))

@@ -27,6 +27,7 @@ from rocinante.state import constants
 from rocinante.state.command import CommandOutcome, LogCommand, encode_outcome, new_tuple
 
 _OLDEST_KEYS_MAX: Final = 256
+_SEQ_END: Final = 2**64
 
 
 class SavedSession(NamedTuple):
@@ -99,7 +100,7 @@ class SessionTable:
         """Closes a session and discards its cached outcomes. Does nothing if the session is unknown."""
         entry = self._sessions.pop(session, None)
         if entry is not None:
-            self._discard_outcomes(session, entry.seqs)
+            self._discard_outcomes_below(session, entry, _SEQ_END)
             self._oldest.clear()  # a reopened session could store the same keys again
 
     def begin_command(self, session: int, seq: int, ack: int, now_ms: int) -> bytes | None:
@@ -261,12 +262,10 @@ class SessionTable:
         if floor <= entry.floor:
             return
         entry.floor = floor
-        if evicted := entry.seqs[: bisect_left(entry.seqs, floor)]:
-            del entry.seqs[: len(evicted)]
-            self._discard_outcomes(session, evicted)
-
-    def _discard_outcomes(self, session: int, seqs: list[int]) -> None:
-        freed_bytes = len(seqs) * constants.SESSION_OUTCOME_OVERHEAD_BYTES
-        for seq in seqs:
+        seqs = entry.seqs
+        count = bisect_left(seqs, floor)
+        freed_bytes = count * constants.SESSION_OUTCOME_OVERHEAD_BYTES
+        for seq in seqs[:count]:
             freed_bytes += len(self._outcomes.pop((session, seq)))
+        del seqs[:count]
         self._cached_bytes -= freed_bytes
