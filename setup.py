@@ -1,24 +1,19 @@
 """Build steps that pyproject.toml cannot express: bundles the web UI (www/) so that an installed Rocinante can serve
-it, and compiles the C extension (rocinante/native) where possible."""
+it, and compiles the modules of rocinante/compiled.py where possible."""
 
 from __future__ import annotations
 
-import os
 import runpy
 import shutil
-import sysconfig
 from pathlib import Path
 
-from setuptools import Extension, setup
+from setuptools import setup
 from setuptools.command.build_py import build_py
 
 HERE = Path(__file__).parent
 WWW = HERE / "www"
 DOCS = HERE / "docs"
 EXTENSIONS = runpy.run_path(str(HERE / "packaging" / "extensions.py"))
-NATIVE = Path("rocinante", "native")
-COMPILE_MODE = os.environ.get("ROCINANTE_COMPILED", "")
-"""`no` skips the C extension and `yes` requires it. With any other value, it is built only if it can be compiled."""
 
 
 class BuildWithWebUi(build_py):
@@ -44,33 +39,7 @@ class BuildWithWebUi(build_py):
         return Path(self.build_lib) / "rocinante" / "www"
 
 
-def define_extension() -> Extension:
-    """Returns the definition of the C extension. It supports Python 3.11 and later, and the same compiler builds it
-    reproducibly on any host."""
-    version = runpy.run_path(str(HERE / NATIVE / "source_hash.py"))["hash_sources"](HERE / NATIVE)
-    return Extension(
-        "rocinante.native._compiled",
-        sorted(str(NATIVE / path.name) for path in (HERE / NATIVE).glob("*.c")),
-        depends=sorted(str(NATIVE / path.name) for path in (HERE / NATIVE).glob("*.h")),
-        define_macros=[("Py_LIMITED_API", "0x030B0000"), ("SOURCES", f'"{version}"')],
-        extra_compile_args=["-O3", "-g0", "-fvisibility=hidden"],
-        extra_link_args=["-Wl,--strip-all"],
-        py_limited_api=True,
-        optional=COMPILE_MODE != "yes",
-    )
-
-
-def should_compile() -> bool:
-    # free-threaded builds have no stable ABI, and the extension relies on the GIL.
-    if sysconfig.get_config_var("Py_GIL_DISABLED"):
-        if COMPILE_MODE == "yes":
-            raise SystemExit("ROCINANTE_COMPILED is yes, but free-threaded Python cannot use the C extension")
-        return False
-    return COMPILE_MODE == "yes" or (COMPILE_MODE != "no" and EXTENSIONS["can_compile"]())
-
-
-modules = [] if COMPILE_MODE == "native" else EXTENSIONS["define_extensions"]()
-modules += [define_extension()] if should_compile() else []
+modules = EXTENSIONS["define_extensions"]()
 setup(
     cmdclass={"build_py": BuildWithWebUi, "build_ext": EXTENSIONS["BuildWithCython"]},
     ext_modules=modules,

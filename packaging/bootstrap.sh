@@ -16,7 +16,6 @@ cd "$(dirname "$0")/.."
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # Debian omits these for ordinary users
 venv=.venv
 logs=.deps
-module=rocinante/native/_compiled.abi3.so
 
 report() { printf '%s\n' "$*" >&2; }
 # Reports the progress of the first setup, which takes about a minute.
@@ -108,7 +107,7 @@ ensure_compiler() {
 install_packages() {
     step 2 "installing the $(grep -c '^[^# ].*==' "$1") packages of $1"
     quietly packaging/install-lock.sh "$venv/bin/python" "$1" && step 3 "installing the command $venv/bin/rocinante" &&
-        ROCINANTE_COMPILED=no quietly "$venv/bin/python" -m pip --disable-pip-version-check --no-input \
+        quietly "$venv/bin/python" -m pip --disable-pip-version-check --no-input \
             install --no-deps --no-build-isolation --editable . &&
         quietly "$venv/bin/python" -m pip check
 }
@@ -119,24 +118,6 @@ patch_molecule_path() {
     local program=$venv/bin/molecule
     [ -f "$program" ] && ! grep -q 'environ\["PATH"\]' "$program" || return 0
     sed -i '/^import sys$/a import os\nos.environ["PATH"] = os.path.dirname(os.path.abspath(sys.argv[0])) + ":" + os.environ.get("PATH", "") + ":/usr/sbin:/sbin"' "$program"
-}
-
-# Compiles rocinante/native if possible, and recompiles it when its sources change. The C extension is optional.
-compile_native() {
-    local stamp
-    [ "${ROCINANTE_COMPILED:-}" != no ] || return 0
-    stamp=$({ cat setup.py rocinante/native/*.[ch]; "$venv/bin/python" -VV; command -v cc gcc clang || true; } | sha256sum)
-    if [ "$(cat "$logs/native" 2>/dev/null)" = "$stamp" ] && { [ -e $module ] || [ -e "$logs/native-failed" ]; }; then
-        return
-    fi
-    report "compiling the C extension rocinante/native, which speeds up flow batches"
-    rm -rf $module "$logs/native-failed" "$logs/native-build"
-    if ! ROCINANTE_COMPILED=native quietly "$venv/bin/python" setup.py --quiet build_ext --inplace --build-lib "$logs/native-build" --build-temp "$logs/native-build" ||
-        ! [ -e $module ]; then
-        touch "$logs/native-failed"
-        report "the C extension was not compiled, so flow operations will be slower. It needs a C compiler and Python's header files (on Debian: gcc, python3-dev); see $logs/last-command.log"
-    fi
-    echo "$stamp" >"$logs/native"
 }
 
 # Brings the modules of rocinante/compiled.py up to date. Without a compiler, they run interpreted.
@@ -194,8 +175,8 @@ mkdir -p "$logs"
 exec 9>"$logs/lock"
 flock 9
 case ${1:-} in
-run) set_up run requirements.lock && compile_native && compile_modules ;;
-dev) set_up dev requirements-dev.lock && compile_native && compile_modules ;;
+run) set_up run requirements.lock && compile_modules ;;
+dev) set_up dev requirements-dev.lock && compile_modules ;;
 compiler)
     can_compile || apt_install gcc libc6-dev $(missing_python_headers)
     can_compile || die "${CC:-the C compiler} cannot compile modules for $("$venv/bin/python" -VV)"

@@ -54,7 +54,7 @@ def define_extensions(modules: tuple[str, ...] = MODULES, prefix: str = "") -> l
             prefix + module,
             [os.path.relpath(locate(module))],
             define_macros=[("Py_LIMITED_API", "0x030B0000")],
-            extra_compile_args=["-O3", "-g0"],
+            extra_compile_args=["-O3", "-g0", "-Wno-unused"],
             extra_link_args=["-s"],
             py_limited_api=True,
         )
@@ -101,8 +101,7 @@ def update_source_tree() -> None:
     stamps = {path.name: path.read_text() for path in STAMPS.iterdir()}
     current = {locate(module, SUFFIX) for module in MODULES if stamps.get(module) == hashes[module]}
     for path in set((ROOT / "rocinante").rglob(f"*{SUFFIX}")) - current:
-        if path.parent.name != "native":
-            path.unlink()
+        path.unlink()
     missing = tuple(module for module in MODULES if not locate(module, SUFFIX).exists())
     if not missing:
         return

@@ -7,7 +7,7 @@ from setuptools import find_packages, setup
 from setuptools.command.build_py import build_py
 
 PLACE = "_rocinante_client"
-PARTS = ("backends", "client", "flows", "formats", "native", "net", "pb", "ratelimit", "stick_tables", "tables")
+PARTS = ("backends", "client", "flows", "formats", "net", "pb", "ratelimit", "stick_tables", "tables")
 
 
 class BuildWithPath(build_py):

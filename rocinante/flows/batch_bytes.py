@@ -398,7 +398,10 @@ class PackedColumns:
     def __init__(self, batch: Bytes, names: Sequence[str], sizes: Bytes) -> None:
         """Locates the columns of the fields with these names and sizes. Raises FlowError if they do not fill the
         batch."""
-        self._batch, self._count, self._names, self._sizes = batch, _load(batch, COUNT_OFFSET, 4), names, sizes
+        self._batch = batch
+        self._count = _load(batch, COUNT_OFFSET, 4)
+        self._names = names
+        self._sizes = sizes
         self._starts = memoryview(array("Q", bytes(8 * len(sizes))))
         start: cython.longlong = HEADER_BYTES
         for field in range(len(sizes)):

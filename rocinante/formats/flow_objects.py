@@ -77,7 +77,10 @@ def encode_batch(request: Message) -> bytes:
         if kind in (0, own_kind, KIND_VARIABLE):
             kind, count = kind or own_kind, count + 1
         else:  # only the variable kind can mix records, so start again with it
-            kind, count, converter.position, converter.used = KIND_VARIABLE, 0, 0, 0
+            kind = KIND_VARIABLE
+            count = 0
+            converter.position = 0
+            converter.used = 0
     return build_batch(kind, count, (memoryview(records)[: converter.used],))
 
 
@@ -131,7 +134,9 @@ class _Converter:
     used: cython.longlong
 
     def __init__(self, data: bytes) -> None:
-        self.data, self.position, self.used = memoryview(data), 0, 0
+        self.data = memoryview(data)
+        self.position = 0
+        self.used = 0
 
     # --- from messages to records
 
@@ -144,7 +149,9 @@ class _Converter:
         has_reply: cython.bint = (tuple_end := self.enter(2, end)) >= 0
         reply = self.take_tuple("reply.", tuple_end) if has_reply else original
         state, flags = self.take_number(3, end), self.take_number(4, end)
-        deadline_ms, updated_ms, mark = self.take_number(5, end), self.take_number(6, end), self.take_number(7, end)
+        deadline_ms = self.take_number(5, end)
+        updated_ms = self.take_number(6, end)
+        mark = self.take_number(7, end)
         has_backend: cython.bint = (backend_end := self.enter(8, end)) >= 0
         backend = self.take_endpoint(backend_end)
         backend = Endpoint(address=self.unmap(backend.address), port=backend.port)
@@ -265,7 +272,9 @@ class _Converter:
         zone = self.take_integer(2)
         protocol = self.take_integer(2) & 0xFF
         original = self.take_endpoints(zone, protocol, key_bytes // 2 - 4, False)
-        deadline_ms, updated_ms, mark = self.take_integer(8), self.take_integer(8), self.take_integer(4)
+        deadline_ms = self.take_integer(8)
+        updated_ms = self.take_integer(8)
+        mark = self.take_integer(4)
         flags, state = self.take_integer(2), self.take_integer(2) >> 8
         packets, size = self.take_integer(8), self.take_integer(8)
         reply_packets, reply_size = self.take_integer(8), self.take_integer(8)

@@ -49,7 +49,10 @@ class EvaluatedUpdate:
         sources: bytes,
     ) -> None:
         """`keys` are those of the records, with IPv4-mapped addresses converted to IPv4 (`unmap_keys`)."""
-        self._tables, self._rules, self._kind, self._keys = tables, rules, kind, keys
+        self._tables = tables
+        self._rules = rules
+        self._kind = kind
+        self._keys = keys
         effect = self._decide_in_bulk(records, sources) if len(keys) >= _BULK_RECORDS_MIN else None
         self._is_bulk = effect is not None
         self.effect = effect or rules.decide(records, sources, rules.read(keys))

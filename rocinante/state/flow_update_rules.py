@@ -72,7 +72,9 @@ class UpdateRules:
 
     def read(self, keys: Sequence[bytes]) -> LiveRecords:
         """Returns the live records. An IPv4 flow may be stored under IPv4-mapped addresses."""
-        get, now_ms, links = self._tables.get, self.now_ms, self.links
+        get = self._tables.get
+        now_ms = self.now_ms
+        links = self.links
         live = {}
         for key in keys:
             flow = get(key, now_ms, "", links)

@@ -88,7 +88,10 @@ class _Write:
     __slots__ = ("batch", "has_raised_timestamps", "is_renewal", "kind", "records", "sources")
 
     def __init__(self, kind: BatchKind, records: bytearray, sources: bytearray, is_renewal: bool = False) -> None:
-        self.kind, self.records, self.sources, self.is_renewal = kind, records, sources, is_renewal
+        self.kind = kind
+        self.records = records
+        self.sources = sources
+        self.is_renewal = is_renewal
         self.batch: ParsedFlowBatch | None = None
         """Replaces `records` for a put that shares no write, so that its batch is neither unpacked nor copied."""
         self.has_raised_timestamps = False
@@ -101,7 +104,9 @@ class FlowWriteRun:
         self.outcomes: list[bytes | RocinanteError] = []
         self.changes: list[FlowChangeEvent] = []
         self.record_count = 0
-        self._tables, self._now_ms, self._version = tables, now_ms, version
+        self._tables = tables
+        self._now_ms = now_ms
+        self._version = version
         self._decoded: dict[int, list[_Command]] = {}
         """Recent commands by the size of their body. Those of a round differ only in their records."""
         self._keys: set[bytes] = set()
@@ -141,7 +146,10 @@ class FlowWriteRun:
         for position, update, writes in self._updates:
             self.outcomes[position] = update.encode_outcome(any(map(_has_raised_timestamps, writes)))
         self._keys.clear()
-        self._updates, self._writes, self._room, self._write_ms = [], [], 0, 0
+        self._updates = []
+        self._writes = []
+        self._room = 0
+        self._write_ms = 0
 
     # --- commands
 

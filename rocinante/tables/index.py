@@ -96,7 +96,9 @@ class HashIndex:
         `buckets` is a zero-filled uint32 array of `count_index_cells` items. `secrets` are random bytes, twice as many
         as a key has. The size of a key must be a multiple of 8."""
         key_view, cell_view = memoryview(keys).cast("B").cast("Q"), memoryview(buckets).cast("B").cast("I")
-        self._keys, self._cells, self._secrets = key_view, cell_view, memoryview(secrets).cast("Q")
+        self._keys = key_view
+        self._cells = cell_view
+        self._secrets = memoryview(secrets).cast("Q")
         self._is_writable = not key_view.readonly
         if self._is_writable:
             self._out_keys, self._out_cells = key_view, cell_view
@@ -122,8 +124,12 @@ class HashIndex:
         level, split, tombstones, sweep_page, removals, count = counts
         if not 0 <= split < 1 << level or ((1 << level) + split) * PAGE_CELLS > len(self._cells):
             raise ValueError("invalid counts for this index")
-        self._level, self._split, self._tombstones = level, split, tombstones
-        self._sweep_page, self._removals, self._count = sweep_page, removals, count
+        self._level = level
+        self._split = split
+        self._tombstones = tombstones
+        self._sweep_page = sweep_page
+        self._removals = removals
+        self._count = count
 
     @cython.cfunc
     @cython.inline

@@ -30,7 +30,7 @@ SELF_CONTAINED = {"flows", "raft", "stick_tables"}
 
 ALLOWED = {
     **dict.fromkeys(COMMON, ""),
-    "formats": "flows native stick_tables",
+    "formats": "flows stick_tables",
     # Packages that only group other layers
     "": "",
     "server": "",
@@ -39,39 +39,38 @@ ALLOWED = {
     # Libraries
     "backends": "flows tables",
     "config": "",
-    "flows": "enums errors native",
-    "native": "",
-    "net": "native",
+    "flows": "enums errors",
+    "net": "",
     "raft": "",
     "ratelimit": "stick_tables",
-    "state": "flows native stick_tables tables",
+    "state": "flows stick_tables tables",
     "stick_tables": "errors",
-    "storage": "native raft",
-    "tables": "flows native",
+    "storage": "raft",
+    "tables": "flows",
     # The server
     "server.interfaces": "state tables",
     "server.shared_digest": "server.interfaces state",
     "server.auth": "backends config flows state tables",
-    "server.peers": "native net raft server.interfaces",
+    "server.peers": "net raft server.interfaces",
     "server.datacenter_links": "config flows net server.interfaces server.shared_digest state tables",
     "server.monitoring": "backends flows server.interfaces state tables",
     "server.api.handlers": "backends flows server.auth server.interfaces state stick_tables tables",
-    "server.api.grpc": "flows native net server.api.handlers server.auth server.interfaces server.shared_digest "
+    "server.api.grpc": "flows net server.api.handlers server.auth server.interfaces server.shared_digest "
     "state stick_tables tables",
     "server.api.rest": "flows net ratelimit server.api.handlers server.auth server.interfaces "
     "state stick_tables tables",
     "server.node": (
-        "backends config flows native net raft server.api.grpc server.api.rest server.auth server.interfaces "
+        "backends config flows net raft server.api.grpc server.api.rest server.auth server.interfaces "
         "server.datacenter_links "
         "server.monitoring server.peers state stick_tables storage tables"
     ),
     "server.daemon": (
-        "config native net raft server.api.grpc server.api.rest server.auth server.interfaces server.datacenter_links "
+        "config net raft server.api.grpc server.api.rest server.auth server.interfaces server.datacenter_links "
         "server.monitoring server.node server.peers state storage"
     ),
     # The client and the programs that use it
-    "client": "backends flows native net ratelimit stick_tables tables",
-    "agents": "backends client config flows native net ratelimit stick_tables tables",
+    "client": "backends flows net ratelimit stick_tables tables",
+    "agents": "backends client config flows net ratelimit stick_tables tables",
     "agents.affinity": "agents backends client config flows net",
     "agents.gateway": "agents backends client flows",
     "kubernetes": "client config net",
@@ -80,7 +79,7 @@ ALLOWED = {
     "tools.bench": "agents client flows net ratelimit tools.dev tools.netns",
     "testing": "client config tools.dev",
     "cli": (
-        "agents agents.affinity agents.gateway backends client config flows kubernetes native net ratelimit "
+        "agents agents.affinity agents.gateway backends client config flows kubernetes net ratelimit "
         "server.auth server.daemon server.node stick_tables tools.bench tools.dev tools.netns"
     ),
     "__main__": "cli",

@@ -18,7 +18,6 @@ MAX_EXAMPLES: Final = {
         "integration/rest": 80,
         "unit/agents/conntrack": 80,
         "unit/flows": 30,
-        "unit/native": 30,
         "unit/net": 30,
         "unit/ratelimit": 30,
         "unit/state": 25,

@@ -135,7 +135,7 @@ class Tag(IntEnum):
     """A range of rows: `u64 first row | u32 n | n × u8 state | keys | slots | (u32 length | value)…`.
 
     Keys and slots are present only for live rows, and values only for rows whose value does not fit its slot. If the
-    snapshot has a CHANGES section, one `u32` per live row follows, recording when the row last changed
+    snapshot has a CHANGES section, one u32 per live row follows, recording when the row last changed
     (`tables/mmap_array.py`)."""
     FREE_ROWS = 8
     """The free list of a row store, most recently freed row last: `u32 row…`."""

@@ -181,7 +181,7 @@ def test_client_works_with_oldest_protobuf(unpacked: Path, libraries: Path, tmp_
 @pytest.mark.slow
 def test_distribution_excludes_server_packages(unpacked: Path) -> None:
     subpackages = {path.parent.name for path in (unpacked / "_rocinante_client/rocinante").glob("*/__init__.py")}
-    shared = {"backends", "flows", "formats", "native", "net", "pb", "ratelimit", "stick_tables", "tables"}
+    shared = {"backends", "flows", "formats", "net", "pb", "ratelimit", "stick_tables", "tables"}
     assert subpackages == {"client", *shared}
 
 

@@ -68,7 +68,7 @@ def test_snapshot_and_hash_match_across_backends(cache_bytes_max: int, is_flushe
     assert not disk.machine._state.store.pins
 
 
-@pytest.mark.slow  # without the C extension, tracing the checksum of 30 MB takes minutes
+@pytest.mark.slow
 def test_snapshot_and_hash_use_bounded_memory(tmp_path: Path) -> None:
     """Only a few of the 300 versions (30 MB in total) are in memory at any time."""
     disk = make_disk_driver(tmp_path / "keys", 0)

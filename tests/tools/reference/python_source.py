@@ -24,7 +24,7 @@ def load_module(name: str) -> griffe.Module:
 
 
 def _is_own_module(name: str) -> bool:
-    return name.startswith("rocinante.") and not name.startswith(("rocinante.pb", "rocinante.native"))
+    return name.startswith("rocinante.") and not name.startswith("rocinante.pb")
 
 
 def find_definition(module: str, name: str) -> griffe.Object | None:

@@ -14,10 +14,6 @@ from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.stick_tables import TYPES, Column, KeyType, Rate, StickTable, decode_data, encode_data
 from rocinante.stick_tables.packed_bytes import PackedBytes
-from tests.support.native_backends import each_backend
-
-__all__ = ["each_backend"]
-pytestmark = pytest.mark.usefixtures("each_backend")
 
 SERVERS = StickTable("t", KeyType.STRING, 12, 60_000, (Column(TYPES[0]), Column(TYPES[19])))
 

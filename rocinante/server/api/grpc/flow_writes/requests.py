@@ -49,7 +49,9 @@ def parse_request(message: bytes) -> UsualRequest | None:
         parsed = _parse_update(request.update) if request.HasField("update") else _parse_deletion(request.delete)
     except (DecodeError, InvalidArgument):
         return None
-    session, seq, ack = request.session, request.seq, request.ack
+    session = request.session
+    seq = request.seq
+    ack = request.ack
     if parsed is None or not session or not seq or ack > seq:
         return None
     lane, flows, options, has_objects = parsed
