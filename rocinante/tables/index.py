@@ -144,8 +144,10 @@ class HashIndex:
             return -1
         if cython.compiled:  # no other thread runs meanwhile, and a new view would cost more than the lookup
             self._key_buffer[:] = key
-            return self._find_row(self._key_words, 0)
-        return self._find_row(memoryview(key).cast("Q"), 0)
+            row = self._find_row(self._key_words, 0)
+        else:
+            row = self._find_row(memoryview(key).cast("Q"), 0)
+        return row
 
     def find(self, keys: bytes) -> NDArray[np.int64]:
         """Returns the row of each key, or -1."""
