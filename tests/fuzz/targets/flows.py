@@ -121,7 +121,7 @@ def fuzz_message(data: bytes) -> None:
             for key, value in _sample_pairs():
                 flow_filter.matches(key, value, "dc1")
             return
-        batch = encode_objects(flow_pb2.PutFlowsRequest.FromString(data[1:]))
+        batch = encode_objects(flow_pb2.PutFlowsRequest(flows=flow_pb2.PutFlowsRequest.FromString(data[1:]).flows))
     except (DecodeError, InvalidArgument):
         return
     pairs = iter_pairs(batch, validate_batch(batch, records_max=len(batch), bytes_max=len(batch)))
