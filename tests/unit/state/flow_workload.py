@@ -95,16 +95,9 @@ class Workload:
         rng = self.rng
         batch = encode_single_batch(records)
         if batch[5] == BatchKind.V4 and rng.random() < self._rare:
-            keys, values = split_batch(batch, BatchKind.V4)
-            batch = build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
+            batch = map_flows(batch)
         elif batch[5] == BatchKind.V6 and rng.random() < self._rare:
-            keys, values = (array.copy() for array in split_batch(batch, BatchKind.V6))
-            fields = view_value_fields(values)
-            is_ipv4 = fields["flags"] & 0x80 != 0
-            fields["backend_low"][is_ipv4] = fields["backend"][is_ipv4] >> np.uint64(32) | np.uint64(0xFFFF << 32)
-            fields["backend"][is_ipv4] = 0
-            fields["flags"][is_ipv4] ^= 0x80
-            batch = build_fixed_width_batch(keys, values)
+            batch = map_backends(batch)
         return bytes(packed(batch)) if rng.random() < 0.1 else batch
 
     def _choose_options(self):
@@ -118,6 +111,23 @@ class Workload:
             now_ms=self.now_ms,
             hold_ms=rng.choice([0, 500]),
         )
+
+
+def map_flows(batch):
+    """Converts an IPv4 batch to IPv4-mapped addresses."""
+    keys, values = split_batch(batch, BatchKind.V4)
+    return build_fixed_width_batch(to_mapped_keys(keys), widen_values(values))
+
+
+def map_backends(batch):
+    """Converts the IPv4 backends of an IPv6 batch to IPv4-mapped addresses."""
+    keys, values = (array.copy() for array in split_batch(batch, BatchKind.V6))
+    fields = view_value_fields(values)
+    is_ipv4 = fields["flags"] & 0x80 != 0
+    fields["backend_low"][is_ipv4] = fields["backend"][is_ipv4] >> np.uint64(32) | np.uint64(0xFFFF << 32)
+    fields["backend"][is_ipv4] = 0
+    fields["flags"][is_ipv4] ^= 0x80
+    return build_fixed_width_batch(keys, values)
 
 
 def observe(applied):

@@ -2,24 +2,47 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from hashlib import sha256
 
 import pytest
 
 from rocinante import limits
+from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.filter import BackendMatch
 from rocinante.state import applier, constants
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind, encode_command
+from rocinante.state.flow_decisions import DecisionTimes
+from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_put
-from tests.unit.state.flow_workload import SESSIONS, UNKNOWN_SESSION, Workload, observe, run_workload
+from tests.unit.state.flow_workload import (
+    SESSIONS,
+    TIMEOUTS,
+    UNKNOWN_SESSION,
+    Workload,
+    map_backends,
+    map_flows,
+    observe,
+    run_workload,
+)
 from tests.unit.state.harness import upgrade_driver
-from tests.unit.state.link_helpers import Cluster, flow, import_changes, new_cluster, put, put_changes
+from tests.unit.state.link_helpers import (
+    Cluster,
+    apply_update,
+    flow,
+    import_changes,
+    linked_cluster,
+    new_cluster,
+    put,
+    put_changes,
+)
 
+PUT, UPDATE = CommandKind.FLOW_PUT, CommandKind.FLOW_UPDATE
 RELEASED_HASHES = {
     0: "d130f8d6a6bf538d",
     1: "061c3a340984c032",
@@ -84,6 +107,63 @@ def test_claims_of_different_sessions_share_one_write_and_retries_write_nothing(
     retried = cluster.apply_entry(*claims)
     assert retried.outcomes == first.outcomes
     assert retried.events is None
+
+
+def encode_flows(*records):
+    return encode_put("dc2", encode_single_batch(records))
+
+
+def apply_together(cluster, *commands):
+    applied = cluster.apply_entry(*[encode_command(kind, 0, 0, 0, body) for kind, body in commands])
+    return [outcome.result for outcome in applied.outcomes]
+
+
+def test_claim_finds_a_flow_in_a_store_that_its_run_has_created():
+    cluster = new_cluster()
+    put(cluster, "dc2", flow(0))
+    mapped = encode_put("dc2", map_flows(encode_single_batch([flow(2)])))
+    first, second = ((UPDATE, encode_claim(number, "10.0.0.1:80")) for number in (1, 2))
+    results = apply_together(cluster, first, (PUT, mapped), second)
+    assert (results[0].records, results[2].records) == (1, 0)
+
+
+def test_collected_records_count_toward_the_table_limit(monkeypatch):
+    monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 3)
+    cluster = new_cluster()
+    put(cluster, "dc2", flow(0))
+    *accepted, rejected = apply_together(cluster, *[(PUT, encode_flows(flow(number))) for number in (1, 2, 3)])
+    assert accepted == [1, 1]
+    assert isinstance(rejected, ResourceExhausted)
+
+
+def test_surplus_row_of_a_repeated_key_is_reused_by_the_next_command():
+    cluster = new_cluster()
+    put(cluster, "dc2", flow(0))
+    apply_together(cluster, (PUT, encode_flows(flow(1), flow(1))), (PUT, encode_flows(flow(2))))
+    assert cluster.machine.count_flow_rows("dc2") == 3
+
+
+def test_delayed_write_does_not_see_a_tombstone_that_its_run_has_discarded(monkeypatch):
+    monkeypatch.setattr(table_constants, "TOMBSTONES_MIN", 1)
+    monkeypatch.setattr(table_constants, "TOMBSTONE_CHUNK_BYTES", 1)
+    cluster = linked_cluster()
+    put(cluster, "dc2", flow(1), flow(2))
+    cluster.do(CommandKind.FLOW_END, encode_flow_end(500, "", [flow(1).key]))
+    options = FlowUpdateOptions(ExistenceCondition.ABSENT, decisions=[DecisionTimes(100, 100)])
+    delayed = UPDATE, encode_flow_update(options, encode_flows(flow(1)))
+    assert apply_together(cluster, delayed)[0].records == 0
+    assert apply_together(cluster, (PUT, encode_flows(flow(2, deadline_ms=9000))), delayed)[1].records == 1
+
+
+@pytest.mark.parametrize(("count", "deadline_ms"), [(23, 0), (24, 9000)])
+def test_only_a_bulk_update_takes_another_spelling_of_the_backend_for_a_move(count, deadline_ms):
+    """Release 0.10.0 does the same."""
+    cluster = new_cluster()
+    stored = [flow(10 * number + 7, deadline_ms=9000, backend="10.0.0.1:80") for number in range(count)]
+    cluster.do(PUT, encode_put("dc2", map_backends(encode_single_batch(stored))))
+    batch = encode_single_batch([replace(record, deadline_ms=0) for record in stored])
+    options = FlowUpdateOptions(ExistenceCondition.PRESENT, lifetimes=UpdateLifetimes.for_batch(batch, TIMEOUTS))
+    assert {record.deadline_ms for _, _, record in apply_update(cluster, options, batch)} == {deadline_ms}
 
 
 def run_deletions(seed):
