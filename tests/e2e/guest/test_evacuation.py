@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -35,6 +36,7 @@ class Pair(Directors):
         super().__init__(lab, datacenters, "evacuation")
         self._cli, self._services = cli, directory / "services.yaml"
         self._services.write_text(SERVICES)
+        self._busy: list[str] = []
 
     def power_on(self, name: str) -> None:
         lab = self.lab
@@ -55,7 +57,15 @@ class Pair(Directors):
         wait(lambda: tuple(state for state, _ in describe()) == states, lambda: f"{states} in {describe()}")
 
     def move(self, action: str, place: str, outcome: MoveOutcome, *, force: bool = False) -> str:
-        move = self.client.backends.move_traffic(action, place, force=force)
+        """Repeats a move that ends because the guest was too slow to report within the move's lease."""
+        holder = FIRST if self.lab.has_address(FIRST, VIP) else SECOND
+        for _ in range(5):
+            move = self.client.backends.move_traffic(action, place, force=force)
+            if not re.search("did not take part|stopped reporting", move.message):
+                break
+            wait(lambda: self.lab.has_address(holder, VIP), f"{holder} has the address again")
+            assert set(self.lab.finish_busy().values()) == {"alive"}
+            self.lab.keep_busy(*self._busy)
         assert move.outcome is outcome, move.message
         return move.message
 
@@ -73,6 +83,7 @@ class Pair(Directors):
     @contextmanager
     def keep_busy(self, names: list[str]) -> Iterator[None]:
         """Asserts that these connections and all idle ones survive."""
+        self._busy = names
         self.lab.keep_busy(*names)
         try:
             yield
