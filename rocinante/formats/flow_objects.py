@@ -7,6 +7,7 @@ the order of the field numbers."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import cython
@@ -15,7 +16,6 @@ from google.protobuf.message import Message
 from rocinante import limits
 from rocinante.flows.batch import build_batch
 from rocinante.flows.errors import FlowError, check_range
-from rocinante.flows.key import unmap_key
 
 if cython.compiled:
     Bytes = cython.typedef(cython.const[cython.uchar][::1])
@@ -56,8 +56,9 @@ REPLY_V4 = cython.declare(cython.const[cython.int], 0x100)
 KNOWN_FLAGS = cython.declare(cython.const[cython.int], 0x1FF)
 STATE_MAX = cython.declare(cython.const[cython.int], 9)
 LENGTH_DELIMITED = cython.declare(cython.const[cython.int], 2)
-# The size of a FlowRecord message without its backend name, application data, origin and ID.
-MESSAGE_BYTES_MAX = cython.declare(cython.const[cython.int], 256)
+LENGTH_BYTES_MAX = cython.declare(cython.const[cython.int], 3)
+# The size of a FlowRecord message with its length, but without its backend name, application data and origin.
+MESSAGE_BYTES_MAX = cython.declare(cython.const[cython.int], 384)
 
 
 def encode_batch(request: Message) -> bytes:
@@ -100,15 +101,26 @@ def encode_keys(request: Message) -> list[bytes]:
     return keys
 
 
-def encode_message(key: bytes, value: bytes, origin: str) -> bytes:
-    """Returns a valid stored flow as a serialized FlowRecord. IPv4-mapped addresses become IPv4."""
-    name, flow_id = origin.encode(), unmap_key(key).hex().encode()
-    converter: _Converter = _Converter(b"".join((key, value, name, flow_id)))
-    converter.out = message = memoryview(bytearray(len(converter.data) + MESSAGE_BYTES_MAX))
-    converter.convert_record(len(key), len(value))
-    converter.put_bytes_field(15, converter.take(len(name)))
-    converter.put_bytes_field(16, converter.take(len(flow_id)))
-    return bytes(message[: converter.used])
+def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
+    """Returns each valid (origin, key, value) as a serialized FlowRecord, with its length in front. IPv4-mapped
+    addresses become IPv4."""
+    parts: list[bytes] = []
+    for origin, key, value in flows:
+        parts.append(key)
+        parts.append(value)
+        parts.append(origin.encode())
+    converter: _Converter = _Converter(b"".join(parts))
+    converter.out = out = memoryview(bytearray(2 * max(map(len, parts), default=0) + MESSAGE_BYTES_MAX))
+    messages = []
+    for i in range(len(flows)):
+        converter.used = LENGTH_BYTES_MAX
+        converter.convert_record(len(parts[3 * i]), len(parts[3 * i + 1]), len(parts[3 * i + 2]))
+        end = converter.used
+        size = end - LENGTH_BYTES_MAX
+        converter.used = start = LENGTH_BYTES_MAX - 1 - (size >= 1 << 7) - (size >= 1 << 14)
+        converter.put_varint(size)
+        messages.append(out[start:end].tobytes())
+    return messages
 
 
 def _serialize(request: Message) -> bytes:
@@ -267,8 +279,8 @@ class _Converter:
     # --- from records to messages
 
     @cython.cfunc
-    def convert_record(self, key_bytes: cython.int, value_bytes: cython.int) -> cython.void:
-        """Converts a key and its value to the fields of a FlowRecord up to the application data."""
+    def convert_record(self, key_bytes: cython.int, value_bytes: cython.int, origin_bytes: cython.int) -> cython.void:
+        """Converts a key, its value and its origin to a FlowRecord."""
         zone = self.take_integer(2)
         protocol = self.take_integer(2) & 0xFF
         original = self.take_endpoints(zone, protocol, key_bytes // 2 - 4, False)
@@ -303,6 +315,20 @@ class _Converter:
         self.put_number_field(12, reply_packets)
         self.put_number_field(13, reply_size)
         self.put_bytes_field(14, application_data)
+        self.put_bytes_field(15, self.take(origin_bytes))
+        self.put_id_field(16, original)
+
+    @cython.cfunc
+    def put_id_field(self, field: cython.int, flow: Tuple) -> cython.void:
+        """Appends the key of a tuple in hexadecimal."""
+        key_bytes = 8 + 2 * flow.source.address.size
+        self.put_varint(field << 3 | LENGTH_DELIMITED)
+        start = self.put_varint(2 * key_bytes)
+        self.put_key(flow)
+        for i in range(2 * key_bytes - 1, -1, -1):  # backward, because the digits overwrite the key
+            digit: cython.int = self.out[start + (i >> 1)] >> (0 if i & 1 else 4) & 0xF
+            self.out[start + i] = digit + (0x30 if digit < 10 else 0x61 - 10)
+        self.used = start + 2 * key_bytes
 
     @cython.cfunc
     def take_address(self, width: cython.int, is_ipv4: cython.bint) -> Span:
@@ -385,11 +411,11 @@ class _Converter:
         return self.position + size
 
     @cython.cfunc
-    def put_varint(self, number: cython.ulonglong) -> cython.void:
+    def put_varint(self, number: cython.ulonglong) -> cython.longlong:
         while number >= 0x80:
             self.put_integer(number & 0x7F | 0x80, 1)
             number >>= 7
-        self.put_integer(number, 1)
+        return self.put_integer(number, 1)
 
     @cython.cfunc
     def put_number_field(self, field: cython.int, number: cython.ulonglong) -> cython.void:
@@ -407,10 +433,9 @@ class _Converter:
     @cython.cfunc
     def begin_short_message(self, field: cython.int) -> cython.longlong:
         """Appends a tag and one byte for a length. Returns the offset of the message's content."""
-        self.put_integer((field << 3 | LENGTH_DELIMITED) << 8, 2)
-        return self.used
+        return self.put_integer((field << 3 | LENGTH_DELIMITED) << 8, 2)
 
-    # --- bytes and big-endian integers
+    # --- bytes and big-endian integers. A writing function may return the new value of `used`.
 
     @cython.cfunc
     @cython.inline
@@ -429,11 +454,12 @@ class _Converter:
 
     @cython.cfunc
     @cython.inline
-    def put_integer(self, number: cython.ulonglong, size: cython.int) -> cython.void:
+    def put_integer(self, number: cython.ulonglong, size: cython.int) -> cython.longlong:
         start = self.used
         for i in range(size):
             self.out[start + i] = number >> 8 * (size - 1 - i) & 0xFF
         self.used = start + size
+        return self.used
 
     @cython.cfunc
     def put_padded(self, content: Span, size: cython.longlong) -> cython.void:

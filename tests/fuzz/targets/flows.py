@@ -27,7 +27,7 @@ from rocinante.flows import (
 from rocinante.flows.key import IPV4_MAPPED_PREFIX, unmap_key
 from rocinante.formats.flow_json import record_from_json, record_to_json
 from rocinante.formats.flow_messages import encode_objects, filter_from_message, record_to_message
-from rocinante.formats.flow_objects import encode_message
+from rocinante.formats.flow_objects import encode_messages
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.raft.types import EntryKind, RaftEntry
@@ -125,8 +125,9 @@ def fuzz_message(data: bytes) -> None:
     except (DecodeError, InvalidArgument):
         return
     pairs = iter_pairs(batch, validate_batch(batch, records_max=len(batch), bytes_max=len(batch)))
-    for (key, value), record in zip(pairs, decode_batch(batch), strict=True):
-        assert encode_message(key, value, "dc1") == record_to_message(record, "dc1").SerializeToString()
+    messages = encode_messages([("dc1", key, value) for key, value in pairs])
+    expected = flow_pb2.ListFlowsResponse(flows=[record_to_message(record, "dc1") for record in decode_batch(batch)])
+    assert b"".join(b"\x0a" + message for message in messages) == expected.SerializeToString()
 
 
 def fuzz_json(data: bytes) -> None:

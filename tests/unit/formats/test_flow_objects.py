@@ -14,7 +14,7 @@ from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, 
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.flows.key import IPV4_MAPPED_PREFIX
 from rocinante.formats.flow_messages import encode_objects, record_to_message
-from rocinante.formats.flow_objects import encode_keys, encode_message
+from rocinante.formats.flow_objects import encode_keys, encode_messages
 from rocinante.pb.v1 import flow_pb2 as pb
 from tests.unit.flows.strategies import flow_records
 
@@ -25,7 +25,8 @@ PLAIN = FlowRecord(FLOW, backend=Backend(bytes(4), 80), reply=FLOW, mark=1 << 31
 
 def decode_objects(batch):
     pairs = iter_pairs(batch, validate_batch(batch, records_max=999, bytes_max=len(batch)))
-    return [pb.FlowRecord.FromString(encode_message(key, value, "dc1")) for key, value in pairs]
+    messages = encode_messages([("dc1", key, value) for key, value in pairs])
+    return list(pb.ListFlowsResponse.FromString(b"".join(b"\x0a" + message for message in messages)).flows)
 
 
 @settings(max_examples=40)
@@ -48,6 +49,8 @@ def test_short_messages_and_long_ones_fit_in_their_batch():
     records = [shortest] * 50 + [replace(PLAIN, backend_name="é" * 127, application_data=bytes(1024))]
     request = pb.PutFlowsRequest(flows=map(record_to_message, records))
     assert decode_batch(encode_objects(request)) == records
+    records.append(replace(PLAIN, application_data=bytes(20_000)))
+    assert decode_objects(encode_single_batch(records)) == [record_to_message(record, "dc1") for record in records]
 
 
 def test_unknown_and_repeated_fields_are_read_as_protobuf_reads_them():

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
-from rocinante.formats.flow_objects import encode_message
+from rocinante.formats.flow_objects import encode_messages
 from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.flow_updates import iter_live_entries
@@ -23,34 +23,33 @@ _RESULT_FLOW_TAG: Final = encode_tag(pb.GetFlowsResponse.Found, "flow")
 def expand_results(serialized: bytes) -> bytes:
     """Returns a serialized UpdateFlowsResponse with one result message per flow, in place of its batches."""
     response = pb.UpdateFlowsResponse.FromString(serialized)
-    results = _encode_results(_UPDATE_RESULTS_TAG, response.applied, iter_live_entries(response))
+    results = _encode_results(_UPDATE_RESULTS_TAG, response.applied, list(iter_live_entries(response)))
     response.ClearField("applied")
     response.ClearField("packed")
     return response.SerializeToString() + results
 
 
-def encode_found_flows(flows: Iterable[StoredFlow | None]) -> bytes:
+def encode_found_flows(flows: Sequence[StoredFlow | None]) -> bytes:
     """Returns the `results` of a GetFlowsResponse."""
-    flows = list(flows)
     return _encode_results(_GET_RESULTS_TAG, [flow is not None for flow in flows], flows)
 
 
-def encode_listed_flows(flows: Iterable[StoredFlow]) -> bytes:
+def encode_listed_flows(flows: Sequence[StoredFlow]) -> bytes:
     """Returns the `flows` of a ListFlowsResponse."""
-    messages = [encode_message(key, value, origin) for origin, key, value in flows]
-    return b"".join([_LIST_FLOWS_TAG + encode_varint(len(message)) + message for message in messages])
+    return b"".join([_LIST_FLOWS_TAG + message for message in encode_messages(flows)])
 
 
-def _encode_results(tag: bytes, flags: Iterable[int], flows: Iterable[StoredFlow | None]) -> bytes:
+def _encode_results(tag: bytes, flags: Iterable[int], flows: Sequence[StoredFlow | None]) -> bytes:
+    messages = iter(encode_messages(list(filter(None, flows))))
     parts: list[bytes] = []
     for flag, flow in zip(flags, flows, strict=True):
-        message = b"" if flow is None else encode_message(flow.key, flow.value, flow.origin)
+        message = b"" if flow is None else next(messages)
         parts += _encode_result_start(tag, flag, len(message)), message
     return b"".join(parts)
 
 
 @lru_cache(maxsize=1024)
 def _encode_result_start(tag: bytes, flag: int, flow_bytes: int) -> bytes:
-    """Returns the part of a result that precedes the fields of its flow."""
-    fields = (_RESULT_FLAG if flag else b"") + (_RESULT_FLOW_TAG + encode_varint(flow_bytes) if flow_bytes else b"")
+    """Returns the part of a result that precedes its length-prefixed flow."""
+    fields = (_RESULT_FLAG if flag else b"") + (_RESULT_FLOW_TAG if flow_bytes else b"")
     return tag + encode_varint(len(fields) + flow_bytes) + fields

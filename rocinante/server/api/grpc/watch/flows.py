@@ -175,8 +175,7 @@ class FlowView:
             return
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
         pairs = iter_pairs(batch, _describe_batch(batch))
-        messages = [flow_objects.encode_message(key, value, origin) for key, value in pairs]
-        messages = [protobuf_wire.encode_varint(len(message)) + message for message in messages]
+        messages = flow_objects.encode_messages([(origin, key, value) for key, value in pairs])
         step = constants.FLOW_WATCH_RECORDS_MAX
         for start in range(0, len(messages), step):
             yield EncodedFlowEvent(header, _FLOWS_TAG, _FLOWS_TAG.join(messages[start : start + step]))
