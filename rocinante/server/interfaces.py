@@ -165,6 +165,8 @@ class NodeStatus:
     not_ready_reason: str = ""
     peers: tuple[ObservedPeerStatus, ...] = ()
     alarms: tuple[str, ...] = ()
+    is_out_of_key_space: bool = False
+    """Whether the keys have reached their quota or the disk is nearly full, which etcd calls NOSPACE."""
     log_bytes: int = 0
     """The size of the log on disk (or in memory, for the memory engine)."""
     snapshot_index: int = 0

@@ -396,6 +396,7 @@ class Node:
             not_ready_reason=self.admission.rejection_reason,
             peers=build_peer_statuses(node_config.id, self.members()[0], replica.transport, status),
             alarms=tuple(filter(None, self._collect_alarms())),
+            is_out_of_key_space=self._quotas.is_out_of_key_space,
             log_bytes=self._quotas.log_bytes,
             snapshot_index=status.snapshot_index,
             recovering=replica.recovery.active,

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 import grpc
 import pytest
 from google.protobuf.message import Message
 
-from rocinante.error_fragments import Alarm
 from rocinante.pb.etcd import rpc_pb2 as pb
 from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.support.local_node import LocalNode
@@ -73,13 +71,3 @@ def test_alarm_blocks_puts_and_survives_snapshot(node: LocalNode, grpc_client: R
         "etcdserver: mvcc: database space exceeded",
     )
     assert copy_machine(node.state).etcd_alarms == {(7, pb.NOSPACE)}
-
-
-@pytest.mark.parametrize("alarm", [alarm for alarm in Alarm if alarm.name.endswith("_FULL")])
-def test_nospace_is_listed_only_if_keys_have_no_space(
-    node: LocalNode, grpc_client: RawGrpcClient, monkeypatch: pytest.MonkeyPatch, alarm: Alarm
-) -> None:
-    status = replace(node.status(), alarms=(f"{alarm}: details",))
-    monkeypatch.setattr(node, "status", lambda: status)
-    expected = [(status.id, pb.NOSPACE)] if alarm in (Alarm.KEYS_FULL, Alarm.DISK_FULL) else []
-    assert call_alarm(grpc_client, GET) == expected

@@ -28,6 +28,11 @@ def make_flow(number: int) -> FlowRecord:
     return FlowRecord(FlowTuple.from_text("udp", source, "192.0.2.1:53"))
 
 
+def list_etcd_alarms(cluster: Cluster, node: int) -> list[int]:
+    response = cluster.call(node, "/etcdserverpb.Maintenance/Alarm", rpc_pb2.AlarmRequest(), rpc_pb2.AlarmResponse)
+    return [member.alarm for member in response.alarms]
+
+
 def test_full_key_store_rejects_puts_accepts_deletes(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, limits={"keyBytes": MIB}, storage={"keepRevisions": 0}) as cluster:
         cluster.start()
@@ -38,10 +43,12 @@ def test_full_key_store_rejects_puts_accepts_deletes(tmp_path: Path) -> None:
             cluster.wait_until(
                 lambda: "little room for more keys" in get_alarms(cluster, 1), "the nearly-full alarm is raised"
             )
+            assert not list_etcd_alarms(cluster, 1)
             client.kv.put("big/2", b"x" * 100_000)
             cluster.wait_until(
                 lambda: "no room for more keys" in get_alarms(cluster, 1), "the key quota alarm is raised"
             )
+            assert list_etcd_alarms(cluster, 1) == [rpc_pb2.NOSPACE]
             with pytest.raises(grpc.RpcError) as exc_info:
                 cluster.put(1, "small", "x")
             assert exc_info.value.details() == "etcdserver: mvcc: database space exceeded"

@@ -98,6 +98,8 @@ class QuotaManager:
         self.is_follower: Callable[[], bool] = lambda: False
         """Returns whether another node is the leader. Set by the replica."""
         self.alarms: tuple[str, ...] = ()
+        self.is_out_of_key_space = False
+        """Whether the keys have reached their quota or the disk is nearly full."""
         self.rejected_count = 0
         self._available_bytes: int | None = None
         """Free disk space beyond the reserve, or None if unlimited."""
@@ -251,6 +253,7 @@ class QuotaManager:
                 rejections.update(dict.fromkeys(_KEY_WRITE_KINDS, NO_SPACE_ERROR))
         if alarms and self._state.compaction_awaits_snapshot:
             self.request_snapshot()
+        self.is_out_of_key_space = sizes["kv_bytes"] >= key_bytes or disk_limit.level > Impairment.HEALTHY
         self._update_alarms(tuple(alarms))
         self._own_disk_limit = disk_limit
         self._rejections = rejections

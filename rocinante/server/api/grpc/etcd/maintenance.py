@@ -12,7 +12,6 @@ from threading import Event
 from typing import Final
 from urllib.parse import urlsplit
 
-from rocinante.error_fragments import Alarm
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc import constants
@@ -25,9 +24,6 @@ from rocinante.server.interfaces import ClusterMember, build_member
 from rocinante.state import etcd_alarms
 from rocinante.state.command import CommandKind
 from rocinante.version import ETCD_VERSION
-
-_NOSPACE_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.DISK_FULL)
-"""The alarms that mean what NOSPACE means in etcd: the node has no space for keys."""
 
 
 class MaintenanceService(EtcdService):
@@ -64,8 +60,7 @@ class MaintenanceService(EtcdService):
         status = self._node.status()
         if status.leader:  # without a leader, the node's local alarms are still useful
             await ctx.read(linearizable=True)
-        is_full = any(alarm.startswith(_NOSPACE_ALARMS) for alarm in status.alarms)
-        return {*self._state.etcd_alarms, *([(status.id, pb.NOSPACE)] if is_full else [])}
+        return {*self._state.etcd_alarms, *([(status.id, pb.NOSPACE)] if status.is_out_of_key_space else [])}
 
     async def _change_alarm(self, ctx: GrpcContext, request: pb.AlarmRequest) -> bool:
         """Activates or deactivates an alarm, and returns whether the response should list it. Only a request that can
