@@ -193,19 +193,18 @@ class KeyBackend:
             below = self._base if self.overlay.removed_before <= compacted else self._records
             flushed_revision = self.flushed_revision if below is not EMPTY_BASE else 1
             versions = self.overlay.index.versions
-            recent_keys = list(islice(self.overlay.index.iter_all_keys(*span), keys_max))
+            is_on_disk = below is not EMPTY_BASE and revision <= flushed_revision
+            recent_keys = [] if is_on_disk else list(islice(self.overlay.index.iter_all_keys(*span), keys_max))
             recent = {key: versions_between(versions[key], flushed_revision, revision) for key in recent_keys}
         older, is_complete = below.scan_histories(span, compacted, min(revision, flushed_revision), keys_max)
         last_key = get_common_scan_end(recent_keys, older, keys_max, is_complete=is_complete)
-        versions_by_key = dict(older)
-        for key, recent_versions in recent.items():
-            if recent_versions:
-                versions_by_key[key] = retained_versions(
-                    versions_by_key.get(key, []) + recent_versions, compacted, revision
-                )
-        histories = [
-            (key, versions_by_key[key]) for key in sorted(versions_by_key) if last_key is None or key <= last_key
-        ]
+        histories = older
+        if recent:
+            versions_by_key = dict(older)
+            for key, newer in recent.items():
+                if newer:
+                    versions_by_key[key] = retained_versions(versions_by_key.get(key, []) + newer, compacted, revision)
+            histories = sorted([item for item in versions_by_key.items() if last_key is None or item[0] <= last_key])
         return histories, None if last_key is None else KeySpan(last_key, span.end, includes_start=False)
 
     def sort_by_revision(self, positions: VersionPositions, mask: NDArray[np.bool_] | None) -> RevisionOrderedVersions:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise, starmap
 from typing import Final
 
 from rocinante.state import constants
@@ -48,11 +48,12 @@ from rocinante.state.kv.versions import (
     VersionChange,
     VersionPair,
     new_tuple,
-    retained_versions,
 )
 
 _KEY_LENGTH: Final = struct.Struct(">H")
-_KEY_LENGTH_OFFSET: Final = VALUE_RECORD_HEADER.size - _KEY_LENGTH.size
+_KEY_OFFSET: Final = VALUE_RECORD_HEADER.size
+_KEY_LENGTH_OFFSET: Final = _KEY_OFFSET - _KEY_LENGTH.size
+_PREFIX_END: Final = -POSITION.size
 _U64: Final = struct.Struct(">Q")
 _FREED_BYTES_KEY: Final = b"mfreed"
 _COMPACTED_KEYS: Final = (b"mswept", b"rswept")
@@ -185,7 +186,7 @@ class RecordStore:
                 return pairs, False
             if is_complete:
                 return pairs, True
-            name = items[-1][0][: -POSITION.size]
+            name = items[-1][0][:_PREFIX_END]
             start = _next_key_prefix(name) if name == last else name + limit
         return pairs, start >= stop
 
@@ -194,44 +195,27 @@ class RecordStore:
     ) -> tuple[list[tuple[bytes, list[Version]]], bool]:
         """Returns, for up to `keys_max` keys in a range, all versions visible to reads from `compacted` to `revision`,
         and whether the end of the range was reached. Versions are oldest first and have no values."""
-        (start, stop), limit = _get_scan_bounds(span), encode_descending_position(revision)
-        if start >= stop:
-            return [], True
-        items, is_complete = self.store.scan(start, stop, keys_max)
-        batch = decode_latest_versions(items, limit, b"")
-        if len(batch) == len(items) and (is_complete or len(batch) > 1):
-            # Common case: every record belongs to a different key. The last key may have more records.
-            return [
-                (key, _retain_single_version(version, compacted))
-                for key, version in (batch if is_complete else batch[:-1])
-            ], is_complete
+        start, stop = _get_scan_bounds(span)
         histories: list[tuple[bytes, list[Version]]] = []
-        name = b""
-        versions = list[Version]()
-        is_done = False
-        while True:
+        versions: list[Version] = []  # of the key with the record prefix `name`, newest first
+        name, is_done = b"", False
+        while start < stop:
+            items, is_complete = self.store.scan(start, stop, keys_max + _SCAN_LOOKAHEAD_RECORDS)
             for entry, head in items:
-                if entry[: -POSITION.size] != name:
-                    if versions:
-                        histories.append(
-                            (decode_index_key_prefix(name), retained_versions(versions[::-1], compacted, revision))
-                        )
-                        if len(histories) == keys_max:
-                            return histories, False
-                    name = entry[: -POSITION.size]
-                    versions = []
-                    is_done = False
-                if not is_done and entry[-POSITION.size :] >= limit:
-                    versions.append(decode_version(entry, head))
-                    is_done = versions[-1].main <= compacted
+                if (prefix := entry[:_PREFIX_END]) != name:
+                    versions.reverse()
+                    if len(histories) == keys_max:
+                        return histories, False
+                    name, is_done = prefix, False
+                    histories.append((decode_index_key_prefix(name), versions := []))
+                if not is_done and (version := decode_version(entry, head))[0] <= revision:
+                    is_done = version[0] <= compacted
+                    if version[0] >= compacted or version.value is not None:
+                        versions.append(version)
             if is_complete:
                 break
             start = _next_key_prefix(name) if is_done else items[-1][0] + b"\0"
-            if start >= stop:
-                break
-            items, is_complete = self.store.scan(start, stop, keys_max)
-        if versions:
-            histories.append((decode_index_key_prefix(name), retained_versions(versions[::-1], compacted, revision)))
+        versions.reverse()
         return histories, True
 
     # --- by revision
@@ -243,7 +227,8 @@ class RecordStore:
         read. Never splits a revision."""
         revisions: list[tuple[int, list[VersionChange]]] = []
         size = 0
-        for count, change in enumerate(self._iter_changes(first, last, changes_max)):
+        items = chain.from_iterable(self._scan_values(first, last, changes_max))
+        for count, change in enumerate(starmap(_decode_change, items)):
             key, (main, *_, value, _), _ = change
             if not revisions or revisions[-1][0] != main:
                 if count >= changes_max or size > constants.KV_CHUNK_BYTES:
@@ -255,17 +240,16 @@ class RecordStore:
 
     def iter_versions(self, first: int, last: int) -> Iterator[tuple[bytes, Version]]:
         """Iterates over all versions of the revisions from `first` to `last`, in write order."""
-        return ((key, version) for key, version, _ in self._iter_changes(first, last, _SCAN_BATCH_CHANGES))
+        for items in self._scan_values(first, last, _SCAN_BATCH_CHANGES):
+            yield from [_decode_value_record(entry, record) for entry, record in items]
 
-    def _iter_changes(self, first: int, last: int, batch_size: int) -> Iterator[VersionChange]:
-        """Yields the changes of the revisions from `first` to `last`, reading `batch_size` records at a time."""
+    def _scan_values(self, first: int, last: int, batch_size: int) -> Iterator[list[Item]]:
+        """Yields the "r" records of the revisions from `first` to `last` in batches."""
         start, stop = b"r" + POSITION.pack(first, 0), b"r" + POSITION.pack(last + 1, 0)
         is_complete = False
         while not is_complete:
             items, is_complete = self.store.scan(start, stop, batch_size)
-            for entry, record in items:
-                main, sub = POSITION.unpack(entry[1:])
-                yield _decode_change(main, sub, record)
+            yield items
             start = items[-1][0] + b"\0" if items else stop
 
     # --- compaction
@@ -363,33 +347,30 @@ class RecordStore:
         return 0 if value is None else int(_U64.unpack(value)[0])
 
 
-def _retain_single_version(version: Version, compacted: int) -> list[Version]:
-    """Returns `[version]`, or an empty list for a tombstone before `compacted`. Fast path of `retained_versions` for a
-    key with one version."""
-    return [version] if version.value is not None or version.main >= compacted else []
-
-
 def _version_with_value(key: bytes, version: Version, record: bytes | None) -> Version:
     main, sub, create, number, _, lease = version
     if record is None:
         raise ValueError(f"the value of the change {main}.{sub} is missing")
-    value_start = VALUE_RECORD_HEADER.size + len(key)
+    value_start = _KEY_OFFSET + len(key)
     if record[_KEY_LENGTH_OFFSET:value_start] != _KEY_LENGTH.pack(len(key)) + key:
         raise ValueError(f"the record of change {main}.{sub} does not belong to key {key!r}")
     if not number:  # unknown whether this is a tombstone
-        return _decode_change(main, sub, record).version
+        return _decode_value_record(b"r" + POSITION.pack(main, sub), record)[1]
     loaded: Version = new_tuple(Version, (main, sub, create, number, record[value_start:], lease))
     return loaded
 
 
-def _decode_change(main: int, sub: int, record: bytes) -> VersionChange:
-    create, number, lease, before_main, before_sub, key_bytes = VALUE_RECORD_HEADER.unpack_from(record)
-    value_start = VALUE_RECORD_HEADER.size + key_bytes
-    key = record[VALUE_RECORD_HEADER.size : value_start]
-    previous = Version(before_main, before_sub, 0, 0, UNREAD, 0) if before_main else None
-    return VersionChange(
-        key, Version(main, sub, create, number, record[value_start:] if number else None, lease), previous
-    )
+def _decode_value_record(entry: bytes, record: bytes) -> VersionPair:
+    main, sub = POSITION.unpack_from(entry, 1)
+    create, number, lease, _, _, key_bytes = VALUE_RECORD_HEADER.unpack_from(record)
+    value_start = _KEY_OFFSET + key_bytes
+    fields = main, sub, create, number, record[value_start:] if number else None, lease
+    return record[_KEY_OFFSET:value_start], new_tuple(Version, fields)
+
+
+def _decode_change(entry: bytes, record: bytes) -> VersionChange:
+    main, sub = VALUE_RECORD_HEADER.unpack_from(record)[3:5]
+    return VersionChange(*_decode_value_record(entry, record), Version(main, sub, 0, 0, UNREAD, 0) if main else None)
 
 
 def get_common_scan_end(

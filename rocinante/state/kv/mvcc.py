@@ -427,6 +427,8 @@ class KvStore:
 
 def split_by_revision(changes: list[VersionChange]) -> list[list[VersionChange]]:
     """Groups the changes of consecutive revisions."""
+    if changes[-1].version.main - changes[0].version.main == len(changes) - 1:
+        return [[change] for change in changes]
     return [list(group) for _, group in groupby(changes, lambda change: change[1][0])]
 
 

@@ -27,7 +27,7 @@ keeps trimming at amortized O(1) per change."""
 _DROPPED_CHANGE: Final = VersionChange(b"", Version(0, 0, 0, 0, None, 0), None)
 _VERSIONS_PER_CHANGE: Final = 4
 """A compaction step removes at most this many versions per change that it is allowed to scan."""
-_GC_FREEZE_VERSIONS: Final = 16_384
+_GC_FREEZE_VERSIONS: Final = 8192
 """Number of versions that the garbage collector scans in a few milliseconds."""
 _COUNT_SCAN_CHANGES_MAX: Final = 100_000
 """Maximum number of changes scanned to compute the key count of a range at a recent revision."""

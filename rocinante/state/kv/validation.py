@@ -185,7 +185,7 @@ def txn_is_readonly(request: rpc_pb2.TxnRequest) -> bool:
 def check_operation_count(lists: Iterable[Sized], operations_max: int) -> int:
     """Checks the lengths of a transaction's conditions and branches, and returns the limit for its nested
     transactions."""
-    remaining = operations_max - max(map(len, lists), default=0)
+    remaining = operations_max - max([0, *map(len, lists)])
     if remaining < 0:
         raise errors.too_many_operations()
     return remaining

@@ -61,6 +61,13 @@ def test_full_key_store_rejects_puts_accepts_deletes(tmp_path: Path) -> None:
             client.kv.put("small", b"x")
 
 
+def test_nearly_full_disk_is_listed_as_nospace(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=1, storage={"diskReserveBytes": 2**40}) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        cluster.wait_until(lambda: list_etcd_alarms(cluster, 1) == [rpc_pb2.NOSPACE], "NOSPACE is listed")
+
+
 def test_full_flow_table_rejects_puts_accepts_deletes(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, flows={"max": 1_000, "timeouts": "off"}) as cluster:
         cluster.start()
@@ -70,6 +77,7 @@ def test_full_flow_table_rejects_puts_accepts_deletes(tmp_path: Path) -> None:
             cluster.wait_until(
                 lambda: "no room for more flows" in get_alarms(cluster, 1), "the flow quota alarm is raised"
             )
+            assert not list_etcd_alarms(cluster, 1)
             assert "flow table is full" in expect_flows_rejected(cluster, 1, [make_flow(5_000)])
             client.flows.delete([make_flow(number).original for number in range(500)])
             cluster.wait_until(lambda: not get_alarms(cluster, 1), "the alarm is cleared")

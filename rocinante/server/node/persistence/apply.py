@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 _INLINE_DELETE_KEYS_MAX: Final = 4096
 _INLINE_WRITES_MAX: Final = 128
+_INSPECTED_MAX: Final = 16
+"""Parsing more commands to learn whether they are cheap would take longer than handing them to the apply thread."""
 _RANGE_KINDS: Final = frozenset({CommandKind.KV_DELETE, CommandKind.KV_TXN})
 """The commands that are cheap unless they have a key range."""
 _DELETE_KINDS: Final = frozenset(
@@ -157,17 +159,18 @@ class ApplyWorker:
         The leader sends nothing while it applies them, so they must be fast. A command of a few bytes may delete a
         million keys, whereas a few puts take negligible time regardless of their value size. A failed comparison may
         read one value from disk."""
-        if item.size_bytes <= constants.APPLY_INLINE_BYTES:
-            return self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX or (
-                _DELETE_KINDS.isdisjoint(_command_kinds(item)) and _count_single_key_writes(item) is not None
-            )
+        is_small = item.size_bytes <= constants.APPLY_INLINE_BYTES
+        if is_small and self.state.keys_count() <= _INLINE_DELETE_KEYS_MAX:
+            return True
         if item.size_bytes > constants.APPLY_INLINE_VALUES_BYTES:
             return False
-        kinds = list(islice(_command_kinds(item), _INLINE_WRITES_MAX + 1))
-        if len(kinds) > _INLINE_WRITES_MAX or not WRITE_REQUESTS.keys() >= set(kinds):
-            return False
-        count = _count_single_key_writes(item)
-        return count is not None and count <= _INLINE_WRITES_MAX
+        kinds = list(_command_kinds(item) if is_small else islice(_command_kinds(item), _INLINE_WRITES_MAX + 1))
+        if is_small:
+            is_cheap = _DELETE_KINDS.isdisjoint(kinds)
+        else:
+            is_cheap = len(kinds) <= _INLINE_WRITES_MAX and WRITE_REQUESTS.keys() >= set(kinds)
+        unknown_count = sum(map(kinds.count, _RANGE_KINDS))
+        return is_cheap and (not unknown_count or (unknown_count <= _INSPECTED_MAX and _writes_few_keys(item)))
 
     @property
     def has_waiters(self) -> bool:
@@ -306,16 +309,14 @@ def _command_kinds(item: CommittedEntries) -> Iterator[int]:
             yield from command.iter_command_kinds(entry.data)
 
 
-def _count_single_key_writes(item: CommittedEntries) -> int | None:
-    """Returns how many keys the transactions and deletions in the entries may write, or None if one of them has a key
-    range or is invalid."""
+def _writes_few_keys(item: CommittedEntries) -> bool:
+    """Returns whether the transactions and deletions in the entries are valid and write only a few single keys."""
     footprint = Footprint()
     try:
         for entry in item.entries:
-            if entry.kind is EntryKind.NORMAL and not _RANGE_KINDS.isdisjoint(command.iter_command_kinds(entry.data)):
-                for kind, _, _, _, body in command.unpack_commands(entry.data):
-                    if kind in _RANGE_KINDS:
-                        check_write(parse_request(WRITE_REQUESTS[kind], body), footprint)
+            for kind, _, _, _, body in command.unpack_commands(entry.data) if entry.kind is EntryKind.NORMAL else ():
+                if kind in _RANGE_KINDS:
+                    check_write(parse_request(WRITE_REQUESTS[kind], body), footprint)
     except (RocinanteError, command.CommandError):
-        return None
-    return None if footprint.has_ranges else footprint.write_count
+        return False
+    return not footprint.has_ranges and footprint.write_count <= _INLINE_WRITES_MAX

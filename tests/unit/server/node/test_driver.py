@@ -193,7 +193,7 @@ def test_driver_applies_small_entries_inline(
 def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inline: bool) -> None:
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
     delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
-    bodies = [rpc_pb2.TxnRequest(success=[operation]).SerializeToString() for operation in (*[put] * 30, delete)]
+    bodies = [rpc_pb2.TxnRequest(success=[operation]).SerializeToString() for operation in (*[put] * 15, delete)]
     data = b"".join(
         command.encode_framed_command(CommandKind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1)
     )

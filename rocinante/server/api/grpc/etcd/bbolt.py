@@ -12,9 +12,8 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise, repeat
-from time import sleep
-from typing import Any, Final, NamedTuple, TypeVar
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,19 +45,7 @@ _FIRST_DATA_PAGE = 4
 
 Item = tuple[bytes, bytes]
 IntArray = NDArray[Any]
-T = TypeVar("T")
 _CHUNK_BYTES: Final = 256 * KIB
-_ITEMS_PER_PAUSE: Final = 200
-_PAUSE_S: Final = 0.0001
-
-
-def iter_cooperatively(items: Iterable[T]) -> Iterator[T]:
-    """Yields the items, sleeping briefly after about half a millisecond of work to release the GIL. Other threads would
-    otherwise wait ten times as long for it."""
-    for position, item in enumerate(items):
-        if not position % _ITEMS_PER_PAUSE:
-            sleep(_PAUSE_S)
-        yield item
 
 
 class BucketItemChunk(NamedTuple):
@@ -206,7 +193,7 @@ def _find_page_starts(ends: IntArray) -> array[int]:
     starts = array("q", (0,))
     position = 0
     capacity = PAGE_BYTES - _PAGE_HEADER.size
-    for _ in iter_cooperatively(repeat(None)):
+    while True:
         page_offset = int(ends[position - 1]) if position else 0
         position = max(position + 1, int(np.searchsorted(ends, page_offset + capacity, "right")))
         if position >= len(ends):

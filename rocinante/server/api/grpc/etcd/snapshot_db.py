@@ -26,7 +26,6 @@ from rocinante.server.api.grpc.etcd.bbolt import (
     BucketItemChunk,
     Item,
     chunk_items,
-    iter_cooperatively,
 )
 from rocinante.state.auth_store import ROOT, AuthStore
 from rocinante.state.kv import errors
@@ -156,33 +155,28 @@ class _KeyVersions:
         (self._positions, self._read), self.release = frozen.order_by_revision(located, mask)
 
     def _iter_until_canceled(self, items: Iterable[T]) -> Iterator[T]:
-        for item in iter_cooperatively(items):
+        for item in items:
             if self._canceled.is_set():
                 raise CancelledError
             yield item
 
     def key(self, position: int) -> bytes:
         places = self._positions
-        return _encode_version_key(
-            int(places.mains[position]), int(places.subs[position]), is_deletion=places.is_deletion[position]
-        )
+        name = _encode_revision(int(places.mains[position]), int(places.subs[position]))
+        return name + _TOMBSTONE if places.is_deletion[position] else name
 
     def chunks(self) -> Iterator[BucketItemChunk]:
-        return chunk_items(self._iter_items())
+        return self._iter_until_canceled(chunk_items(self._iter_items()))
 
     def _iter_items(self) -> Iterator[Item]:
-        for key, version in self._iter_until_canceled(self._read()):
-            message = kv_pb2.KeyValue()
+        for key, version in self._read():
+            message, name = kv_pb2.KeyValue(), _REVISION.pack(version[0], b"_", version[1])
             if version.value is None:
                 message.key = key
+                name += _TOMBSTONE
             else:
                 fill_key_value(message, key, version)
-            name = _encode_version_key(version.main, version.sub, is_deletion=version.value is None)
             yield name, message.SerializeToString()
-
-
-def _encode_version_key(main: int, sub: int, *, is_deletion: bool) -> bytes:
-    return _encode_revision(main, sub) + _TOMBSTONE if is_deletion else _encode_revision(main, sub)
 
 
 def _build_lease_bucket(leases: dict[int, Lease]) -> BboltBucket:
