@@ -207,6 +207,20 @@ def test_reads_are_fast_only_after_recent_lookup_without_disk_io(
         clock = count(next(clock) + 1, 0.01)
 
 
+def test_read_of_uncached_sstable_counts_as_disk_io(tmp_path: Path) -> None:
+    name, table, items = create_single_sstable(tmp_path)
+    if not os.major(table.stat().st_dev):
+        pytest.skip("the temporary directory is not on a block device")
+    with table.open("rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    counts = [leveldb._count_disk_reads()]
+    store = KeyStoreManager(tmp_path / "keys").open_store(name)
+    for _ in range(2):
+        assert store.scan(b"0", b"1", len(items))[0] == items
+        counts.append(leveldb._count_disk_reads())
+    assert counts[0] < counts[1] == counts[2]
+
+
 def test_truncated_sstable_is_rejected(tmp_path: Path) -> None:
     stores = KeyStoreManager(tmp_path / "keys")
     store = stores.create_store()
