@@ -125,7 +125,7 @@ lock: setup ## Regenerate the lock files (ARGS=--upgrade for the newest versions
 proto: setup-dev ## Generate rocinante/pb from proto/
 	$(PY) -m tests.tools.generate_proto
 
-reference: setup-dev ## Generate docs/reference from the sources
+reference: setup-dev ## Generate docs/reference, and copy the examples into the manual
 	$(PY) -m tests.tools.reference
 
 .PHONY: screenshot

@@ -22,6 +22,4 @@ plugins:
       separator: '[\s\-.,:;/=()\[\]{}"]+'
   - offline
 markdown_extensions:
-  # A line `--8<-- "PATH"` includes an example. The path is relative to the repository's root.
-  - pymdownx.snippets: {check_paths: true, base_path: !relative $config_dir}
   - toc: {permalink: true, toc_depth: 3}

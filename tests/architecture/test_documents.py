@@ -101,15 +101,15 @@ def test_each_example_is_linked_by_a_page_and_used_by_a_test() -> None:
     assert [name for name in examples.values() if str(name) not in used] == []
 
 
-def test_pages_link_to_the_files_that_they_include() -> None:
-    """Only the site expands an include, so a reader of the Markdown needs the link."""
-    includes = [
+def test_pages_link_to_the_files_that_they_show() -> None:
+    """The source of a code block is invisible, so a reader who wants the file needs a link."""
+    examples = [
         (page, name)
         for page in list_tracked_files("docs/*.md")
-        for name in re.findall(r'^ *--8<-- "(.+)"$', page.read_text(), re.M)
+        for name in re.findall(r"^ *```\w+ source=(.+)$", page.read_text(), re.M)
     ]
-    assert includes
-    assert [(page, name) for page, name in includes if ROOT / name not in list_linked_files(page)] == []
+    assert examples
+    assert [(page, name) for page, name in examples if ROOT / name not in list_linked_files(page)] == []
 
 
 def test_node_package_docstring_lists_all_subpackages() -> None:

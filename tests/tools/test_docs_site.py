@@ -29,8 +29,8 @@ TUTORIAL = """\
 
 2. Read the [policy](../SECURITY.md#scope-1) and the [example](../example.yaml).
 
-   ```text
-   --8<-- "example.yaml"
+   ```text source=example.yaml
+   electionMs: 1000
    ```
 """
 
@@ -52,6 +52,7 @@ def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
     page = (tmp_path / "site" / "tutorial.html").read_text()
     assert "First steps" in page
+    assert "source=" not in page
     assert 'id="get-v1kv--more"' in page
     assert re.search(r"<p>Run:</p>\s*<div[^\n]*<code>rocinante status\n</code></pre></div>\s*</li>\s*<li>", page)
     assert 'href="repository/SECURITY.html#scope-1"' in page
@@ -60,12 +61,6 @@ def test_site_renders_like_github_and_is_self_contained(tmp_path: Path) -> None:
     resources = re.findall(r'<(?:script|link|img)\b[^>]* (?:src|href)="([^"]+)"', page)
     assert "assets/search-worker.js" in resources
     assert not [url for url in resources if not (tmp_path / "site" / url).is_file()]
-
-
-def test_missing_example_fails_build(tmp_path: Path) -> None:
-    result = build_site(tmp_path, tutorial=TUTORIAL.replace('"example.yaml"', '"absent.yaml"'))
-    assert result.returncode == 1
-    assert "absent.yaml" in result.stderr
 
 
 def test_broken_links_and_unlisted_pages_fail_build(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from rocinante.config import load_config
 from rocinante.config.model import ClusterConfig
 from tests.compatibility.surface import Surface, collect_surface
 from tests.support.ports import free_ports
+from tests.tools.reference.examples import copy_examples
 from tests.tools.reference.markdown import REFERENCE_DIR, ROOT
 from tests.tools.reference.metrics import read_documented_metrics
 
@@ -118,3 +119,12 @@ def test_every_client_method_is_in_reference(surface: Surface) -> None:
     internal = {f"client.limits.{name}" for name in ("after_fork", "credit", "decide", "finish", "now_ms", "refused")}
     assert methods - sections.keys() == internal
     assert not {"Connection", "RestTransport", "seconds_of"} & sections.keys()
+
+
+def test_copy_examples_replaces_only_blocks_with_a_source(tmp_path: Path) -> None:
+    (tmp_path / "example.yaml").write_text("a: \\1\n\nb: 2\n")
+    page = "1. Write:\n\n   ```yaml source=example.yaml\n%s   ```\n\n```yaml\nown: text\n```\n"
+    expected = page % "   a: \\1\n\n   b: 2\n"
+    for content in ("", "   outdated: true\n"):
+        assert copy_examples(page % content, tmp_path) == expected
+    assert copy_examples(expected, tmp_path) == expected

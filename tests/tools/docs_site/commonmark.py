@@ -24,8 +24,6 @@ _PARSER: Final = MarkdownIt("commonmark").enable(["table", "strikethrough"])
 _HEADINGS: Final = {f"h{level}" for level in range(1, 7)}
 _FIRST: Final = 1_000
 """A priority above those of Python-Markdown's own processors."""
-_AFTER_SNIPPETS: Final = 31
-"""A priority below that of pymdownx.snippets, which includes the examples, and above the other preprocessors."""
 
 
 def parse(text: str) -> ElementTree.Element:
@@ -46,7 +44,7 @@ class CommonMarkExtension(Extension):
         """Converts the target of a link on the current page."""
 
     def extendMarkdown(self, md: Markdown) -> None:
-        md.preprocessors.register(_SourceReader(md, self), "commonmark", _AFTER_SNIPPETS)
+        md.preprocessors.register(_SourceReader(md, self), "commonmark", _FIRST)
         md.treeprocessors.register(_TreeBuilder(md, self), "commonmark", _FIRST)
         md.treeprocessors.deregister("inline")
 

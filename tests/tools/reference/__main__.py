@@ -1,4 +1,4 @@
-"""Generates docs/reference: `python -m tests.tools.reference [--check]`."""
+"""Generates docs/reference, and copies the examples into the manual: `python -m tests.tools.reference [--check]`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import sys
 from importlib import import_module
 from typing import Final
 
-from tests.tools.reference.markdown import REFERENCE_DIR, join_blocks
+from tests.tools.reference.examples import copy_examples
+from tests.tools.reference.markdown import REFERENCE_DIR, ROOT, join_blocks
 
 PAGE_SOURCES: Final = {
     "python": "the signatures and docstrings of the client",
@@ -28,17 +29,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="only check that the committed pages are up to date")
     check = parser.parse_args().check
+    pages = {path: copy_examples(path.read_text(), ROOT) for path in sorted((ROOT / "docs").rglob("*.md"))}
+    pages |= {REFERENCE_DIR / f"{name}.md": render_page(name) for name in PAGE_SOURCES}
     stale = []
-    for name in PAGE_SOURCES:
-        path = REFERENCE_DIR / f"{name}.md"
-        text = render_page(name)
+    for path, text in pages.items():
         if path.exists() and path.read_text() == text:
             continue
-        stale.append(path.name)
+        stale.append(path.relative_to(ROOT))
         if not check:
             path.write_text(text)
     if check and stale:
-        print("pages in docs/reference are out of date; run `make reference`:", *stale, sep="\n  ", file=sys.stderr)
+        print("these pages differ from their sources; run `make reference`:", *stale, sep="\n  ", file=sys.stderr)
         return 1
     print(f"{len(stale)} page(s) {'stale' if check else 'written'}")
     return 0
