@@ -45,10 +45,14 @@ export const slug = (heading) => heading.replace(/\[([^\]]*)\]\([^)]*\)/g, "$1")
 /** Returns {title, lines} of the section with this anchor, or of the entire page if there is no such section. */
 export function findSection(text, anchor) {
   const lines = text.split("\n");
-  const level = (line) => /^(#{1,6}) /.exec(line)?.[1].length ?? 0;
-  const first = lines.findIndex((line) => level(line) && slug(line.replace(/^#+ /, "")) === anchor);
+  let isInCode = false; // a comment in a code block looks like a heading
+  const levels = lines.map((line) => {
+    if (line.startsWith("```")) isInCode = !isInCode;
+    return isInCode ? 0 : /^(#{1,6}) /.exec(line)?.[1].length ?? 0;
+  });
+  const first = lines.findIndex((line, index) => levels[index] && slug(line.replace(/^#+ /, "")) === anchor);
   if (first < 0) return { title: lines[0].replace(/^#+ /, ""), lines: lines.slice(1) };
-  const length = lines.slice(first + 1).findIndex((line) => level(line) && level(line) <= level(lines[first]));
+  const length = levels.slice(first + 1).findIndex((level) => level && level <= levels[first]);
   return { title: lines[first].replace(/^#+ /, ""), lines: lines.slice(first + 1, length < 0 ? undefined : first + 1 + length) };
 }
 
@@ -95,8 +99,11 @@ function renderTable(lines, renderText) {
 function renderList(lines, renderText) {
   const isOrdered = /^\d/.test(lines[0]);
   const items = [];
+  let fenceIndent = -1;
   for (const line of lines) {
-    if (/^(- |\d+\. )/.test(line)) items.push([[line.replace(/^(- |\d+\. )/, "")], []]);
+    if (/^ +```/.test(line)) fenceIndent = fenceIndent < 0 ? line.indexOf("`") : -1;
+    else if (fenceIndent >= 0) items.at(-1)[1].push(line.slice(fenceIndent));
+    else if (/^(- |\d+\. )/.test(line)) items.push([[line.replace(/^(- |\d+\. )/, "")], []]);
     else if (/^ {7}/.test(line)) items.at(-1)[1].push(line.slice(7));
     else if (line.trim()) items.at(-1)[0].push(line.trim());
   }
