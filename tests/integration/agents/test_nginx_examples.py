@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.slow, requires("nginx")]
 SOURCE = "<?php $password = 1;"
 LIMITED_SITE = "docs/examples/limits/limited-site.conf"
 SITE_PATTERN = re.compile(r"^( *)server \{\n.*?^\1\}", re.M | re.S)
+COPIED_FILE_PATTERN = re.compile(r"```\w+ source=.*?```", re.S)
 
 
 def find_examples():
@@ -28,7 +29,7 @@ def find_examples():
     return [
         (str(path.relative_to(ROOT)), match[0])
         for path in sorted(paths)
-        for match in SITE_PATTERN.finditer(path.read_text())
+        for match in SITE_PATTERN.finditer(COPIED_FILE_PATTERN.sub("", path.read_text()))
         if "location" in match[0] and path.name != "limiter.conf"
     ]
 
