@@ -77,14 +77,14 @@ class OutgoingCall:
         return self._protocol.wait_writable(self._stream)
 
     def write_nowait(self, *message: bytes, last: bool = False) -> None:
-        """Sends a message without waiting for flow control. Does nothing if the call has ended.
+        """Sends a message at once, without waiting for flow control. Does nothing if the call has ended.
 
         The caller must check `is_writable` first, unless this is its only message."""
         try:
             self._protocol.connection.send(self._stream, *message, last=last)
         except StreamClosed:
             return
-        self._protocol.flush_soon()
+        self._protocol.flush()
 
     def half_close(self) -> None:
         """Half-closes the call to signal that no more messages follow. Does nothing if the call has ended."""

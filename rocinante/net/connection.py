@@ -13,7 +13,7 @@ from rocinante.net import constants, http2
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
 from rocinante.net.http2 import FatalConnectionError, Http2EventListener, StreamClosed
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
-from rocinante.net.messages import GrpcCallError, MessageReader, try_parse_single_message
+from rocinante.net.messages import GrpcCallError, MessageReader, split_messages
 from rocinante.net.metadata import Metadata
 
 
@@ -78,6 +78,8 @@ class GrpcConnection(Http2EventListener):
         self.record_activity = self._keepalive.record_activity
         """Call this with the current time when the peer consumes data. It proves that the peer is alive, even if
         nothing arrives from it for a long time over a slow link."""
+        self.stream_unsent_bytes = self._http2.stream_unsent_bytes
+        """Returns the bytes of a call that are blocked by flow control. A bulk sender should wait while it is high."""
         self._streams: dict[int, GrpcStreamState] = {}
         self._events: list[ConnectionEvent] = []
         self.partial_message_bytes = 0
@@ -122,7 +124,7 @@ class GrpcConnection(Http2EventListener):
     @property
     def needs_flush(self) -> bool:
         """Whether `data_to_send` should be called."""
-        return self._http2.wants_write or self.is_finished
+        return self._http2.wants_write or self._http2.is_finished
 
     @property
     def is_finished(self) -> bool:
@@ -159,11 +161,6 @@ class GrpcConnection(Http2EventListener):
             state.undelivered_bytes = 0
         state.held_bytes -= held_bytes
         self._http2.release_window(stream, held_bytes)
-
-    def stream_unsent_bytes(self, stream: int) -> int:
-        """Returns the bytes of a call that are blocked by flow control. A bulk sender should wait while this is
-        high."""
-        return self._http2.stream_unsent_bytes(stream)
 
     @property
     def unsent_bytes(self) -> int:
@@ -218,10 +215,8 @@ class GrpcConnection(Http2EventListener):
             return
         if not size and not ended:
             self._count_overhead_frame("empty frames")
-        single_message = try_parse_single_message(parts, self._message_bytes_max) if stream.reader is None else None
-        if single_message is not None:
-            messages = [single_message]
-        else:
+        messages = None if stream.reader or len(parts) > 1 else split_messages(parts[0], self._message_bytes_max)
+        if messages is None:
             try:
                 messages = self._read_messages(stream, parts, ended)
             except GrpcCallError as fault:

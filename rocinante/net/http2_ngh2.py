@@ -123,7 +123,8 @@ class Ngh2Backend(Http2Connection):
             data: bytes = self._h2.data_to_send(constants.SOCKET_HIGH_WATER_BYTES)
         except ngh2.NGH2Error:
             return b""
-        self._dispatch_events(self._h2.events())
+        if events := self._h2.events():
+            self._dispatch_events(events)
         return data
 
     @property
@@ -210,10 +211,9 @@ class Ngh2Backend(Http2Connection):
         self._h2.send_trailers(stream, trailers)
 
     def send_data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
-        *leading, last = parts
-        for part in leading:
+        for part in parts[:-1]:
             self._h2.send_data(stream, part)
-        self._h2.send_data(stream, last, end_stream=ended)
+        self._h2.send_data(stream, parts[-1], end_stream=ended)
 
     def send_trailers(self, stream: int, headers: Headers) -> None:
         self._h2.send_trailers(stream, headers)

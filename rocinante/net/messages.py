@@ -27,27 +27,27 @@ class GrpcCallError(Exception):
         self.reason = reason
 
 
-def encode_length_prefix(size: int) -> bytes:
-    """Returns the length prefix for an uncompressed message of `size` bytes."""
-    return b"\0" + size.to_bytes(4, "big")
-
-
 def frame_message(*message: bytes) -> Sequence[bytes]:
     """Returns the length-prefixed form of an uncompressed message, which may be given in chunks.
 
     Large messages are not copied."""
     size = len(message[0]) if len(message) == 1 else sum(map(len, message))
-    prefix = encode_length_prefix(size)
-    return (b"".join((prefix, *message)),) if size < _ZERO_COPY_BYTES_MIN else (prefix, *message)
+    prefix = size.to_bytes(PREFIX_BYTES)
+    return (prefix + b"".join(message),) if size < _ZERO_COPY_BYTES_MIN else (prefix, *message)
 
 
-def try_parse_single_message(parts: Sequence[bytes], bytes_max: int) -> bytes | None:
-    """Returns the message if the data is exactly one uncompressed message, which is the common case. Otherwise None."""
-    data = parts[0]
-    length = len(data) - PREFIX_BYTES
-    if len(parts) > 1 or not 0 <= length <= bytes_max or data[:PREFIX_BYTES] != length.to_bytes(PREFIX_BYTES):
-        return None
-    return data[PREFIX_BYTES:]
+def split_messages(data: bytes, bytes_max: int) -> list[bytes] | None:
+    """Returns the messages if all are complete and uncompressed, which is the common case. Otherwise returns None."""
+    messages = []
+    offset, end = 0, len(data)
+    while offset < end:
+        start = offset + PREFIX_BYTES
+        length = int.from_bytes(data[offset:start])  # a compression flag makes it exceed every limit
+        offset = start + length
+        if offset > end or length > bytes_max:
+            return None
+        messages.append(data[start:offset])
+    return messages
 
 
 class MessageReader:

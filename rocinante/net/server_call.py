@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rocinante.identity import format_endpoint
@@ -12,7 +12,7 @@ from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.metadata import Metadata
-from rocinante.net.transport import ReceivedMessageQueue
+from rocinante.net.transport import MessageCallback, ReceivedMessageQueue
 
 if TYPE_CHECKING:
     from rocinante.net.server import GrpcServerProtocol
@@ -36,6 +36,16 @@ class RequestStream(ReceivedMessageQueue):
         if message is None:
             raise StopAsyncIteration
         return message
+
+
+async def for_each_request(requests: AsyncIterator[bytes], callback: MessageCallback) -> bool:
+    """Runs `RequestStream.for_each`, or its equivalent for the requests of another transport."""
+    if isinstance(requests, RequestStream):
+        return await requests.for_each(callback)
+    async for request in requests:
+        if callback(request):
+            return True
+    return False
 
 
 class IncomingCall:

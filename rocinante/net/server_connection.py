@@ -21,10 +21,10 @@ from rocinante.net.http2 import StreamClosed
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.messages import (
     ENCODINGS,
+    PREFIX_BYTES,
     GrpcCallError,
-    encode_length_prefix,
     frame_message,
-    try_parse_single_message,
+    split_messages,
 )
 from rocinante.net.metadata import (
     Headers,
@@ -86,7 +86,7 @@ class ServerConnection(GrpcConnection):
 
     def start_message(self, stream: int, size: int) -> None:
         """Starts a message of `size` bytes, whose content follows with `send_chunk`."""
-        self._send_data(stream, encode_length_prefix(size))
+        self._send_data(stream, size.to_bytes(PREFIX_BYTES))
 
     def send_chunk(self, stream: int, part: bytes) -> None:
         self._send_data(stream, part)
@@ -134,16 +134,9 @@ class ServerConnection(GrpcConnection):
     def data_to_send(self) -> bytes:
         data = super().data_to_send()
         # A full-size chunk from the library may end between a call's last message and its status.
-        is_flushed = len(data) < constants.SOCKET_HIGH_WATER_BYTES
-        if (
-            self._finished_early
-            and is_flushed
-            and (
-                flushed_ids := [
-                    stream_id for stream_id in self._finished_early if not self._http2.stream_unsent_bytes(stream_id)
-                ]
-            )
-        ):
+        if not self._finished_early or len(data) >= constants.SOCKET_HIGH_WATER_BYTES:
+            return data
+        if flushed_ids := [stream for stream in self._finished_early if not self.stream_unsent_bytes(stream)]:
             # The status has been sent, so the client's remaining messages are not needed.
             self._finished_early.difference_update(flushed_ids)
             for stream_id in flushed_ids:
@@ -283,9 +276,9 @@ class FastPathConnection(ServerConnection):
     def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
         if (waiting := self._pending_calls.pop(stream_id, None)) is not None:
             headers, method = waiting
-            request = try_parse_single_message(parts, self._message_bytes_max) if ended else None
-            if request is not None and self.backlog_bytes <= constants.UNSENT_BYTES_MAX:
-                response = method(request)
+            requests = split_messages(parts[0], self._message_bytes_max) if ended and len(parts) == 1 else None
+            if requests and len(requests) == 1 and self.backlog_bytes <= constants.UNSENT_BYTES_MAX:
+                response = method(requests[0])
                 if response is not None:
                     self._send_response(stream_id, len(parts[0]), response)
                     return

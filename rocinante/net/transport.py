@@ -17,6 +17,8 @@ from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.scheduler import get_scheduler
 
 C = TypeVar("C", bound=GrpcConnection)
+MessageCallback = Callable[[bytes], bool | None]
+"""Consumes a message, and returns True if it cannot take the next one yet."""
 
 
 _buffers: WeakKeyDictionary[asyncio.AbstractEventLoop, memoryview] = WeakKeyDictionary()
@@ -214,25 +216,24 @@ class ReceivedMessageQueue:
         self._queue: deque[MessageReceived] = deque()
         self._ended = False
         self._waiter: asyncio.Future[None] | None = None
-        self._callback: Callable[[bytes], None] | None = None
+        self._callback: MessageCallback | None = None
 
     def put(self, event: MessageReceived) -> None:
-        if self._callback is None:
+        waiter = self._waiter
+        if self._callback is None or waiter is None or waiter.done():
             self._queue.append(event)
-            self._ended = event.last
+            must_wake = True
+        else:
+            try:
+                must_wake = bool(self._callback(event.message))
+            except Exception as error:  # noqa: BLE001  (re-raised by `for_each`)
+                waiter.set_exception(error)
+                return
+            if event.held_bytes:
+                self._release_window(event)
+        self._ended = event.last
+        if must_wake or event.last:
             self._wake_reader()
-            return
-        try:
-            self._callback(event.message)
-        except Exception as error:  # noqa: BLE001  (re-raised by `for_each`)
-            self._callback = None
-            if self._waiter is not None and not self._waiter.done():
-                self._waiter.set_exception(error)
-            return
-        if event.held_bytes:
-            self._release_window(event)
-        if event.last:
-            self.end()
 
     def end(self) -> None:
         """Marks the end of the stream. Queued messages can still be read."""
@@ -243,24 +244,25 @@ class ReceivedMessageQueue:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def for_each(self, callback: Callable[[bytes], None]) -> None:
-        """Calls `callback` with each message as it arrives, until the stream ends. This avoids a task wakeup per
-        message.
+    async def for_each(self, callback: MessageCallback) -> bool:
+        """Calls `callback` with each message as it arrives, until it returns True or the stream ends. This avoids a
+        task wakeup per message. Returns whether more messages may follow, which then wait under flow control.
 
         If `callback` raises, the exception propagates and the callback is not called again."""
-        while self._queue:
+        must_pause: bool | None = False
+        while self._queue and not must_pause:
             event = self._queue.popleft()
-            callback(event.message)
+            must_pause = callback(event.message)
             if event.held_bytes:
                 self._release_window(event)
-        if self._ended:
-            return
-        self._waiter = asyncio.get_running_loop().create_future()
-        self._callback = callback
-        try:
-            await self._waiter
-        finally:
-            self._callback = None
+        if not (must_pause or self._ended):
+            self._waiter = asyncio.get_running_loop().create_future()
+            self._callback = callback
+            try:
+                await self._waiter
+            finally:
+                self._callback = None
+        return bool(self._queue) or not self._ended
 
     async def next_message(self) -> bytes | None:
         """Returns the next message, or None at the end of the stream."""

@@ -65,8 +65,8 @@ class RaftOptions:
     """The maximum size of the entries that may be deferred until the next tick for a peer that the quorum does not
     need.
 
-    The peer then receives them in one append. A value of 1 sends every entry to every peer immediately. It has an
-    effect only with `lazy_commit`."""
+    The peer then receives them in one append. The commit index for entries of up to half this size also waits for the
+    tick. A value of 1 defers nothing. It has an effect only with `lazy_commit`."""
     frugal_reads: bool = False
     """Whether to send a ReadIndex round to only as many peers as a quorum needs. The next regular heartbeat includes
     all peers."""

@@ -106,7 +106,7 @@ class ReplicationTracker:
                     self.has_deferred_peers = True
                     continue
             if (
-                self._send_append(peer, slice_cache)
+                self._send_append(peer, slice_cache, is_eager=eager or forced)
                 and peer.next <= last_index
                 and not peer.awaiting_response
                 and peer.state is not _SNAPSHOT
@@ -163,7 +163,9 @@ class ReplicationTracker:
                 deferred.append(peer)
         return () if needed > 0 else deferred
 
-    def _send_append(self, peer: PeerProgress, slice_cache: dict[int, tuple[RaftEntry, ...]]) -> bool:
+    def _send_append(
+        self, peer: PeerProgress, slice_cache: dict[int, tuple[RaftEntry, ...]], *, is_eager: bool
+    ) -> bool:
         node = self.node
         log = node.log
         start = peer.next
@@ -177,13 +179,22 @@ class ReplicationTracker:
             if cached is None:  # peers with the same next index share one slice
                 cached = slice_cache[start] = log.slice(start, log.last_index, node.options.max_append_bytes)
             entries = cached
+        commit = log.commit if is_eager or self._needs_commit_index(peer) else peer.sent_commit
         node.outbox.append(
-            Message(_APPEND, peer.id, node.id, node.term, previous_index, log.term(previous_index), entries, log.commit)
+            Message(_APPEND, peer.id, node.id, node.term, previous_index, log.term(previous_index), entries, commit)
         )
-        peer.sent_commit = max(peer.sent_commit, log.commit)
+        peer.sent_commit = max(peer.sent_commit, commit)
         last_index = previous_index + len(entries)
         peer.record_append(last_index, log.range_size(previous_index, last_index) if entries else 0)
         return True
+
+    def _needs_commit_index(self, peer: PeerProgress) -> bool:
+        """Returns whether an append must carry the latest commit index. Otherwise the peer gets it at the next tick,
+        and applies several entries together instead of one during each write that the leader is waiting for."""
+        log, sent_commit = self.node.log, peer.sent_commit
+        if peer.needs_commit_notice or not log.min_match_index <= sent_commit < log.commit:
+            return True
+        return 2 * log.range_size(sent_commit, log.commit) > self.node.options.max_late_bytes
 
     def _send_snapshot(self, peer: PeerProgress) -> bool:
         """Sends a snapshot to a peer that needs compacted entries (paper, section 7). Returns False without sending if

@@ -2,7 +2,7 @@
 
 The channel connects, sends a `Hello`, and keeps the stream open until it fails. It then reconnects after a short,
 jittered delay. Each channel has its own connection, so a large append blocked by flow control never delays a heartbeat.
-All queued messages are sent in one batch."""
+Messages that had to wait for flow control are sent in one batch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from rocinante.error_fragments import PEER_REJECTS
@@ -27,7 +27,6 @@ from rocinante.net.dial import (
 )
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.resolver import RESOLVER
-from rocinante.net.scheduler import get_scheduler
 from rocinante.net.tokens import TokenStore, bearer_metadata
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.interfaces import ClusterMember
@@ -79,10 +78,6 @@ class PeerChannel:
         self._rejected = False
         self._call: OutgoingCall | None = None
         """The open stream, or None."""
-        self._call_soon: Callable[[Callable[[], None]], None]
-        """Schedules a callback within the current iteration of the event loop."""
-        self._flush_scheduled = False
-        """Whether a call to `_flush_outbox` is scheduled."""
         self._stable_timer: asyncio.TimerHandle | None = None
         self._last_error = ""
         self.connect_error = ""
@@ -100,7 +95,6 @@ class PeerChannel:
     def start(self) -> None:
         """Starts the connection task. Must be called on the event loop's thread."""
         loop = asyncio.get_running_loop()
-        self._call_soon = get_scheduler(loop).call_soon
         self._task = loop.create_task(self._run_reconnect_loop(), name=f"{self.kind}-{self.peer.name}")
 
     def stop(self) -> asyncio.Task[None] | None:
@@ -181,7 +175,7 @@ class PeerChannel:
 
     async def _run_stream(self, call: OutgoingCall) -> str:
         await call.write(pb.PeerBatch(hello=self.hello).SerializeToString())
-        self._call, self._flush_scheduled = call, False
+        self._call = call
         self._on_stream_opened()
         goodbye = pb.PeerGoodbye.FromString(await call.read() or b"")
         return f"closed by the peer: {goodbye.reason}" if goodbye.reason else "closed by the peer"
@@ -240,25 +234,31 @@ class PeerChannel:
         logger.info("%s channel to %s (%s): connected", self.kind, self.peer.name, self.peer.endpoint)
 
     def send(self, message: EncodedMessage) -> bool:
-        """Queues a message, and returns False if it was dropped. All messages of one loop iteration share a batch."""
-        is_queued = self.outbox.put(message)
-        if is_queued and not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._call_soon(self._flush_outbox)
-        return is_queued
+        """Sends a message, or queues it while flow control blocks the stream. Returns False if it was dropped.
 
-    def _flush_outbox(self, _capacity_future: object = None) -> None:
-        """Sends all queued messages as soon as flow control allows."""
-        self._flush_scheduled = False
+        The message leaves at once, so that the peer works on it while this node completes its loop iteration."""
+        call, outbox = self._call, self.outbox
+        if call is None or outbox.items or not outbox.is_open:
+            return outbox.put(message)
+        if call.is_writable:
+            self._write_batch(call, (message,))
+            return True
+        call.wait_writable().add_done_callback(self._flush_outbox)
+        return outbox.put(message)
+
+    def _flush_outbox(self, _capacity_future: object) -> None:
+        """Sends the queued messages, as far as flow control allows."""
         while self._call is not None and self.outbox.items:
             if not self._call.is_writable:
-                self._flush_scheduled = True
                 self._call.wait_writable().add_done_callback(self._flush_outbox)
                 return
-            chunks = encode_batch(self.outbox.take(constants.PEER_BATCH_BYTES_MAX))
-            self._call.write_nowait(*chunks)
-            self.sent_batches += 1
-            self.sent_bytes += sum(map(len, chunks))
+            self._write_batch(self._call, self.outbox.take(constants.PEER_BATCH_BYTES_MAX))
+
+    def _write_batch(self, call: OutgoingCall, messages: Iterable[EncodedMessage]) -> None:
+        chunks = encode_batch(messages)
+        call.write_nowait(*chunks)
+        self.sent_batches += 1
+        self.sent_bytes += sum(map(len, chunks))
 
 
 class PeerOutbox:

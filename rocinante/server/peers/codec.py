@@ -17,7 +17,8 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.membership import MEMBERS_MAX, check_config, decode_change
 from rocinante.raft.types import EntryKind, InvalidChange, MembershipConfig, Message, MessageType, RaftEntry
 
-_ENTRY_KINDS: Final = frozenset(EntryKind)
+_ENTRY_KINDS: Final = {int(kind): kind for kind in EntryKind}
+_MESSAGE_TYPES: Final = {int(kind): kind for kind in MessageType}
 _MESSAGES_TAG, _RAFT_TAG = encode_tag(pb.PeerBatch, "messages"), encode_tag(pb.PeerMessage, "raft")
 _ENTRIES_TAG, _DATA_TAG = encode_tag(pb.RaftMessage, "entries"), encode_tag(pb.LogEntryFrame, "data")
 _FORWARD_TAG, _COMMANDS_TAG = encode_tag(pb.PeerMessage, "forward"), encode_tag(pb.Forward, "commands")
@@ -38,24 +39,22 @@ class EncodedMessage(NamedTuple):
 
 
 def encode_message(message: Message) -> EncodedMessage:
-    header = pb.RaftMessage(
-        type=int(message.type),
-        to=message.to,
-        sender=message.sender,
-        term=message.term,
-        log_index=message.log_index,
-        log_term=message.log_term,
-        commit=message.commit,
-        reject=message.reject,
-        hint_index=message.hint_index,
-        hint_term=message.hint_term,
-        context=message.context,
-        force=message.force,
-    ).SerializeToString()
+    frame = pb.RaftMessage(type=message.type, to=message.to, sender=message.sender, term=message.term)
+    # Each field that is set costs time, and most messages have few.
+    if message.log_index or message.log_term:
+        frame.log_index, frame.log_term = message.log_index, message.log_term
+    if message.commit:
+        frame.commit = message.commit
+    if message.context:
+        frame.context = message.context
+    if message.reject or message.force or message.hint_index or message.hint_term:
+        frame.reject, frame.force = message.reject, message.force
+        frame.hint_index, frame.hint_term = message.hint_index, message.hint_term
+    header = frame.SerializeToString()
     parts: list[bytes] = [b"", header]
     size = len(header)
     for entry in message.entries:
-        entry_header = pb.LogEntryFrame(index=entry.index, term=entry.term, kind=int(entry.kind)).SerializeToString()
+        entry_header = pb.LogEntryFrame(index=entry.index, term=entry.term, kind=entry.kind).SerializeToString()
         if entry.data:
             entry_header += _DATA_TAG + encode_varint(len(entry.data))
         prefix = _ENTRIES_TAG + encode_varint(len(entry_header) + len(entry.data)) + entry_header
@@ -101,48 +100,50 @@ def encode_batch(messages: Iterable[EncodedMessage]) -> list[bytes]:
 
 def decode_message(frame: pb.RaftMessage) -> Message:
     """Validates and decodes a Raft message. Raises `MalformedPeerMessage` if it is invalid."""
-    try:
-        kind = MessageType(frame.type)
-    except ValueError:
-        raise MalformedPeerMessage(f"type: unknown message type {frame.type}") from None
+    if (kind := _MESSAGE_TYPES.get(frame.type)) is None:
+        raise MalformedPeerMessage(f"type: unknown message type {frame.type}")
     if kind is MessageType.SNAPSHOT:
         raise MalformedPeerMessage("type: snapshots must be sent with InstallSnapshot, not Exchange")
-    if frame.sender == 0 or frame.to == 0:
-        raise MalformedPeerMessage("sender, to: must not be 0")
-    return Message(
-        type=kind,
-        to=frame.to,
-        sender=frame.sender,
-        term=frame.term,
-        log_index=frame.log_index,
-        log_term=frame.log_term,
-        entries=_decode_entries(frame),
-        commit=frame.commit,
-        reject=frame.reject,
-        hint_index=frame.hint_index,
-        hint_term=frame.hint_term,
-        context=frame.context,
-        force=frame.force,
+    message = Message(
+        kind,
+        frame.to,
+        frame.sender,
+        frame.term,
+        frame.log_index,
+        frame.log_term,
+        (),
+        frame.commit,
+        frame.reject,
+        frame.hint_index,
+        frame.hint_term,
+        frame.context,
+        frame.force,
     )
+    if not (message.sender and message.to):
+        raise MalformedPeerMessage("sender, to: must not be 0")
+    if entry_frames := frame.entries:
+        message.entries = _decode_entries(message, entry_frames)
+    return message
 
 
-def _decode_entries(frame: pb.RaftMessage) -> tuple[RaftEntry, ...]:
+def _decode_entries(message: Message, frames: Iterable[pb.LogEntryFrame]) -> tuple[RaftEntry, ...]:
     entries = []
-    expected_index, term = frame.log_index + 1, frame.log_term
-    for entry_frame in frame.entries:
-        if entry_frame.index != expected_index:
-            raise MalformedPeerMessage(f"entries: expected index {expected_index}, got {entry_frame.index}")
-        if entry_frame.term < term or entry_frame.term > frame.term:
+    index, previous_term = message.log_index, message.log_term
+    for frame in frames:
+        index += 1
+        term, kind = frame.term, _ENTRY_KINDS.get(frame.kind)
+        if frame.index != index:
+            raise MalformedPeerMessage(f"entries: expected index {index}, got {frame.index}")
+        if not previous_term <= term <= message.term:
             raise MalformedPeerMessage(
-                f"entries: term {entry_frame.term} of entry {entry_frame.index} is outside the range "
-                f"{term}..{frame.term}"
+                f"entries: term {term} of entry {index} is outside the range {previous_term}..{message.term}"
             )
-        if entry_frame.kind not in _ENTRY_KINDS:
-            raise MalformedPeerMessage(f"entries: unknown entry kind {entry_frame.kind}")
-        if entry_frame.kind == EntryKind.CONFIG:
-            _validate_config_change(entry_frame.index, entry_frame.data)
-        entries.append(RaftEntry(entry_frame.index, entry_frame.term, EntryKind(entry_frame.kind), entry_frame.data))
-        expected_index, term = expected_index + 1, entry_frame.term
+        if kind is None:
+            raise MalformedPeerMessage(f"entries: unknown entry kind {frame.kind}")
+        if kind is EntryKind.CONFIG:
+            _validate_config_change(index, frame.data)
+        entries.append(RaftEntry(index, term, kind, frame.data))
+        previous_term = term
     return tuple(entries)
 
 

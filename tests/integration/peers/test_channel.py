@@ -204,17 +204,20 @@ def test_messages_wait_for_send_capacity() -> None:
         )
         one, two = EncodedMessage((b"1",), 1), EncodedMessage((b"2",), 1)
         assert not channel.send(one), "the channel is not connected yet"
-        call = SimpleNamespace(is_writable=False, wait_writable=lambda: writable, try_send_direct_frame=lambda _: False)
+        call = SimpleNamespace(is_writable=False, wait_writable=lambda: writable)
         call.write_nowait = lambda *chunks: sent.append(b"".join(chunks))
-        channel._call, channel._call_soon = call, loop.call_soon
+        channel._call = call
         outbox.open()
         assert [channel.send(message) for message in (one, two, two)] == [True, True, False]
         await asyncio.sleep(0)
         assert not sent
         call.is_writable = True
         writable.set_result(None)
+        assert not channel.send(one), "a message must not overtake the queue"
         await asyncio.sleep(0)
         assert (sent, channel.sent_batches, channel.sent_bytes) == ([b"12"], 1, 2)
+        assert channel.send(one)
+        assert sent == [b"12", b"1"], "a message must not wait for the end of the loop iteration"
 
     asyncio.run(scenario())
 

@@ -59,9 +59,28 @@ def test_canceled_consumer_receives_no_more_messages() -> None:
         task = asyncio.create_task(inbox.for_each(delivered.append))
         await run_ready_tasks()
         task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
         inbox.put(message_event(b"late"))
+        await asyncio.gather(task, return_exceptions=True)
         assert not delivered
         assert await inbox.next_message() == b"late"
+
+    asyncio.run(scenario())
+
+
+def test_paused_consumer_leaves_messages_under_flow_control() -> None:
+    async def scenario() -> None:
+        released: list[bytes] = []
+        inbox = ReceivedMessageQueue(lambda event: released.append(event.message))
+        task = asyncio.create_task(inbox.for_each(b"pause".__eq__))
+        await run_ready_tasks()
+        for text in (b"pause", b"a", b"pause"):
+            inbox.put(message_event(text))
+        inbox.put(message_event(b"b", last=True))
+        assert await task
+        assert released == [b"pause"]
+        assert await inbox.for_each(b"pause".__eq__)
+        assert released == [b"pause", b"a", b"pause"]
+        assert not await inbox.for_each(b"pause".__eq__)
+        assert released[-1] == b"b"
 
     asyncio.run(scenario())

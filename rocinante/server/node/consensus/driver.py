@@ -33,7 +33,7 @@ from rocinante.server.node.fatal import abort_on_error, abort_process
 from rocinante.server.node.persistence.apply import ApplyWorker, CommittedEntries
 from rocinante.server.node.persistence.snapshot_stream import FullSnapshotReader
 from rocinante.server.node.persistence.wal_writer import WalWriter
-from rocinante.server.node.requests.admission import IngressBatch, IngressQueue
+from rocinante.server.node.requests.admission import IngressQueue
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import ReadCoordinator
 from rocinante.server.peers import PeerTransport
@@ -109,11 +109,11 @@ class RaftDriver:
         self._on_transfer = on_transfer
         self._clock = env.monotonic
         self._die = die
-        self.ticker = RaftTicker(core, tick_s, self._clock)
+        self.ticker = RaftTicker(core, tick_s, self._clock, self._is_idle)
         self._fast_failover = FastFailover(core, env.rng, self.call_later, self._campaign)
         self._iterate = self._guard_callback(self._run_iteration)
         self._slow_follower_detector = SlowFollowerDetector(core, tick_s, self._clock, self.call_later, self._iterate)
-        self._next_sweep = self._publish_delay_s = 0.0
+        self._next_sweep = 0.0
         self._leadership_state: tuple[RaftRole, int, int] = (core.role, core.term, core.leader)
         self._running = False
         self._reported_applied, self._reported_disk_tasks = apply.applied, 0
@@ -124,6 +124,7 @@ class RaftDriver:
         self._pending_restores: dict[int, SnapshotMeta] = {}
         """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
         self._pending_acks = PendingAcks()
+        ingress.can_defer = self._can_defer
         self.published = PublishedStatus(core.status(), self._clock())
         self.log_tail = LogTail()
         self.on_peer_time: Callable[[int, int, int], None] = lambda _peer, _cluster_ms, _offset_ms: None
@@ -226,12 +227,12 @@ class RaftDriver:
         """Passes completed writes, apply progress, messages, ticks, proposals and reads to the core."""
         core = self.core
         self.ticker.apply_elapsed_idle_ticks(now)
-        self._process_completed_writes()
-        work = self._ingress.drain()
+        if self._pending_acks.completed:
+            self._process_completed_writes()
         if self._apply.applied > self._reported_applied:
             self._reported_applied = self._apply.applied
             core.applied_to(self._reported_applied)
-        self._process_ingress_queue(work)
+        self._process_ingress_queue()
         is_tick = self.ticker.run_due_ticks(now)
         if is_tick or now >= self._next_sweep:  # with frequent messages, no tick may ever be due here
             self._run_periodic_work(now)
@@ -239,17 +240,19 @@ class RaftDriver:
             self._proposer.process_queue()
             self._reader.process_queue()
 
-    def _process_ingress_queue(self, work: IngressBatch) -> None:
-        core = self.core
-        for message in work.messages:
+    def _process_ingress_queue(self) -> None:
+        ingress = self._ingress
+        ingress.is_scheduled = False
+        while ingress.messages:
+            message = ingress.messages.popleft()
             if not self._recovery.active or self._recovery.filter_message(message):
-                core.step(message)
+                self.core.step(message)
                 if message.type is MessageType.PRE_VOTE:
                     self._fast_failover.on_message(message)
-        for sender, frame in work.frames:
-            self._handle_peer_frame(sender, frame)
-        for callback in work.callbacks:
-            callback()
+        while ingress.frames:
+            self._handle_peer_frame(*ingress.frames.popleft())
+        for _ in range(len(ingress.callbacks)):  # a callback may queue another
+            ingress.callbacks.popleft()()
 
     def _handle_peer_frame(self, sender: int, frame: pb.PeerMessage) -> None:
         kind = frame.WhichOneof("message")
@@ -405,22 +408,26 @@ class RaftDriver:
         is_leader = self._leadership_state[0] is RaftRole.LEADER
         if is_leader:
             self._slow_follower_detector.track_commit_latency(now)
-        self._ingress.settled_index = core.role_state.deferrable_ack_index if is_leader else 0
-        # A client may be waiting for entries that lack only the local disk write.
-        waits_for_disk = core.commit_waits_for_disk or core.log.persisted < core.log.commit
-        if self._pending_acks.set_wakeup(not is_leader or is_wal_queue_full or waits_for_disk):
-            self._run_soon(self._iterate)
-        is_idle = self._is_idle
-        self._ingress.all_caught_up = is_idle and core.role_state.all_caught_up
-        # Only a leader may publish less often, because a follower's status also records its last leader contact. The
-        # latest commit index must have been published first.
-        can_delay_publish = is_idle and is_leader and self.published.status.commit == core.log.commit
-        self._publish_delay_s = constants.DRIVER_IDLE_SLEEP_S if can_delay_publish else 0.0
-        self.ticker.schedule_wakeup(is_idle=is_idle)
+        if self._pending_acks.inflight_count:
+            # A client may be waiting for entries that lack only the local disk write.
+            is_urgent = (
+                not is_leader or is_wal_queue_full or core.commit_waits_for_disk or core.log.persisted < core.log.commit
+            )
+            if self._pending_acks.set_wakeup(is_urgent):
+                self._run_soon(self._iterate)
+        self.ticker.schedule_wakeup()
 
-    @property
+    def _can_defer(self, message: Message) -> bool:
+        """Returns whether a message is a response that tells a leader nothing urgent."""
+        state = self.core.role_state
+        if message.type is MessageType.APPEND_RESPONSE:
+            return 0 < message.log_index == state.deferrable_ack_index and not message.reject
+        if message.type is MessageType.HEARTBEAT_RESPONSE and not message.context:
+            return bool(state.deferrable_ack_index) and state.all_caught_up and self._is_idle()
+        return False
+
     def _is_idle(self) -> bool:
-        """Whether the driver has no pending work apart from the core's next tick."""
+        """Returns whether the driver has no pending work apart from the core's next tick."""
         log = self.core.log
         if self._pending_acks.inflight_count or self._recovery.active:
             return False
@@ -433,8 +440,18 @@ class RaftDriver:
     def _publish_status_if_due(self, now: float) -> None:
         core = self.core
         leadership_state = (core.role_state.role, core.term, core.leader)
-        if leadership_state != self._leadership_state or now >= self._next_sweep + self._publish_delay_s:
+        if leadership_state != self._leadership_state or (now >= self._next_sweep and not self._can_delay_status(now)):
             self._publish_status(leadership_state, now)
+
+    def _can_delay_status(self, now: float) -> bool:
+        """Returns whether this is an idle leader that has published its commit index. A follower cannot publish less
+        often, because its status also records its last leader contact."""
+        return (
+            now < self._next_sweep + constants.DRIVER_IDLE_SLEEP_S
+            and self.core.role is RaftRole.LEADER
+            and self.published.status.commit == self.core.log.commit
+            and self._is_idle()
+        )
 
     def _publish_status(self, leadership_state: tuple[RaftRole, int, int], now: float) -> None:
         """Publishes the core's status, expires pending requests, and logs changes of role, term or leader."""

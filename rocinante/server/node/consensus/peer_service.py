@@ -24,7 +24,7 @@ from rocinante.errors import StorageError
 from rocinante.identity import format_id, server_id
 from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.server_call import RequestStream
+from rocinante.net.server_call import for_each_request
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
@@ -201,19 +201,13 @@ class PeerService:
             self._check_member(sender)
             self.receive_messages(sender, batch.messages)
 
-        if isinstance(requests, RequestStream):
-            await requests.for_each(handle_batch)
-            return
-        async for raw in requests:
-            handle_batch(raw)
+        await for_each_request(requests, handle_batch)
 
     def receive_messages(self, sender: int, messages: Sequence[pb.PeerMessage]) -> None:
         """Validates a peer's messages and queues them for the driver. Raises `MalformedPeerMessage`, which closes the
         stream."""
         self._transport.record_contact(sender)
-        if not messages:
-            return
-        if not self._membership.is_known(sender):
+        if not self._membership.is_known(sender) and messages:
             self._unknown_peers.record_commit_index(sender, messages)
             if peer := self._unknown_peers.get_member_if_ahead(sender, self._applied.value):
                 self._membership.add_provisional_peer(peer)
@@ -222,8 +216,12 @@ class PeerService:
         for frame in messages:
             if frame.WhichOneof("message") == "raft":
                 message = decode_message(frame.raft)
-                _check_sender(message, sender)
-                validate_config_changes(message)
+                if message.sender != sender:
+                    raise MalformedPeerMessage(
+                        f"sender: {format_id(message.sender)} does not match the stream's sender {format_id(sender)}"
+                    )
+                if message.entries:
+                    validate_config_changes(message)
                 raft_messages.append(message)
             else:
                 validate_frame(frame)
@@ -320,14 +318,6 @@ class PeerService:
             self._is_receiving_snapshot = False
         if message is not None:
             self._ingress.put_messages([message], [])
-
-
-def _check_sender(message: Message, sender: int) -> None:
-    """Raises `MalformedPeerMessage` if a message's sender differs from the peer that opened the stream."""
-    if message.sender != sender:
-        raise MalformedPeerMessage(
-            f"sender: {format_id(message.sender)} does not match the stream's sender {format_id(sender)}"
-        )
 
 
 class IncomingSnapshot:

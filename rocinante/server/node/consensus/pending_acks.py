@@ -33,8 +33,8 @@ class PendingAcks:
     def set_wakeup(self, is_urgent: bool) -> bool:
         """Sets whether a completed write must wake the driver, or can wait for the next peer response or tick. Returns
         whether the driver needs another iteration right away. The driver calls this at the end of an iteration."""
-        self._must_wake_driver = is_urgent and self.inflight_count > 0
-        return self._must_wake_driver and bool(self.completed)
+        self._must_wake_driver = is_urgent
+        return is_urgent and bool(self.completed)
 
     def on_written(self, readys: list[Ready]) -> bool:
         """Records that Readys are durable, on the WAL writer's thread. Returns whether the driver must be woken."""

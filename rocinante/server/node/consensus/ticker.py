@@ -23,7 +23,9 @@ _IDLE_SLEEP_S_MAX: Final = 0.5
 class RaftTicker:
     """Converts elapsed time into Raft ticks and schedules the driver's wakeups. Used only on the driver's thread."""
 
-    def __init__(self, core: Raft, tick_s: float, clock: Callable[[], float]) -> None:
+    def __init__(self, core: Raft, tick_s: float, clock: Callable[[], float], is_idle: Callable[[], bool]) -> None:
+        """Creates the ticker. `is_idle` returns whether the driver has no work other than ticks."""
+        self._is_idle = is_idle
         self._core = core
         self._tick_s = tick_s
         self.clock = clock
@@ -77,13 +79,15 @@ class RaftTicker:
     def _elapsed_ticks(self, now: float) -> int:
         return int((now - self.next_tick_at) / self._tick_s) + 1 if now >= self.next_tick_at else 0
 
-    def schedule_wakeup(self, *, is_idle: bool) -> None:
-        """Schedules the driver's next wakeup at the end of an iteration. If `is_idle` is true, the driver has no other
-        pending work and sleeps through idle ticks."""
-        self._idle_ticks = min(self._core.idle_ticks, int(_IDLE_SLEEP_S_MAX / self._tick_s)) if is_idle else 0
-        # Otherwise the existing timer fires early enough.
+    def schedule_wakeup(self) -> None:
+        """Schedules the driver's next wakeup at the end of an iteration. On a busy node the timer is already set for
+        the next tick, and only then decides whether to sleep longer."""
         if self._timer is None or self._timer_deadline > self.next_tick_at:
+            self._count_idle_ticks()
             self._set_timer()
+
+    def _count_idle_ticks(self) -> None:
+        self._idle_ticks = min(self._core.idle_ticks, int(_IDLE_SLEEP_S_MAX / self._tick_s)) if self._is_idle() else 0
 
     @property
     def _next_wakeup_time(self) -> float:
@@ -102,6 +106,8 @@ class RaftTicker:
 
     def _on_timer(self) -> None:
         self._timer = None
+        if not self._idle_ticks:
+            self._count_idle_ticks()
         if self.clock() < self._next_wakeup_time:  # incoming messages have postponed the wakeup
             self._set_timer()
         else:

@@ -1,13 +1,14 @@
 """Admission control and queuing for requests on their way to the Raft driver thread, and the types that represent them
 until they complete.
 
-`IngressQueue` holds peer messages and callbacks to run on the driver thread, each with its own limit. The driver drains
-the queue in one step and handles messages first, so that a flood of proposals (`proposer.py`) cannot cost a leader its
+`IngressQueue` holds peer messages and callbacks to run on the driver thread, each with its own limit. The driver
+handles messages first, so that a flood of proposals (`proposer.py`) cannot cost a leader its
 term."""
 
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig
 from rocinante.errors import Reason, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.raft.types import NONE, Message, MessageType
+from rocinante.raft.types import NONE, Message
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import constants
@@ -256,73 +257,44 @@ class PeerFrameSender(Protocol):
     def __call__(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool: ...
 
 
-@dataclass(slots=True)
-class IngressBatch:
-    """The messages, frames and callbacks that the driver takes from the ingress queue in one step."""
-
-    messages: list[Message] = field(default_factory=list)
-    frames: list[tuple[int, pb.PeerMessage]] = field(default_factory=list)
-    """(sender, frame) pairs for forwarded requests, ReadIndex messages and node information."""
-    callbacks: list[Callable[[], None]] = field(default_factory=list)
-
-
 class IngressQueue:
-    """Bounded queue of peer messages and callbacks for the driver. Thread-safe, but only the driver may call
-    `drain`."""
+    """Bounded queues of peer messages and callbacks for the driver. Any thread may add to them. Only the driver
+    removes items."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._work = IngressBatch()
-        self._scheduled = False
-        self.settled_index = 0
-        """Log index for which a successful append response need not wake the driver, or 0 if there is none. See
-        `RoleState.deferrable_ack_index`."""
-        self.all_caught_up = False
-        """Whether this node is the leader and all followers have its entire log. See `RoleState.all_caught_up`."""
+        self.messages: deque[Message] = deque()
+        self.frames: deque[tuple[int, pb.PeerMessage]] = deque()
+        """(sender, frame) pairs for forwarded requests, ReadIndex messages and node information."""
+        self.callbacks: deque[Callable[[], None]] = deque()
+        self.is_scheduled = False
+        """Whether a driver iteration is scheduled. The driver clears it before it reads the queues."""
+        self.can_defer: Callable[[Message], bool] = lambda _message: False
+        """Returns whether a message can wait until another event wakes the driver. Set by the driver."""
         self.on_work: Callable[[], None] = lambda: None
         """Callback that schedules a driver iteration. Runs on the thread that submitted the work."""
         self.messages_dropped = 0
 
     def wake(self) -> None:
         """Schedules a driver iteration unless one is already scheduled."""
-        if not self._scheduled:
-            self._scheduled = True
+        if not self.is_scheduled:
+            self.is_scheduled = True
             self.on_work()
 
     def put_messages(self, messages: list[Message], frames: list[tuple[int, pb.PeerMessage]]) -> None:
         """Queues messages from a peer. Drops them if the queue is full, which is safe because Raft retransmits."""
-        with self._lock:
-            free_slots = constants.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
-            if len(messages) + len(frames) > free_slots:
-                self.messages_dropped += len(messages) + len(frames)
-                return
-            self._work.messages.extend(messages)
-            self._work.frames.extend(frames)
-        if frames or not self.settled_index or not all(map(self._can_defer, messages)):
+        count = len(messages) + len(frames)
+        if len(self.messages) + len(self.frames) + count > constants.INGRESS_MESSAGES_MAX:
+            self.messages_dropped += count
+            return
+        self.messages.extend(messages)
+        self.frames.extend(frames)
+        if not self.is_scheduled and (frames or not all(map(self.can_defer, messages))):
             self.wake()
-
-    def _can_defer(self, message: Message) -> bool:
-        """Returns whether a message can wait until another one wakes the driver."""
-        if message.type is MessageType.HEARTBEAT_RESPONSE:
-            return self.all_caught_up and not message.context
-        return (
-            message.type is MessageType.APPEND_RESPONSE
-            and message.log_index == self.settled_index
-            and not message.reject
-        )
 
     def put_callback(self, callback: Callable[[], None]) -> None:
         """Queues `callback` to run on the driver thread. Raises `Unavailable` if too many callbacks are queued, which
         indicates that the driver has stalled."""
-        with self._lock:
-            if len(self._work.callbacks) >= constants.INGRESS_MESSAGES_MAX:
-                raise Unavailable("the node is overloaded: its driver queue is full")
-            self._work.callbacks.append(callback)
+        if len(self.callbacks) >= constants.INGRESS_MESSAGES_MAX:
+            raise Unavailable("the node is overloaded: its driver queue is full")
+        self.callbacks.append(callback)
         self.wake()
-
-    def drain(self) -> IngressBatch:
-        """Removes and returns all queued work."""
-        self._scheduled = False  # reset first, so that work queued from here on wakes the driver again
-        with self._lock:
-            work, self._work = self._work, IngressBatch()
-        return work

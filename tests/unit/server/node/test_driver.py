@@ -83,38 +83,35 @@ def test_candidate_is_woken_when_own_vote_persists() -> None:
         assert acks.wakeups
 
 
+def wakes_driver(node: ManualNode, message: Message) -> bool:
+    ingress = node.node.replica.ingress
+    ingress.put_messages([message], [])
+    is_woken = ingress.is_scheduled
+    node.settle()
+    assert not ingress.messages
+    return is_woken
+
+
 def test_redundant_append_ack_does_not_wake_leader() -> None:
     """The second follower's acknowledgment is redundant once the first one has committed the entry."""
     with ManualNode.leader() as node:
-        ingress, wakeups = node.node.replica.ingress, []
-        ingress.on_work = lambda: wakeups.append(1)
-        last = node.core.log.last_index
-        node.feed(raft_message(MessageType.APPEND_RESPONSE, term=2, log_index=last))
-        assert ingress.settled_index == last
-        wakeups.clear()
-        response = Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, log_index=last)
-        ingress.put_messages([response], [])
-        assert not wakeups
-        ingress.put_messages([Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, last, reject=True)], [])
-        assert wakeups
-        assert len(ingress.drain().messages) == 2
+        last, _ = node.core.propose(b"")
+        node.settle()
+        assert wakes_driver(node, Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, last))
+        assert not wakes_driver(node, Message(MessageType.APPEND_RESPONSE, node.core.id, THIRD, 2, last))
+        assert wakes_driver(node, Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, last, reject=True))
 
 
 def test_heartbeat_response_does_not_wake_leader_if_followers_caught_up() -> None:
     with ManualNode.leader() as node:
-        ingress, wakeups = node.node.replica.ingress, []
-        ingress.on_work = lambda: wakeups.append(1)
+        node.node.replica.transport.send = lambda _message: True  # type: ignore[method-assign]
         response = Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2)
-        ingress.settled_index, ingress.all_caught_up = node.core.log.last_index, True
-        ingress.put_messages([response], [])
-        assert not wakeups
-        ingress.put_messages([Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2, context=1)], [])
-        assert wakeups, "a response that confirms reads must wake the driver"
-        ingress.drain()
-        wakeups.clear()
-        ingress.all_caught_up = False
-        ingress.put_messages([response], [])
-        assert wakeups, "a response must wake the driver while a follower is behind"
+        for peer in (PEER, THIRD):
+            assert wakes_driver(node, response), "a response must wake the driver while a follower is behind"
+            wakes_driver(node, Message(MessageType.APPEND_RESPONSE, node.core.id, peer, 2, node.core.log.last_index))
+        node.node.replica.proposer.abort_all("the test needs an idle leader")
+        assert not wakes_driver(node, response)
+        assert wakes_driver(node, Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2, context=1))
 
 
 class IdleFollower:

@@ -20,7 +20,7 @@ def test_completed_write_wakes_driver_only_if_urgent(is_urgent: bool) -> None:
 
 def test_write_completed_during_iteration_triggers_another() -> None:
     acks = PendingAcks()
-    acks.set_wakeup(True)
+    acks.set_wakeup(False)
     acks.inflight_count = 1
     assert not acks.on_written([Ready(1)])
     assert acks.set_wakeup(True)

@@ -15,6 +15,7 @@ from rocinante import limits
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.http2_frames import FRAME_BYTES_MAX
 from rocinante.net.metadata import Metadata, reason_from_metadata
+from rocinante.net.server_call import for_each_request
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
 from rocinante.server.api.grpc.flow_writes.messages import wrap_error, wrap_response
@@ -135,20 +136,25 @@ class WriteStream(WriteSource):
     async def _receive(self, messages: AsyncIterator[bytes]) -> None:
         self.call.send_initial_metadata()
         self._has_space = has_space = asyncio.Event()
-        queue = self.queue
-        async for message in messages:
-            self._enqueue(message)
-            is_large = queue[-1][0] is None and len(message) > FRAME_BYTES_MAX  # the usual form has a limited size
-            while queue and (is_large or len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX):
+        while await for_each_request(messages, self._enqueue):
+            while self._is_full():
                 has_space.clear()
                 await has_space.wait()
 
-    def _enqueue(self, message: bytes) -> None:
+    def _is_full(self) -> bool:
+        if not (queue := self.queue):
+            return False
+        parsed, message, _ = queue[-1]
+        is_large = parsed is None and len(message) > FRAME_BYTES_MAX  # the usual form has a limited size
+        return is_large or len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX
+
+    def _enqueue(self, message: bytes) -> bool:
         parsed = parse_request(message)
         if not (self._is_busy or self._unsent):
             self._is_busy = True
             self._schedule(self)
         self.queue.append((parsed, message, self._now_s()))
+        return self._is_full()
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
         self.responses.append(wrap_response(seq, path, response, trailer.leader_field))
