@@ -7,6 +7,7 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice
+from typing import NamedTuple
 
 from rocinante.agents.services import constants
 from rocinante.backends.constants import BACKENDS_MAX
@@ -17,6 +18,11 @@ from rocinante.flows import Backend, FlowError
 from rocinante.net.resolver import HostResolver
 
 log = logging.getLogger(__name__)
+
+
+class _Lookup(NamedTuple):
+    addresses: list[str]
+    error: str | None = None
 
 
 class BackendDiscovery:
@@ -36,12 +42,12 @@ class BackendDiscovery:
         self.addresses = {host: self.addresses.get(host, []) for host in hosts}
         errors = {}
         for host, result in results.items():
-            if isinstance(result, list):
-                self.addresses[host] = result
+            if result.error is None:
+                self.addresses[host] = result.addresses
                 continue
-            errors[host] = result
+            errors[host] = result.error
             if host not in self.errors:
-                log.warning("%s; %s keeps its %d known addresses", result, config.name, len(self.addresses[host]))
+                log.warning("%s; %s keeps its %d known addresses", result.error, config.name, len(self.addresses[host]))
         self.errors = errors
         return DiscoveredBackends(self._list_addresses(config), results.keys() - errors.keys(), new_hosts)
 
@@ -49,13 +55,12 @@ class BackendDiscovery:
         """Returns the backends with the last known addresses."""
         return DiscoveredBackends(self._list_addresses(config), (), set(_list_hosts(config)) - self.addresses.keys())
 
-    async def _resolve_name(self, host: str) -> list[str] | str:
-        """Returns the addresses of a name, or an error message."""
+    async def _resolve_name(self, host: str) -> _Lookup:
         try:
             async with asyncio.timeout(constants.RESOLVE_WAIT_S):
-                return sorted(await self._resolver.resolve(host))
+                return _Lookup(sorted(await self._resolver.resolve(host)))
         except OSError as error:
-            return f"cannot resolve {host}: {error.strerror or str(error) or 'timeout'}"
+            return _Lookup([], f"cannot resolve {host}: {error.strerror or str(error) or 'timeout'}")
 
     def _list_addresses(self, config: ServiceConfig) -> dict[Backend, BackendConfig]:
         """The entry of an address overrides that of a name, so that one address can be drained."""
