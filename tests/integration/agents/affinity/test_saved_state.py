@@ -32,9 +32,10 @@ def test_restart_and_crash_during_outage_lose_nothing(site, cluster, client, is_
     sessions |= learn(agent, "own", apps)
     cluster.kill(1)
     try:
-        agent.call("release", released := sessions.popitem()[0])
-        for stop in (agent.stop, agent.kill):
-            sessions |= learn(agent, stop.__name__, apps)
+        released, _ = sessions.popitem()
+        agent.call("release", released)
+        for prefix, stop in (("before-stop", agent.stop), ("before-kill", agent.kill)):
+            sessions |= learn(agent, prefix, apps)
             stop()
             agent.start()
             assert agent.call("lookup", released).status != 200
