@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ansible.errors import AnsibleUndefinedVariable
-from jinja2 import Undefined, UndefinedError
+from jinja2 import UndefinedError
 
 
 class UndefinedValue(Exception):
@@ -25,9 +25,7 @@ def to_plain(value: object) -> Any:
         return int(value)
     if isinstance(value, float):
         return float(value)
-    if isinstance(value, Undefined):
-        raise UndefinedError(value._undefined_message)
-    return "".join(str(value))  # str() may return a subclass
+    return "".join(str(value))  # str() may return a subclass, and raises UndefinedError for an undefined value
 
 
 def read_variable(variables: Mapping[str, Any], name: str, default: object = None) -> Any:
