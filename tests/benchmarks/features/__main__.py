@@ -66,7 +66,7 @@ def summarize(name: str, before: Sequence[Cost], after: Sequence[Cost]) -> tuple
 
 
 def main() -> int:
-    parser = create_parser(__doc__, 3)
+    parser = create_parser(__doc__, 2)
     parser.add_argument("patterns", nargs="*", metavar="PATTERN", type=re.compile, default=[re.compile("")])
     add_baseline_option(parser, is_default=True)
     options = parser.parse_args()

@@ -272,7 +272,7 @@ FEATURES: Final = {
     "keys: mirror": Feature(Testbed.given_keys, _KEYS, None, lambda t: t.keep(t.client.kv.mirror("k/"))),
     "uncached keys: get": Feature(Testbed.given_uncached_keys, _CALLS, None, lambda t: map(t.client.kv.get, t.keys)),
     "uncached keys: put": Feature(Testbed.given_uncached_keys, (1, 997), read_written_keys, Testbed.put_keys),
-    "uncached keys: range": Feature(lambda t, size: t.given_uncached_keys(1) and range(size), (1, 19_997),
+    "uncached keys: range": Feature(lambda t, size: t.given_uncached_keys(1) and range(size), (1, 14_983),
         python=lambda t: t.client.kv.range("k/", prefix=True, limit=t.size).items),
     "sticks: put": Feature(Testbed.given_no_sticks, _STICKS, lambda t: t.client.sticks.list("web"),
         python=lambda t: t.client.sticks.put(TABLE, t.sticks),
