@@ -18,7 +18,7 @@
       vars:
         run_options: [--check, --diff]
         run_vars: "{{ procedures_service }}"
-        run_prints: ["+ - 'sessions: write extra'", Run site.yml without --check]
+        run_prints: ["+ - ''sessions: write extra''", Run site.yml without --check]
 
     - name: Add it to one gateway, in a run without the nodes
       ansible.builtin.include_tasks: ../tasks/run.yml
