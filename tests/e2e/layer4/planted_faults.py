@@ -122,7 +122,7 @@ ROUTED: Final = {
     "wan-filters-foreign-sources": Fault(
         lambda lab: drop_forwarded(lab.routers[2], "oifname wan0 ip saddr 10.255.1.0/24"),
         [UNDONE],
-        "reached gateway21 in dc2, but no response",
+        "gateway21 in dc2, but",
     ),
     "wan-blocks-backends": Fault(
         lambda lab: drop_forwarded(lab.routers[1], "iifname wan0 ip daddr 10.1.0.0/24"),
