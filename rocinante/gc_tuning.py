@@ -43,13 +43,8 @@ def permanent_allocations() -> Iterator[None]:
 def freeze_existing_objects() -> None:
     """Excludes all existing objects from garbage collection, and makes later collections small.
 
-    Call this after the process has loaded its data."""
-    freeze_live_objects()
-    gc.set_threshold(*_GC_THRESHOLDS)
-
-
-def freeze_live_objects() -> None:
-    """Frees the cyclic garbage, and excludes all other objects from later collections. Reference counting still frees
-    them. The pause is proportional to the objects that were created since the last call."""
+    Call this once, after the process has loaded its data. A reference cycle that is frozen is never freed, and every
+    connection has one."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)

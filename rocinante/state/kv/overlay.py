@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from itertools import islice, repeat
 from typing import Final
 
-from rocinante import gc_tuning
 from rocinante.state.kv.index import KeyIndex, RecentKeyIndex
 from rocinante.state.kv.versions import (
     VERSION_OVERHEAD_BYTES,
@@ -27,8 +26,6 @@ keeps trimming at amortized O(1) per change."""
 _DROPPED_CHANGE: Final = VersionChange(b"", Version(0, 0, 0, 0, None, 0), None)
 _VERSIONS_PER_CHANGE: Final = 4
 """A compaction step removes at most this many versions per change that it is allowed to scan."""
-_GC_FREEZE_VERSIONS: Final = 8192
-"""Number of versions that the garbage collector scans in a few milliseconds."""
 _COUNT_SCAN_CHANGES_MAX: Final = 100_000
 """Maximum number of changes scanned to compute the key count of a range at a recent revision."""
 
@@ -130,7 +127,6 @@ class KeyOverlay:
         """Position in `history` up to which the latest compaction has progressed."""
         self._is_compacting = False
         self._loading: list[VersionChange] = []
-        self._unfrozen_count = 0
 
     # --- reading
 
@@ -172,18 +168,9 @@ class KeyOverlay:
         """Adds changes to the current write transaction."""
         self.index.extend(changes)
         self.history.extend(changes)
-        self._exempt_from_gc(len(changes))
         content_bytes = sum([len(key) + len(version[4] or b"") for key, version, _ in changes])
         self.size_bytes += content_bytes + VERSION_OVERHEAD_BYTES * len(changes)
         self.last_revision = changes[-1].version.main
-
-    def _exempt_from_gc(self, added_count: int) -> None:
-        """Freezes the versions of a large overlay in batches. Otherwise, the garbage collector would scan millions of
-        them and pause the node for hundreds of milliseconds."""
-        self._unfrozen_count += added_count
-        if self._unfrozen_count >= _GC_FREEZE_VERSIONS <= len(self.history) + len(self.index.versions):
-            self._unfrozen_count = 0
-            gc_tuning.freeze_live_objects()
 
     def rollback(self, changes: Sequence[VersionChange]) -> None:
         """Undoes all changes since the last commit."""
@@ -259,7 +246,6 @@ class KeyOverlay:
     def load_key(self, key: bytes, versions: list[Version], compacted: int) -> None:
         """Adds a key and its versions (oldest first) from a snapshot. Keys must be loaded in sorted order."""
         self.index.load_key(key, versions)
-        self._exempt_from_gc(len(versions))
         for version in versions:
             self.size_bytes += size_in_memory(key, version)
             if version.main >= compacted:

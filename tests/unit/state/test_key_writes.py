@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import gc
+import weakref
 from collections.abc import Sequence
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 
-from rocinante import gc_tuning
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.node.persistence.key_writer import DiskKeyStoreFactory
 from rocinante.state.command import CommandKind, encode_command
-from rocinante.state.kv import overlay
 from rocinante.state.kv.versions import NO_LOCK, Version
 from rocinante.state.machine import StateMachine
 from tests.support.memory_store import MemoryKeyStoreManager
@@ -75,16 +75,16 @@ def test_writes_of_entry_share_one_lookup_and_commit(monkeypatch: pytest.MonkeyP
     assert [changes.count for changes in events.kv] == [1, 2, 1]
 
 
-def test_versions_of_large_store_are_not_scanned_by_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overlay, "_GC_FREEZE_VERSIONS", 100)
-    gc_tuning.freeze_live_objects()
-    try:
-        driver = Driver()
-        for number in range(1000):
-            driver.put(b"%d" % number)
-        assert sum(isinstance(item, Version) for item in gc.get_objects()) <= 100
-    finally:
-        gc.unfreeze()
+def test_cycle_that_outlives_many_writes_is_freed() -> None:
+    """A connection is such a cycle. It would leak if the writes froze the garbage collector's objects."""
+    driver, cycle = Driver(), Mock()
+    cycle.itself = cycle
+    reference = weakref.ref(cycle)
+    for number in range(10_000):
+        driver.put(b"%d" % number)
+    del cycle
+    gc.collect()
+    assert reference() is None
 
 
 def test_numeric_comparison_reads_no_value_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
