@@ -30,8 +30,15 @@ class PackedEntries(Mapping[bytes, bytes]):
     """An immutable mapping from distinct keys to entry data, stored in flat buffers. The first access by key builds a
     dict."""
 
-    def __init__(self, keys: PackedBytes, data: PackedBytes) -> None:
+    def __init__(self, keys: PackedBytes, data: PackedBytes, key_set: set[bytes]) -> None:
         self.packed_keys, self.packed_data = keys, data
+        self._key_set = key_set
+
+    def take_key_set(self) -> set[bytes]:
+        """Returns the keys as a set that the caller may modify. The first call takes constant time, so that merging
+        many reads into one batch does not hash its keys again for each."""
+        key_set, self._key_set = self._key_set, set()
+        return key_set or set(self)
 
     @cached_property
     def _dict(self) -> dict[bytes, bytes]:
@@ -61,9 +68,9 @@ class PackedEntries(Mapping[bytes, bytes]):
 
 def collect_entries(keys: PackedBytes, data: PackedBytes) -> Mapping[bytes, bytes]:
     """Returns a mapping from each key to the data of its last occurrence."""
-    if len(keys) < constants.PACKED_ENTRIES_MIN or len(set(keys)) < len(keys):
-        return dict(zip(keys, data, strict=True))
-    return PackedEntries(keys, data)
+    if len(keys) >= constants.PACKED_ENTRIES_MIN and len(key_set := set(keys)) == len(keys):
+        return PackedEntries(keys, data, key_set)
+    return dict(zip(keys, data, strict=True))
 
 
 def pack_entries(entries: Mapping[bytes, bytes]) -> tuple[PackedBytes, PackedBytes]:
@@ -77,7 +84,10 @@ def merge_entries(entries: Mapping[bytes, bytes], later: Mapping[bytes, bytes]) 
     """Returns `entries` updated with `later`. If `entries` is a dict, it may be updated in place."""
     if type(later) is PackedEntries:
         keys, data = pack_entries(entries)
-        return collect_entries(keys + later.packed_keys, data + later.packed_data)
+        key_set = entries.take_key_set() if type(entries) is PackedEntries else set(keys)
+        key_set.update(later)
+        if len(key_set) == len(entries) + len(later):
+            return PackedEntries(keys + later.packed_keys, data + later.packed_data, key_set)
     merged = entries if isinstance(entries, dict) else dict(entries.items())
     merged.update(later)
     return merged

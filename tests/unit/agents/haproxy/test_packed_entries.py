@@ -40,3 +40,10 @@ def test_merged_entries_equal_updated_dict(first: range, second: range, *, stays
     assert isinstance(merged, PackedEntries) == stays_packed
     assert len(merged) == len(expected)
     assert list(merged.items()) == list(zip(*pack_entries(merged), strict=True)) == list(expected.items())
+
+
+def test_repeated_key_is_found_in_later_merges() -> None:
+    first = make_entries(range(MANY), b"old")
+    merged = merge_entries(first, make_entries(range(MANY, 2 * MANY), b"old"))
+    assert len(merge_entries(merged, make_entries(range(MANY), b"new"))) == 2 * MANY
+    assert len(merge_entries(first, make_entries(range(MANY), b"new"))) == MANY
