@@ -254,7 +254,7 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F6",
         "a renewal is a write",
-        ("state/flow_update.py", "self._is_renewal = tables.links.neutral_renewals", "self._is_renewal = False"),
+        ("state/flow_update_rules.py", "self.is_renewal = links.neutral_renewals", "self.is_renewal = False"),
         test=f"{_RULE_TESTS}::test_renewal_extends_flow_but_loses_to_earlier_move",
     ),
     rule_mutant(

@@ -228,7 +228,7 @@ FAILOVER: Final = (
         "flow writes are ordered by wall clock instead of causally",
         2,
         ("state/flow_causal_order.py", "if tables.causal_links and tables.links.imports else", "if False else"),
-        ("server/node/node.py", "ahead_ms=self._state.links.max_skew_ms", "ahead_ms=0"),
+        ("server/node/node.py", "now_ms(), self._state.links.max_skew_ms)", "now_ms(), 0)"),
     ),
     _failover_bug(
         "a renewal is ordered like any other write",
