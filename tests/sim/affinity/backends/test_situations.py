@@ -103,11 +103,15 @@ def test_stray_request_in_a_partition_replaces_no_cookie_and_moves_no_session(ki
         world.partition_blocks_servers = True
         world.fleet.set_partitioned(True)
         await asyncio.sleep(wait_ttls * run.plan.ttl_s)
-        for user in run.users:
+
+        async def stray(user) -> None:
             for operation in "route", "retry", "route":
                 reply = await user.ask(other, operation, user.headers)
                 assert not reply.get("X-Affinity-Cookie")
             assert other.listed[world.find_server(reply["X-Affinity-Backend"])].is_true
+
+        # A request can wait seconds for a check. In sequence, the last would outlast their sessions' replicas.
+        await asyncio.gather(*map(stray, run.users))
         world.fleet.set_partitioned(False)
         await asyncio.sleep(20.0)
         assert run.list_moved() == []
