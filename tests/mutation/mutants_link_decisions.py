@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import rule_mutant
 
-_UPDATE: Final = "state/flow_update.py"
+_UPDATE: Final = "state/flow_update_rules.py"
 _DECISIONS: Final = "state/flow_decisions.py"
 _HANDLER: Final = "server/api/handlers/flow_decisions.py"
 _EXPIRIES: Final = "tables/expiries.py"
