@@ -26,6 +26,8 @@ _PREPARATION_S: Final = 10.0
 """Time that the balancers get to share their flows, become ready, and see traffic."""
 _MOVE_S: Final = 20.0
 """Time that the traffic gets to move while it keeps working. keepalived needs about 10 s for a director."""
+_RETURN_S: Final = _MOVE_S + 5.0
+"""A return without traffic is watched for `_MOVE_S`. A pause at that moment must leave the rounds before it counts."""
 _RECOVERY_S: Final = 30.0
 """Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
 addresses back, TCP's next retransmission comes about 26 s after the failure."""
@@ -230,7 +232,7 @@ class MoveRun:
             return None
         *earlier, latest = (measured.find_failures([item]) for item in measured.rounds)
         failures = {name: item for name, item in latest.items() if all(name in others for others in earlier)}
-        if self._elapsed_s >= _MOVE_S:
+        if self._elapsed_s >= (_RETURN_S if measured.is_returning else _MOVE_S):
             failures = measured.find_failures(measured.rounds) | latest
         # The pause between TCP's retransmissions soon exceeds one window, which would hide how far they get.
         recent = measured.find_failures(measured.rounds[1:])

@@ -415,3 +415,20 @@ def test_traffic_that_ends_by_itself_undoes_the_move_but_refutes_nothing(sites, 
     assert sites.finish(run).message.endswith("If the clients have become idle by themselves, repeat the command")
     assert not any(item.has_interrupted for item in sites.check().services[0].verifications)
     assert sites.move(action, "dc1").outcome is MoveOutcome.MOVED
+
+
+@pytest.mark.parametrize("pause_at_s", range(17, 22))
+def test_short_pause_does_not_undo_the_return_of_a_standby(sites, pause_at_s):
+    sites.move("evacuate", "lb3")
+    run = sites.begin("return", "lb3")
+    sites.advance_until(lambda: run.move.phase is MovePhase.RETURNING)
+    start_s = sites.now_s + pause_at_s
+    sites.carriers[1] = lambda count: make_working(0 if start_s <= sites.now_s < start_s + 1 else count)
+    assert sites.finish(run).has_succeeded
+    assert sites.evacuated == []
+
+
+def test_return_to_an_intermittent_path_is_undone(sites):
+    sites.move("evacuate", "dc1")
+    sites.carriers[1] = lambda count: make_working(count * (int(sites.now_s) % 3 > 0))
+    assert sites.move("return", "dc1").outcome is MoveOutcome.UNDONE
