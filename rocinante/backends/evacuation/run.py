@@ -27,7 +27,7 @@ _PREPARATION_S: Final = 10.0
 _MOVE_S: Final = 20.0
 """Time that the traffic gets to move while it keeps working. keepalived needs about 10 s for a director."""
 _RETURN_S: Final = _MOVE_S + 5.0
-"""A return without traffic is watched for `_MOVE_S`. A pause at that moment must leave the rounds before it counts."""
+"""A return without traffic is watched for `_MOVE_S`. A short pause at that moment gets this time to pass."""
 _RECOVERY_S: Final = 30.0
 """Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
 addresses back, TCP's next retransmission comes about 26 s after the failure."""
