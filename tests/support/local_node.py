@@ -76,7 +76,7 @@ class _PendingRead(NamedTuple):
 
 def with_latest_cluster_version(machine: StateMachine) -> StateMachine:
     """Sets an empty state machine to the latest cluster version and returns it."""
-    machine._state.cluster_version = machine._applier._writer.cluster_version = LATEST_CLUSTER_VERSION
+    machine._state.cluster_version = LATEST_CLUSTER_VERSION
     machine.links.neutral_renewals = LATEST_CLUSTER_VERSION.neutral_renewals
     return machine
 

@@ -30,9 +30,10 @@ def test_put_and_range_return_value_and_full_header(grpc_client: RawGrpcClient, 
 
 
 def test_largest_value_is_accepted_before_node_has_applied_cluster_version(
-    grpc_client: RawGrpcClient, node: LocalNode
+    grpc_client: RawGrpcClient, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.state._state.cluster_version = FIRST_CLUSTER_VERSION
+    """The handlers see the first version, and the entries are applied after the upgrade."""
+    monkeypatch.setattr(type(node.state), "cluster_version", FIRST_CLUSTER_VERSION)
     large = bytes(limits.VALUE_BYTES_MAX)
     put(grpc_client, b"k", large)
     grpc_client.call(TXN, pb.TxnRequest(success=[put_op(b"t", large)]), pb.TxnResponse)
