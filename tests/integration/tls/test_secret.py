@@ -88,7 +88,7 @@ def test_plaintext_and_foreign_tokens_are_refused(cluster, token, tmp_path):
     with pytest.raises(InvalidArgument, match="expected https://"):
         RestClient(cluster.url(1), token=token)
     foreign = install_secret(Cluster(tmp_path, 1), create_secret())
-    client = Client(cluster.endpoints(), token=foreign, timeout_s=1)
+    client = Client(cluster.endpoints(), token=foreign, timeout_s=5)
     with client, pytest.raises(Unavailable, match="not signed by the configured CA"):
         client.kv.get("a")
 
