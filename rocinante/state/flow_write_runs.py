@@ -116,7 +116,7 @@ class FlowWriteRun:
         self._writes: list[_Write] = []
         self._origin = ""
         self._write_ms = 0
-        self._room = 0
+        self._free_count = 0
         """The number of records that can join `_writes`."""
 
     def execute(self, kind: int, body: memoryview) -> None:
@@ -148,7 +148,7 @@ class FlowWriteRun:
         self._keys.clear()
         self._updates = []
         self._writes = []
-        self._room = 0
+        self._free_count = 0
         self._write_ms = 0
 
     # --- commands
@@ -185,7 +185,7 @@ class FlowWriteRun:
         records = bytearray(body[len(command.prefix) :] if command.prefix else b"")
         write = _Write(command.info.kind, records, bytearray(command.sources))
         keys = set(self._read_records(command, body)[0] if command.prefix else ())
-        if len(keys) == count and self._make_room(command.origin, write):
+        if len(keys) == count and self._reserve(command.origin, write):
             self._keys |= keys
             self._writes.append(write)
         else:
@@ -203,7 +203,7 @@ class FlowWriteRun:
         writes = _list_writes(renewed, is_explicit, True) if renewed else []
         if written:
             writes += _list_writes(written, is_explicit, False)
-        if len(writes) == 1 and self._make_room(command.origin, writes[0]):
+        if len(writes) == 1 and self._reserve(command.origin, writes[0]):
             self._writes += writes
             self._write_ms = max(self._write_ms, rules.now_ms)
         elif writes:
@@ -215,19 +215,19 @@ class FlowWriteRun:
 
     # --- writes
 
-    def _make_room(self, origin: str, write: _Write) -> bool:
+    def _reserve(self, origin: str, write: _Write) -> bool:
         """Returns whether records can share a write. Flushes first if they cannot share the current one."""
         count = len(write.sources)
-        if count > self._room or origin != self._origin or write.kind is not self._writes[0].kind:
+        if count > self._free_count or origin != self._origin or write.kind is not self._writes[0].kind:
             if write.kind not in FIXED_KINDS or not self._tables.get_store(origin, FIXED_KINDS[write.kind]):
                 return False
             if self._writes:
                 self.flush()
-            room = min(_SHARED_RECORDS_MAX, limits.FLOW_RECORDS_MAX - self._tables.count())
-            if count > room:
+            free_count = min(_SHARED_RECORDS_MAX, limits.FLOW_RECORDS_MAX - self._tables.count())
+            if count > free_count:
                 return False
-            self._origin, self._room = origin, room
-        self._room -= count
+            self._origin, self._free_count = origin, free_count
+        self._free_count -= count
         return True
 
     def _write_alone(self, origin: str, writes: list[_Write], now_ms: int) -> None:
