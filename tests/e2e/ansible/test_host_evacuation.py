@@ -16,9 +16,10 @@ failover = import_part("failover")
 OLD_RELEASE = CompletedProcess((), 2, "", "No such command")
 
 
-def report_status(outcome, lost=7, place="lb1", kind="gateway"):
+def report_status(outcome, lost=7, place="lb1", kind="gateway", state="active", successors=0):
     scenario = {"place": place, "is_datacenter": False, "outcome": outcome, "lost": lost, "result": "lb2 failed"}
-    service = {"name": "mqtt", "balancers": [{"host": place, "kind": kind}], "scenarios": [scenario]}
+    balancer = {"host": place, "kind": kind, "state": state}
+    service = {"name": "mqtt", "balancers": [balancer], "scenarios": [scenario | {"successors": successors}]}
     return complete(json.dumps({"services": [service]}))
 
 
@@ -90,6 +91,7 @@ def test_safe_host_is_changed_without_a_move_that_cannot_be_made(node, result):
         (report_status("unprotected", 0), ""),
         (report_error(PermissionDenied), ""),
         (report_status("unprotected"), "its 7 connections of the service mqtt may be lost"),
+        (report_status("unsafe", state="degraded"), "its 7 connections of the service mqtt may be lost"),
         (report_status("unknown", None), "its connections of the service mqtt may be lost"),
         (report_error(Unavailable), "it is unknown whether"),
     ],
@@ -102,7 +104,11 @@ def test_host_without_a_successor_is_not_moved(node, status, warning):
 
 @pytest.mark.parametrize(
     ("status", "outcome", "cause"),
-    [(SAFE, "undone", "its evacuation was undone"), (report_status("unsafe"), "refused", "its 7 connections")],
+    [
+        (SAFE, "undone", "its evacuation was undone"),
+        (report_status("unsafe"), "refused", "its 7 connections"),
+        (report_status("unsafe", state="degraded", successors=1), "refused", "its 7 connections"),
+    ],
 )
 def test_failed_evacuation_needs_an_allowed_outage(node, status, outcome, cause):
     node.statuses, node.results = [status], [report_move(outcome)] * 2

@@ -28,6 +28,14 @@
     - name: Change to unicast
       ansible.builtin.include_tasks: ../tasks/run.yml
 
+    - name: Change the router ID, which splits the working pair until the run has reached both hosts
+      ansible.builtin.include_tasks: ../tasks/run.yml
+      vars:
+        run_vars: {rocinante_gateway_router_id: 77}
+
+    - name: Change it back
+      ansible.builtin.include_tasks: ../tasks/run.yml
+
     - name: Reboot the standby
       ansible.builtin.include_tasks: ../tasks/reboot_gateway.yml
       vars:

@@ -16,6 +16,7 @@ OWNER: Final = "ansible"
 RECOVERY_TIMEOUT_S = 30.0
 """Long enough for the gateway that the run has changed before this one to report that it is ready."""
 OTHER_MOVE_TIMEOUT_S = 90.0
+_KERNEL_KINDS: Final = ("gateway", "director")
 _UNAVAILABLE: Final = "unavailable"
 _USAGE_STATUS: Final = 2
 _NOT_EVACUATED_BY_OWNER: Final = ("NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED", "UNIMPLEMENTED")
@@ -85,14 +86,18 @@ def _move(action: str, place: str, *options: str) -> Json:
 
 
 def _list_scenarios(status: Json, place: str) -> list[tuple[Json, Json]]:
-    """Returns each service that the host balances as a gateway or director, with the scenario of its loss."""
-    return [
-        (service, scenario)
-        for service in status.get("services", ())
-        if any(item["host"] == place and item["kind"] in ("gateway", "director") for item in service["balancers"])
-        for scenario in service["scenarios"]
-        if scenario["place"] == place and not scenario["is_datacenter"]
-    ]
+    """Returns each service that the host balances as a gateway or director, with the scenario of its loss.
+
+    A degraded host without a ready successor counts as unprotected. Its traffic has nowhere to go, and the change may
+    be the repair: both hosts of a VRRP pair are degraded until a change of its settings has reached the second."""
+    scenarios = []
+    for service in status.get("services", ()):
+        own = [item for item in service["balancers"] if item["host"] == place and item["kind"] in _KERNEL_KINDS]
+        for scenario in service["scenarios"]:
+            if own and scenario["place"] == place and not scenario["is_datacenter"]:
+                is_stuck = own[0]["state"] == "degraded" and not scenario["successors"]
+                scenarios.append((service, scenario | {"outcome": "unprotected"} if is_stuck else scenario))
+    return scenarios
 
 
 def _has_successors(place: str) -> bool:
